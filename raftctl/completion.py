@@ -251,7 +251,7 @@ def _nodes(asked: Invocation) -> Found:
 def _endpoints(asked: Invocation) -> Endpoints:
     if asked.address is None:
         return load_endpoints(asked.cluster_name())
-    from raftctl.sdk import find_endpoints  # not at the top, because it takes long to import
+    from raftctl.connecting import find_endpoints  # not at the top, because it takes long to import
 
     return find_endpoints(asked.cluster, asked.address)
 

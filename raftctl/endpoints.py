@@ -8,6 +8,9 @@ from pathlib import Path
 
 from raftctl.client.record import Record
 
+DEFAULT_TIMEOUT_S = 10.0
+"""How long a client repeats a request if the caller chooses no timeout."""
+
 
 def start_command(node: str) -> str:
     """Return the command that starts a node which is down."""
@@ -82,6 +85,10 @@ class Endpoints(Record):
     def place(self) -> str:
         """Return the cluster's name, or the address of a node if it has none."""
         return self.cluster or self.addresses[0][1]
+
+    def timeout_s(self, chosen_s: float | None) -> float:
+        """Return how many seconds to repeat a request: `chosen_s`, or this cluster's default if it is None."""
+        return max(DEFAULT_TIMEOUT_S, self.least_timeout_s) if chosen_s is None else chosen_s
 
     def command(self, words: str) -> str:
         """Return a command of ``raftctl`` for this cluster. `words` are its arguments, such as ``task list``."""

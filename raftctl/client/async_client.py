@@ -30,14 +30,13 @@ from raftctl.client.submitter import new_request_id, note_age
 from raftctl.client.surroundings import ProgramSurroundings
 from raftctl.client.task_output import TaskOutput
 from raftctl.client.watching import Watcher, WatchFilter
-from raftctl.endpoints import Endpoints
+from raftctl.endpoints import DEFAULT_TIMEOUT_S, Endpoints
 from raftd.pb import scheduler_pb2 as pb
 
 T = TypeVar("T")
 Req = TypeVar("Req")
 Res = TypeVar("Res")
 
-DEFAULT_TIMEOUT_S = 10.0
 PAGE_COUNT = 500
 READS_AT_ONCE = 16
 

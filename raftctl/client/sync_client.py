@@ -14,14 +14,14 @@ from types import TracebackType
 from typing import Any, Self, TypeVar
 
 from raftctl.client import errors
-from raftctl.client.async_client import DEFAULT_TIMEOUT_S, AsyncClient
+from raftctl.client.async_client import AsyncClient
 from raftctl.client.blocking import BlockingCalls
 from raftctl.client.caller import Caller
 from raftctl.client.calls import MAX_IN_FLIGHT, UNREACHABLE_TIMEOUT_S
 from raftctl.client.futures import Future, outcomes, settled
 from raftctl.client.home_process import HomeProcess
 from raftctl.client.surroundings import ProgramSurroundings
-from raftctl.endpoints import Endpoints
+from raftctl.endpoints import DEFAULT_TIMEOUT_S, Endpoints
 from raftctl.progress import CallProgress, showing
 
 T = TypeVar("T")

@@ -12,8 +12,8 @@ from raftctl.errors import CliError
 from raftd.errors import RaftdError
 
 if TYPE_CHECKING:
+    from raftctl.client.async_client import AsyncClient
     from raftctl.client.models import Affected, Task
-    from raftctl.sdk import AsyncClient
 
 
 _TOGETHER = 1_000  # how many tasks or jobs one request cancels
@@ -29,7 +29,7 @@ async def cancel_all(
     Args:
         named: returns the ids that the words name.
     """
-    from raftctl.sdk import connect
+    from raftctl.connecting import connect
 
     async with connect(asked) as client:
         ids = await named(client, words)
@@ -44,7 +44,7 @@ async def cancel_everything(asked: Invocation, *, mine: bool) -> None:
     """
     from raftctl.client.models import TaskState
     from raftctl.client.user import user_name
-    from raftctl.sdk import connect
+    from raftctl.connecting import connect
 
     def is_meant(task: Task) -> bool:
         return not mine or task.owner == user_name()

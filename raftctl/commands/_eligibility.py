@@ -9,14 +9,15 @@ from typing import Any
 
 from raftctl import output
 from raftctl.client import errors
+from raftctl.client.async_client import AsyncClient
 from raftctl.client.models import Status
 from raftctl.cluster.faults import LEADER, check_leader_is_meant
 from raftctl.commands._running import only_timeout_s, run
+from raftctl.connecting import connect
 from raftctl.context import Invocation
 from raftctl.endpoints import count_of
 from raftctl.errors import UsageError
 from raftctl.output import printable
-from raftctl.sdk import AsyncClient, connect
 
 _LOOK_S = 1.0
 

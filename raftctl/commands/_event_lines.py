@@ -8,10 +8,10 @@ from collections.abc import Sequence
 from contextlib import aclosing
 
 from raftctl import output
+from raftctl.client.async_client import AsyncClient
 from raftctl.client.models import Change
 from raftctl.client.nodes import RaftEvent, RaftUpdate
 from raftctl.context import Invocation
-from raftctl.sdk import AsyncClient
 from raftctl.views import data, raft_events, status
 
 

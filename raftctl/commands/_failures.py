@@ -11,7 +11,7 @@ from raftctl.reasons import Failures, group
 from raftd.errors import RaftdError
 
 if TYPE_CHECKING:
-    from raftctl.sdk import AsyncClient
+    from raftctl.client.async_client import AsyncClient
 
 MAX_READ = 10_000
 """How many failed tasks of a job are read at most, to keep the answer fast."""

@@ -31,9 +31,9 @@ from raftctl.output import printable
 from raftctl.reading import MAX_STREAM_BYTES
 
 if TYPE_CHECKING:
+    from raftctl.client.async_client import AsyncClient
     from raftctl.client.errors import TaskFailed
     from raftctl.client.models import ArrayRange, Submission, Task
-    from raftctl.sdk import AsyncClient
 
 _RETURNED = r"(?as)(last|[tj]\d+|t\d+-t?\d+)(:.+)?"
 _READ_BYTES = 1024 * 1024
@@ -104,7 +104,7 @@ async def _upload(
     stdin: Path | None,
     project: str | None,
 ) -> dict[str, str]:
-    from raftctl.sdk import connect
+    from raftctl.connecting import connect
 
     async with connect(asked) as client:
         files = {}
@@ -179,7 +179,7 @@ def _check_directory(
         inputs: the names of the input files, and patterns for those of earlier tasks.
     """
     from raftctl.client.surroundings import ProgramSurroundings
-    from raftctl.sdk import find_endpoints
+    from raftctl.connecting import find_endpoints
 
     endpoints = find_endpoints(asked.cluster, asked.address)
     surroundings = ProgramSurroundings(endpoints.state, endpoints.cluster)

@@ -20,7 +20,7 @@ from raftctl.commands._transcript import Transcript
 from raftctl.context import Invocation
 
 if TYPE_CHECKING:
-    from raftctl.sdk import AsyncClient
+    from raftctl.client.async_client import AsyncClient
 
 _FIRST_PAUSE_S, _LONGEST_PAUSE_S = 0.02, 0.5
 """The pauses before the output of an attempt is requested again. The first is short: most attempts begin soon."""

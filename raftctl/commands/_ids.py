@@ -12,8 +12,8 @@ from raftctl.errors import CliError, UsageError
 from raftd.errors import ExitCode
 
 if TYPE_CHECKING:
+    from raftctl.client.async_client import AsyncClient
     from raftctl.client.models import Task
-    from raftctl.sdk import AsyncClient
 
 
 LAST = "last"
@@ -161,7 +161,7 @@ def with_ids(asked: Invocation, after: list[str]) -> list[str]:
     """Replace ``last`` and ranges by ids: ``t3-t4:any`` becomes ``t3:any`` and ``t4:any``."""
     if all(LAST not in text and "-" not in text for text in after):
         return after
-    from raftctl.sdk import connect
+    from raftctl.connecting import connect
 
     async def find() -> list[str]:
         async with connect(asked) as client:

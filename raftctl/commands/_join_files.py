@@ -77,7 +77,8 @@ def invite(
     asked: Invocation, name: str, role: str, expires: str | None, allow: Sequence[str], *, force: bool
 ) -> None:
     """Write a join file for a person or for workers, with a new token."""
-    from raftctl.sdk import Client, find_endpoints
+    from raftctl.connecting import find_endpoints
+    from raftctl.sdk import Client
     from raftd import join_file
 
     if role not in join_file.INVITED_ROLES:

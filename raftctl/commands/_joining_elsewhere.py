@@ -210,7 +210,7 @@ def _file_of_member(asked: Invocation) -> JoinFile | None:
     Raises:
         UsageError: the file does not belong to a member.
     """
-    from raftctl.sdk import find_endpoints
+    from raftctl.connecting import find_endpoints
     from raftd.join_file import MEMBER, read
 
     endpoints = find_endpoints(asked.cluster, asked.address)

@@ -19,13 +19,14 @@ from rich.console import RenderableType
 from rich.text import Text
 
 from raftctl import output
+from raftctl.client.async_client import AsyncClient
 from raftctl.client.cluster_view import ClusterView
 from raftctl.client.errors import Unavailable
 from raftctl.client.models import Change, WatchBatch
 from raftctl.commands._running import stop_when_stdout_closes, task_group
+from raftctl.connecting import connect
 from raftctl.context import Invocation
 from raftctl.durations import clock, now_ms
-from raftctl.sdk import AsyncClient, connect
 from raftctl.views import data
 from raftctl.views import status as views
 from raftctl.views.steady import Steady

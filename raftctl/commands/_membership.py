@@ -352,7 +352,7 @@ def why_not_ready(
 def _remove_member(asked: Invocation, wait: Wait, name: str, *, force: bool) -> Membership:
     """Remove a member, and return when the change is complete. Idempotent."""
     from raftctl.client.errors import NodeNotFound, OutcomeUnknown
-    from raftctl.sdk import find_endpoints
+    from raftctl.connecting import find_endpoints
 
     if not force:
         _check_majority(wait.client, name, find_endpoints(asked.cluster, asked.address).wake)

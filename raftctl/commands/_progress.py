@@ -19,7 +19,7 @@ from raftd.errors import RaftdError
 if TYPE_CHECKING:
     from rich.console import RenderableType
 
-    from raftctl.sdk import AsyncClient
+    from raftctl.client.async_client import AsyncClient
 
 
 LOOK_EVERY_S = 0.5

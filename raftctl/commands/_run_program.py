@@ -21,13 +21,13 @@ from raftctl.commands._running import caught_signals, only_timeout_s, stop_when_
 from raftctl.commands._sending import acknowledged
 from raftctl.commands._submitted import after_submission, submitted_text, timed_out
 from raftctl.commands._transcript import Transcript
+from raftctl.connecting import connect
 from raftctl.context import Invocation
-from raftctl.sdk import connect
 from raftd.errors import RaftdError
 
 if TYPE_CHECKING:
+    from raftctl.client.async_client import AsyncClient
     from raftctl.client.models import Accepted, Submission
-    from raftctl.sdk import AsyncClient
 
 _ACCEPT_S = 1.0
 """After Ctrl-C, wait this long for the answer to the submission. Then the task is known, and can be cancelled."""

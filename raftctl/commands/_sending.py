@@ -14,13 +14,13 @@ from raftctl.other_tools import as_program
 from raftd.errors import ExitCode
 
 if TYPE_CHECKING:
+    from raftctl.client.async_client import AsyncClient
     from raftctl.client.models import Accepted, Graph, Submission
-    from raftctl.sdk import AsyncClient
 
 
 async def submit_one(asked: Invocation, submission: Submission | Graph) -> None:
     """Submit a task, an array or a graph, and print its id and its problems."""
-    from raftctl.sdk import connect
+    from raftctl.connecting import connect
 
     async with connect(asked) as client:
         accepted = await acknowledged(asked, client, submission)
@@ -69,7 +69,7 @@ async def submit_many(asked: Invocation, submissions: list[Submission], request_
     from raftctl.client import errors
     from raftctl.client.models import Accepted
     from raftctl.client.submitter import in_batches
-    from raftctl.sdk import connect
+    from raftctl.connecting import connect
     from raftctl.views import data
 
     replies: list[Accepted | Exception] = []

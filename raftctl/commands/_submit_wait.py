@@ -27,8 +27,8 @@ from raftctl.errors import UsageError
 from raftd.errors import ExitCode, RaftdError
 
 if TYPE_CHECKING:
+    from raftctl.client.async_client import AsyncClient
     from raftctl.client.models import Accepted, Graph, Job, Submission, Task
-    from raftctl.sdk import AsyncClient
 
 
 class _Waited(Struct):
@@ -85,7 +85,7 @@ def submit_and_wait(
 
 def _cancel(asked: Invocation, ident: str) -> None:
     """Cancel a job, and print how to run the rest of it later. If this fails, or after Ctrl-C, the job continues."""
-    from raftctl.sdk import connect
+    from raftctl.connecting import connect
 
     async def cancel() -> None:
         async with connect(asked) as client:
@@ -105,7 +105,7 @@ def _cancel(asked: Invocation, ident: str) -> None:
 async def _wait(asked: Invocation, submission: Submission | Graph, waited: _Waited, *, follow: bool) -> None:
     from raftctl.client.models import Submission
     from raftctl.commands._progress import showing_job, showing_tasks
-    from raftctl.sdk import connect
+    from raftctl.connecting import connect
 
     timeout_s = only_timeout_s(asked)
     async with connect(asked) as client:

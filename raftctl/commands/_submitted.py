@@ -16,8 +16,8 @@ from raftctl.output import printable
 from raftd.errors import RaftdError
 
 if TYPE_CHECKING:
+    from raftctl.client.async_client import AsyncClient
     from raftctl.client.models import Accepted, Explanation, Submission
-    from raftctl.sdk import AsyncClient
 
 
 def submitted_text(accepted: Accepted) -> str:

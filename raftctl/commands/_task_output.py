@@ -21,7 +21,7 @@ from raftctl.output import printable
 from raftd.errors import RaftdError
 
 if TYPE_CHECKING:
-    from raftctl.sdk import AsyncClient
+    from raftctl.client.async_client import AsyncClient
 
 
 _PAUSE_S = 0.2

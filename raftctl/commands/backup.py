@@ -67,7 +67,7 @@ def backup(
 
 async def _make(asked: Invocation, file: Path, *, allow_missing: bool, without_results: bool) -> Checked:
     from raftctl.client.backups import SILENCE_S
-    from raftctl.sdk import connect
+    from raftctl.connecting import connect
 
     async with connect(asked) as client:
         return await client.backup(

@@ -69,7 +69,7 @@ async def _bench(asked: Invocation, names: Sequence[str], duration_s: float, *, 
     from raftctl.bench import measurements
     from raftctl.bench.measurements import MEASUREMENTS, Workbench
     from raftctl.commands.local import local_cluster
-    from raftctl.sdk import connect
+    from raftctl.connecting import connect
 
     with local_cluster(asked) if kill_leader else nullcontext() as cluster, progress(asked) as show:
         async with connect(asked) as client:

@@ -225,7 +225,7 @@ def verify(
 
 
 def _ask(asked: Invocation, work: Callable[[AsyncClient], Awaitable[T]]) -> T:
-    from raftctl.sdk import connect
+    from raftctl.connecting import connect
 
     async def connected() -> T:
         async with connect(asked) as client:

@@ -40,8 +40,8 @@ def dashboard(ctx: typer.Context, port: PortOption = None, open_: OpenOption = F
 
 
 async def _serve(asked: Invocation, port: int | None, *, opens: bool) -> None:
+    from raftctl.connecting import connect
     from raftctl.dashboard.server import Dashboard
-    from raftctl.sdk import connect
 
     async with connect(asked) as client:
         await client.members()  # a wrong cluster or token is an error of this command, not of the page

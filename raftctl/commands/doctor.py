@@ -100,7 +100,7 @@ def _findings(asked: Invocation) -> Iterator[Finding]:
 
 
 async def _look(asked: Invocation) -> ClusterView:
-    from raftctl.sdk import connect
+    from raftctl.connecting import connect
 
     async with connect(asked) as client:
         view = await client.cluster_view(recent_count=0)

@@ -49,9 +49,9 @@ def record(
 
 
 async def _record(asked: Invocation, path: Path, length_s: float | None) -> None:
+    from raftctl.connecting import connect
     from raftctl.dashboard.feed import Feed
     from raftctl.dashboard.recording import write_messages
-    from raftctl.sdk import connect
 
     async with connect(asked) as client:
         await client.members()  # a wrong cluster or token is an error of this command

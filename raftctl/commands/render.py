@@ -16,12 +16,14 @@ from typing import TYPE_CHECKING, Annotated, Any
 import typer
 
 from raftctl import output
+from raftctl.client.async_client import AsyncClient
 from raftctl.client.errors import TaskFailed, Unavailable
 from raftctl.client.models import ArrayRange, AttemptOutcome, Submission, Task, TaskState
 from raftctl.client.submitter import new_request_id
 from raftctl.commands._option_values import pair
 from raftctl.commands._running import run, task_group
 from raftctl.commands._submitted import after_submission, say_continues
+from raftctl.connecting import connect
 from raftctl.context import Invocation, invocation
 from raftctl.durations import format_duration
 from raftctl.endpoints import count_of
@@ -39,7 +41,6 @@ from raftctl.render import (
     read_tile,
     write_picture,
 )
-from raftctl.sdk import AsyncClient, connect
 from raftd.errors import ExitCode
 
 if TYPE_CHECKING:

@@ -54,7 +54,7 @@ def status(
 
 async def _look(asked: Invocation, *, stale: bool) -> "tuple[ClusterView, str]":
     from raftctl.client.cluster_view import LEADER_S
-    from raftctl.sdk import connect
+    from raftctl.connecting import connect
 
     async with connect(asked) as client:
         # Without --timeout, wait only briefly for a leader. If there is none, the user still wants to see a status.

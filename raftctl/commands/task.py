@@ -26,8 +26,8 @@ from raftctl.output import printable, to_json
 from raftd.errors import ExitCode, RaftdError
 
 if TYPE_CHECKING:
+    from raftctl.client.async_client import AsyncClient
     from raftctl.client.models import Accepted, Affected, Task, TaskState
-    from raftctl.sdk import AsyncClient
 
 T = TypeVar("T")
 
@@ -82,7 +82,7 @@ def _state(word: str) -> TaskState:
 async def _list(
     asked: Invocation, states: list[TaskState], job: str, name: str, limit: int | None, *, stale: bool
 ) -> None:
-    from raftctl.sdk import connect
+    from raftctl.connecting import connect
 
     async with connect(asked) as client:
         job_id = await named_job(client, job) if job else ""
@@ -167,8 +167,8 @@ def info(ctx: typer.Context, ids: Ids, stale: Stale = False) -> None:
 
 
 async def _info(asked: Invocation, words: list[str], *, stale: bool) -> None:
+    from raftctl.connecting import connect
     from raftctl.durations import now_ms
-    from raftctl.sdk import connect
     from raftctl.views import data
     from raftctl.views import tasks as view
 
@@ -215,7 +215,7 @@ def wait(ctx: typer.Context, ids: Ids) -> None:
 async def _wait(asked: Invocation, words: list[str], awaited: list[str]) -> list[Task]:
     """Wait for the tasks that these words name. Add their ids to `awaited` first, for a message after Ctrl-C."""
     from raftctl.commands._progress import showing_tasks
-    from raftctl.sdk import connect
+    from raftctl.connecting import connect
     from raftctl.views import data
     from raftctl.views import tasks as view
 
@@ -321,7 +321,7 @@ def _print_result(task_id: str, content: bytes) -> None:
 
 async def _save_outputs(asked: Invocation, words: list[str], into: str) -> None:
     from raftctl.commands._files import save_outputs, without_outputs
-    from raftctl.sdk import connect
+    from raftctl.connecting import connect
     from raftctl.views import tasks as view
 
     async with connect(asked) as client:
@@ -349,7 +349,7 @@ async def _ended(client: AsyncClient, words: list[str]) -> list[Task]:
 
 
 async def _results(asked: Invocation, words: list[str]) -> dict[str, bytes]:
-    from raftctl.sdk import connect
+    from raftctl.connecting import connect
 
     async with connect(asked) as client:
         return {task.task_id: await client.result(task) for task in await _ended(client, words)}
@@ -367,7 +367,7 @@ def explain(ctx: typer.Context, ids: Ids, stale: Stale = False) -> None:
 
 
 async def _explain(asked: Invocation, words: list[str], *, stale: bool) -> None:
-    from raftctl.sdk import connect
+    from raftctl.connecting import connect
     from raftctl.views import data
     from raftctl.views import tasks as view
 
@@ -406,7 +406,7 @@ def retry(
 
 
 async def _retry(asked: Invocation, words: list[str], *, failed_only: bool) -> None:
-    from raftctl.sdk import connect
+    from raftctl.connecting import connect
     from raftctl.views import data
 
     accepted: list[tuple[str, Accepted]] = []
@@ -465,7 +465,7 @@ def purge(
 
 
 async def _purge(asked: Invocation, words: list[str], age_ms: int | None, states: list[TaskState]) -> None:
-    from raftctl.sdk import connect
+    from raftctl.connecting import connect
 
     count = 0
     refused: list[tuple[str, Exception]] = []
@@ -528,7 +528,7 @@ async def _logs(
     from raftctl.commands._following import follow_several
     from raftctl.commands._running import stop_when_stdout_closes
     from raftctl.commands._task_output import print_output, print_several
-    from raftctl.sdk import connect
+    from raftctl.connecting import connect
 
     async with connect(asked) as client, stop_when_stdout_closes():
         ids = await named_work(client, words)
@@ -589,7 +589,7 @@ def priority(
 
 
 async def _priority(asked: Invocation, ids: list[str], number: int) -> None:
-    from raftctl.sdk import connect
+    from raftctl.connecting import connect
 
     def line(reply: Affected) -> str:
         if reply.id.startswith("j"):

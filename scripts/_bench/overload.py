@@ -15,7 +15,7 @@ from typing import Any
 from raftctl.bench.timing import percentile
 from raftctl.client.channel import Router
 from raftctl.client.submitter import new_request_id
-from raftctl.sdk import find_endpoints
+from raftctl.connecting import find_endpoints
 from raftd.pb import scheduler_pb2 as pb
 from raftd.transport.connection import Connection, connect
 from scripts._bench.clusters import cluster, figure, raftctl

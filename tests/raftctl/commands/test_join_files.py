@@ -10,7 +10,7 @@ import pytest
 
 from raftctl.app import run
 from raftctl.client.peek import newest_tasks
-from raftctl.sdk import find_endpoints
+from raftctl.connecting import find_endpoints
 from raftd import join_file
 from raftd.backup_file import Restoration, checksum_of, encode_about, encode_member
 from raftd.certificates import create_key, issue, public_key

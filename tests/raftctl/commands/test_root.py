@@ -214,7 +214,7 @@ def test_a_traceback_is_shown_only_when_it_is_asked_for(
     def broken(*_: object) -> None:
         raise ZeroDivisionError("oops")
 
-    monkeypatch.setattr("raftctl.sdk.load_endpoints", broken)
+    monkeypatch.setattr("raftctl.connecting.load_endpoints", broken)
     code, _, err = said(capsys, "status")
     assert code == ExitCode.ERROR
     assert "ZeroDivisionError: oops" in err
@@ -238,7 +238,7 @@ def test_an_interrupted_command_exits_with_130(
     def interrupted(*_: object) -> None:
         raise KeyboardInterrupt
 
-    monkeypatch.setattr("raftctl.sdk.load_endpoints", interrupted)
+    monkeypatch.setattr("raftctl.connecting.load_endpoints", interrupted)
     code, _, err = said(capsys, "status")
     assert code == ExitCode.INTERRUPTED
     assert "Traceback" not in err

@@ -9,7 +9,6 @@ from itertools import permutations
 
 import pytest
 
-from raftctl import sdk
 from raftctl.client import cluster_view, survey
 from raftctl.client.async_client import AsyncClient
 from raftctl.client.models import Quorum
@@ -134,7 +133,7 @@ def test_a_cluster_that_is_down_is_unreachable(shell: Shell, cluster: FakeCluste
 @pytest.fixture
 def endless(monkeypatch: pytest.MonkeyPatch) -> None:
     """Make the default timeouts endless, so that a test hangs if a command waits for them."""
-    monkeypatch.setattr(sdk, "DEFAULT_TIMEOUT_S", 3_600.0)
+    monkeypatch.setattr("raftctl.endpoints.DEFAULT_TIMEOUT_S", 3_600.0)
     monkeypatch.setattr(survey, "NODE_ANSWERS_S", 3_600.0)
 
 
