@@ -176,7 +176,7 @@ class Mirror(Generic[R, M]):
             for field in self.fields:
                 name = field.path if encodes else field.name
                 if name not in given:
-                    convert = _converter(field.type, field.counterpart, encodes=encodes)
+                    convert = _converter_of_field(field, names, encodes=encodes)
                     fields[name] = field.encoding(convert) if encodes else field.decoding(convert)
                     names[f"convert_{field.name}"], names[f"default_{field.name}"] = convert, field.default
             arguments = ", ".join(
@@ -198,11 +198,34 @@ def compare_all() -> int:
     Raises:
         TypeError: a field is missing on one side, or the types of a field do not match.
     """
-    compared = [field for mirror in tuple(_MIRRORS.values()) for field in mirror.fields]
-    for field in compared:
-        for encodes in (True, False):
-            _converter(field.type, field.counterpart, encodes=encodes)
-    return len(compared)
+    compared: set[Mirror[Any, Any]] = set()
+    # The converters of inner records add further mirrors.
+    while new := [mirror for mirror in _MIRRORS.values() if mirror not in compared]:
+        compared.update(new)
+        for field in (field for mirror in new for field in mirror.fields):
+            for encodes in (True, False):
+                _converter(field.type, field.counterpart, encodes=encodes)
+    return sum(len(mirror.fields) for mirror in compared)
+
+
+def _converter_of_field(field: _Field, names: dict[str, Any], *, encodes: bool) -> Convert | None:
+    """Return the same as `_converter`, but compile the conversion of an inner message only when it is first used.
+
+    Most inner messages are absent from the few messages that a short command converts.
+
+    Args:
+        names: the global names of the function that calls the converter. The compiled one replaces it there.
+    """
+    if field.counterpart.message_type is None:
+        return _converter(field.type, field.counterpart, encodes=encodes)
+
+    def first_use(value: Any) -> Any:
+        convert = _converter(field.type, field.counterpart, encodes=encodes)
+        assert convert is not None, "a message is never the same value as a record"
+        names[f"convert_{field.name}"] = convert
+        return convert(value)
+
+    return first_use
 
 
 def _converter(kind: Any, field: Any, *, encodes: bool) -> Convert | None:

@@ -24,3 +24,21 @@ def test_a_field_that_one_side_lacks_is_named() -> None:
         Mirror(Quorum, pb.Quorum).to_message(Quorum(3, 3))
     with pytest.raises(TypeError, match=r"Quorum\.up has no counterpart in ReadOptions"):
         Mirror(Quorum, pb.ReadOptions, names={"voters": "stale"}).to_message(Quorum(3, 3))
+
+
+def test_an_inner_record_is_compared_at_its_first_use_and_by_compare_all(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    class Quorum(Struct):
+        voters: int
+
+    class Status(Struct):
+        quorum: Quorum | None = None
+
+    monkeypatch.setattr("raftd.codec.mirror._MIRRORS", {})
+    mirror = Mirror(Status, pb.StatusResponse, only_message=None)
+    assert mirror.from_message(pb.StatusResponse()) == Status()
+    with pytest.raises(TypeError, match="Quorum lacks"):
+        compare_all()
+    with pytest.raises(TypeError, match="Quorum lacks"):
+        mirror.from_message(pb.StatusResponse(quorum=pb.Quorum(voters=3)))
