@@ -8,6 +8,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from typing import Any
 
 from rich import box
+from rich.cells import cell_len
 from rich.console import Console, ConsoleOptions, RenderableType, RenderResult
 from rich.segment import Segment
 from rich.table import Table
@@ -48,6 +49,7 @@ STATE_STYLES = {
 
 _BAR_WIDTH = 8
 _UNLIMITED = 1_000_000  # columns
+_GAP = 2  # the blanks between two columns of a table
 _LONG = ("TASK", "REASON", "DESCRIPTION")
 """Columns that are shortened if a table does not fit."""
 _MIN_WIDTHS = {
@@ -97,12 +99,26 @@ class _FittingTable(Table):
 
     def __rich_console__(self, console: Console, options: ConsoleOptions) -> RenderResult:
         self.expand = False
-        natural = self.__rich_measure__(console, options.update_width(_UNLIMITED)).maximum
-        self.expand = natural > options.max_width
+        if (
+            self._widest() > options.max_width
+        ):  # only then, because rich needs ten times as long to measure a table
+            natural = self.__rich_measure__(console, options.update_width(_UNLIMITED)).maximum
+            self.expand = natural > options.max_width
         title, self.title = self.title, None
         yield title or ""  # not by the base class: it would break a heading that is wider than the columns
         yield from super().__rich_console__(console, options)
         self.title = title
+
+    def _widest(self) -> int:
+        """Return a number of columns that is certainly enough for the table."""
+
+        def width(cell: RenderableType) -> int:
+            return cell_len(printable(str(cell))) if isinstance(cell, str | Text) else _UNLIMITED
+
+        return sum(
+            max(column.min_width or 0, width(column.header), *map(width, column.cells)) + _GAP
+            for column in self.columns
+        )
 
 
 def table(title: str, *columns: str, note: str = "") -> Table:
