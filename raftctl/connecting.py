@@ -22,6 +22,9 @@ def connect(asked: Invocation, *, timeout_s: float | None = None) -> client.Asyn
     """Return the client for a command line. `timeout_s` is the command's default for ``--timeout``."""
     limit_s = asked.chosen_timeout_s(timeout_s)
     endpoints = find_endpoints(asked.cluster, asked.address)
+    if len(endpoints.addresses) > 1:
+        # Otherwise, each command would ask the same node first, and wait for it if its machine is lost.
+        endpoints = replace(endpoints, last_leader=last.noted_leader(), note_leader=last.note_leader)
     return client.AsyncClient(endpoints, timeout_s=endpoints.timeout_s(limit_s))
 
 

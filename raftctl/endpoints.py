@@ -39,8 +39,8 @@ def count_of(count: int, noun: str) -> str:
     return f"{count} {noun}" if count == 1 else f"{count} {noun}s"
 
 
-def _ignore(task_id: str, request_id: str) -> None:
-    """Do nothing. The default of `Endpoints.note_last`."""
+def _ignore(*_: str) -> None:
+    """Do nothing. The default of `Endpoints.note_last` and `Endpoints.note_leader`."""
 
 
 class Endpoints(Record):
@@ -58,6 +58,8 @@ class Endpoints(Record):
         own_node: the address and the store id of the node that runs this program as a task. A task may send its token
             to this node, also if it is a worker.
         note_last: is called with the id of a task that the cluster has accepted, and its request id.
+        last_leader: the address of the node that led when an earlier command ended, which is asked first; or empty.
+        note_leader: is called with the address of the leader when the client is closed, unless it is `last_leader`.
         least_timeout_s: how long to repeat requests at least if the caller chooses no timeout, because an election can
             take this long.
         join_file: the join file that contains the addresses and the token; empty if they come from elsewhere.
@@ -74,6 +76,8 @@ class Endpoints(Record):
     certificates: str = ""
     own_node: tuple[str, int] = ("", 0)
     least_timeout_s: float = 0.0
+    last_leader: str = ""
+    note_leader: Callable[[str], None] = _ignore
 
     @property
     def title(self) -> str:

@@ -1,5 +1,6 @@
-"""What was submitted last from this terminal: the word ``last`` of the command line means this.
+"""What a command leaves for the next one: what was submitted last from this terminal, and which node led.
 
+The word ``last`` of the command line means what was submitted last.
 A terminal is recognized by its session: all processes that were started in it have the same one, and each window, pane
 and ssh login has its own. A script without a terminal has a session, too. The number of a session is the pid of its
 first process. Pids are used again, so the start time of this process belongs to the key.
@@ -19,6 +20,8 @@ from raftctl.cluster.process import identify
 from raftctl.context import state_home
 from raftctl.errors import CliError
 
+_LEADER = "_leader"
+
 
 def note(cluster: str, task_id: str, request_id: str) -> None:
     """Store what was submitted from this terminal: the id of its first task, and its request id.
@@ -33,9 +36,7 @@ def note(cluster: str, task_id: str, request_id: str) -> None:
         if not file.exists():
             file.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
             _remove_old(file.parent)
-        scratch = file.with_name(f"{file.name}.{os.getpid()}")
-        scratch.write_text(f"{task_id} {request_id}", encoding="utf-8")
-        scratch.replace(file)
+        _replace(file, f"{task_id} {request_id}")
 
 
 def noted(cluster: str) -> tuple[str, str]:
@@ -46,6 +47,31 @@ def noted(cluster: str) -> tuple[str, str]:
             task_id, _, request_id = file.read_text(encoding="utf-8").partition(" ")
             return task_id, request_id
     return "", ""
+
+
+def note_leader(address: str) -> None:
+    """Store the address of the leader. There is one file for all clusters, because it is only a hint."""
+    with contextlib.suppress(OSError, CliError):  # without the hint, the next command only takes longer
+        state_home().mkdir(mode=0o700, parents=True, exist_ok=True)
+        _replace(state_home() / _LEADER, address)
+
+
+def noted_leader() -> str:
+    """Return the argument of the last `note_leader`; empty if there is none. It can belong to another cluster."""
+    with contextlib.suppress(OSError, CliError, UnicodeDecodeError):
+        return (state_home() / _LEADER).read_text(encoding="utf-8")
+    return ""
+
+
+def _replace(file: Path, text: str) -> None:
+    """Replace a file, so that other commands read all of the old text or all of the new one."""
+    scratch = file.with_name(f"{file.name}.{os.getpid()}")
+    try:
+        scratch.write_text(text, encoding="utf-8")
+        scratch.replace(file)
+    except OSError:
+        scratch.unlink(missing_ok=True)
+        raise
 
 
 def _file(cluster: str) -> Path | None:

@@ -247,6 +247,8 @@ class Router:
         """Why a node has refused an encrypted connection, or one without encryption. None if none has."""
         self._stubs: dict[str, Stubs] = {}
         self._leader: str | None = None  # the leader's address
+        self._last_leader = endpoints.last_leader  # unlike `_leader`, never a node that has only answered
+        self._noted_leader, self._note_leader = endpoints.last_leader, endpoints.note_leader
         self._found_unknown_leader = False  # whether a node that was unknown before has become the leader
         self._refreshed_at_s = time.monotonic()  # when the members were last read
         self._failed: dict[str, int] = {}  # by address: how many calls have failed since the last success
@@ -287,7 +289,7 @@ class Router:
         """Remember the leader."""
         self._found_unknown_leader = self._found_unknown_leader or address not in self._names
         self.learn(name, address)
-        self._leader = address
+        self._leader = self._last_leader = address
 
     def stubs(self, address: str) -> Stubs:
         """Return the gRPC stubs of one node; connect to the node if needed.
@@ -314,9 +316,8 @@ class Router:
 
     def order(self) -> list[str]:
         """Return all addresses in the order in which to ask them: the leader first, nodes that did not answer last."""
-        return sorted(
-            self._names, key=lambda address: (self._failed.get(address, 0), address != self._leader)
-        )
+        first = self._leader or self._noted_leader
+        return sorted(self._names, key=lambda address: (self._failed.get(address, 0), address != first))
 
     def another(self, address: str, given_up: Mapping[str, int] | None = None) -> str:
         """Return the address of another node, if possible one that answers. If no other is known, return `address`.
@@ -334,6 +335,9 @@ class Router:
     async def close(self) -> None:
         """Close all connections. Calls that have no answer yet fail with `ClientClosed`."""
         self._closed = True
+        if self._last_leader != self._noted_leader:
+            self._noted_leader = self._last_leader
+            self._note_leader(self._last_leader)
         await asyncio.gather(*(stubs.close() for stubs in self._stubs.values()))
         self._stubs.clear()
 

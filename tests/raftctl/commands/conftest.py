@@ -8,6 +8,7 @@ from typing import Any
 
 import pytest
 
+from raftctl import last
 from raftctl.app import run
 from tests.raftctl.fake_server import FakeCluster
 
@@ -32,6 +33,7 @@ class Shell:
     def __init__(self, cluster: FakeCluster, capture: pytest.CaptureFixture[str]) -> None:
         self._cluster = cluster
         self._capture = capture
+        last.note_leader("")  # the leader of an earlier test may have had a port that this cluster has now
 
     def __call__(self, *words: str) -> Ran:
         addresses = ",".join(node.address for node in self._cluster.nodes.values())
