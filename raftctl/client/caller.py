@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import logging
 import reprlib
+import sys
 import threading
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager
@@ -38,7 +39,8 @@ _LARGE_CALL = (
 _NO_OPTIONS = frozenset({"kind", "args", "payload", "array", "request_id"})
 """The fields of `Submission` that `Caller` sets for each call. So users cannot choose them."""
 
-PLAIN = Submission(pickling.KIND, args=(pickling.VERSION,))
+PLAIN = Submission("python", args=(f"{sys.version_info.major}.{sys.version_info.minor}",))
+"""A call without options. Its argument is the version of Python, because pickled code does not run on another one."""
 
 
 class Caller:

@@ -16,7 +16,8 @@ from collections.abc import Iterator, Mapping, Sequence
 from typing import Any, NamedTuple, TypeAlias
 from weakref import WeakValueDictionary
 
-from raftctl.client.pickling import INLINE_BYTES, FutureValue, dump_call, dump_pieces
+from raftctl.client import pickling
+from raftd.scheduler.files import INLINE_BYTES
 
 PART_BYTES = 4 * 1024 * 1024
 """Smaller pieces of a pickle are joined to parts of this size."""
@@ -67,7 +68,7 @@ class PickledCall(NamedTuple):
         match self.steps:
             case [bytes(whole)]:
                 return whole
-        return dump_call(call_in_parts, (self.steps,), {})
+        return pickling.dump_call(call_in_parts, (self.steps,), {})
 
     def count_new_bytes(self) -> int:
         """Return the size of the call, without the parts that were counted for earlier calls."""
@@ -89,7 +90,7 @@ NO_CALL = PickledCall([b""], {}, 0)
 
 def pickle_call(fn: Any, args: tuple[Any, ...], kwargs: dict[str, Any]) -> PickledCall:
     """Pickle a call. If it is large, split it into parts."""
-    pieces = dump_pieces(fn, args, kwargs)
+    pieces = pickling.dump_pieces(fn, args, kwargs)
     size_bytes = sum(map(len, pieces))
     if size_bytes <= INLINE_BYTES:
         return PickledCall([b"".join(pieces)], {}, size_bytes)
@@ -139,7 +140,7 @@ def call_with_values(steps: Sequence[Step], values: Sequence[Any]) -> Any:
     fn, args, kwargs = _load(steps)
 
     def value_of(argument: Any) -> Any:
-        return values[argument.number] if isinstance(argument, FutureValue) else argument
+        return values[argument.number] if isinstance(argument, pickling.FutureValue) else argument
 
     return fn(*map(value_of, args), **{name: value_of(argument) for name, argument in kwargs.items()})
 

@@ -21,16 +21,11 @@ from types import BuiltinFunctionType, CellType, CodeType, FunctionType, ModuleT
 from typing import Any, NamedTuple, TypeVar
 
 from raftctl.client.errors import ResultUnreadable
+from raftd.scheduler.files import INLINE_BYTES
 
 T = TypeVar("T")
 
-KIND = "python"
-VERSION = f"{sys.version_info.major}.{sys.version_info.minor}"
-
 MAX_NAME = 100  # characters
-
-INLINE_BYTES = 256 * 1024
-"""The size up to which a pickled call is sent with its submission. A larger call is stored as a blob first."""
 
 
 class RemoteTraceback(Exception):

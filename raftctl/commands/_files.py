@@ -8,20 +8,19 @@ import shlex
 import shutil
 import stat
 import sys
+import tempfile
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
-from contextlib import contextmanager, nullcontext
+from contextlib import ExitStack, contextmanager, nullcontext
 from fnmatch import fnmatchcase
 from itertools import islice
 from pathlib import Path
-from tempfile import NamedTemporaryFile
 from threading import Timer
 from typing import IO, TYPE_CHECKING, BinaryIO
 
 from msgspec.structs import replace
 
 from raftctl import output
-from raftctl.client.files import PROJECT, STDIN, check_pattern, fill, input_names, special_below
-from raftctl.client.pickling import INLINE_BYTES
+from raftctl.client.files import INLINE_BYTES, PROJECT, STDIN, check_pattern, fill, input_names, special_below
 from raftctl.commands._ids import with_ids
 from raftctl.commands._running import run
 from raftctl.context import Invocation
@@ -128,13 +127,17 @@ def _standard_input(asked: Invocation, name: str | None) -> Iterator[tuple[bytes
             payload = path.read_bytes() if is_small else b""
         yield payload, None if is_small else path
         return
-    with NamedTemporaryFile(prefix="raftctl-") as kept:
+    with ExitStack() as cleanup:
         opened = nullcontext(sys.stdin.buffer) if name == "-" else path.open("rb")
         with naming_file(path), opened as stream, _saying_what_is_read(asked, name):
-            _copy(stream, kept, name)
-        kept.flush()
-        copy = Path(kept.name)
-        yield (copy.read_bytes(), None) if kept.tell() <= INLINE_BYTES else (b"", copy)
+            payload, copy = stream.read(INLINE_BYTES + 1), None
+            if len(payload) > INLINE_BYTES:
+                kept = cleanup.enter_context(tempfile.NamedTemporaryFile(prefix="raftctl-"))
+                kept.write(payload)
+                _copy(stream, kept, name)
+                kept.flush()
+                payload, copy = b"", Path(kept.name)
+        yield payload, copy
 
 
 @contextmanager

@@ -5,6 +5,9 @@ from __future__ import annotations
 import re
 from collections.abc import Iterable
 
+INLINE_BYTES = 256 * 1024
+"""The size up to which a pickled call or a standard input is in the record of its task, and not in a blob."""
+
 STDIN = "-"
 """If the standard input of a task is too large for the task's record, it is one of the task's files, with this name."""
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import concurrent.futures
 import re
+import sys
 import threading
 import traceback
 import weakref
@@ -25,7 +26,7 @@ from raftctl.client.submitter import new_request_id
 from raftctl.client.surroundings import ProgramSurroundings
 from raftctl.client.sync_client import Client
 from raftd.pb import scheduler_pb2 as pb
-from raftd.scheduler.files import SURROUNDINGS_VARIABLE
+from raftd.scheduler.files import INLINE_BYTES, SURROUNDINGS_VARIABLE
 from tests.raftctl.conftest import with_client
 from tests.raftctl.fake_server import Failure, FakeCluster
 from tests.raftctl.fake_slots import FakeSlots
@@ -130,7 +131,7 @@ def test_a_call_is_a_task_with_the_options_of_a_submission(cluster: FakeCluster,
     assert future.task_id is not None
     task = cluster.tasks[future.task_id]
     assert (task.kind, task.name, task.priority, task.retries) == ("python", "careful", 5, 2)
-    assert list(task.args) == [pickling.VERSION]
+    assert list(task.args) == [f"{sys.version_info.major}.{sys.version_info.minor}"]
 
 
 @pytest.mark.parametrize("option", ["kind", "payload", "request_id", "prioritty"])
@@ -197,7 +198,7 @@ def test_an_exception_comes_back_with_its_remote_traceback(client: Client) -> No
 
 
 def test_large_calls_and_large_results_travel_as_blobs(cluster: FakeCluster, client: Client) -> None:
-    large = b"x" * (pickling.INLINE_BYTES + 1)
+    large = b"x" * (INLINE_BYTES + 1)
     future = client.call(lambda data: data + b"!", large)
     assert future.result(DEADLINE_S) == large + b"!"
     assert future.task_id is not None
@@ -716,7 +717,7 @@ def test_a_large_call_fails_when_the_disks_are_full(cluster: FakeCluster) -> Non
     """The call must fail soon, and say why."""
     refuse(cluster, "BlobPut", Failure("disk_full", "the disk of n1 is full"))
     with Client(cluster.endpoints, timeout_s=10) as client:
-        error = client.call(len, bytes(pickling.INLINE_BYTES + 1)).exception(DEADLINE_S)
+        error = client.call(len, bytes(INLINE_BYTES + 1)).exception(DEADLINE_S)
     assert isinstance(error, errors.DiskFull)
 
 
@@ -727,7 +728,7 @@ def test_few_blobs_are_sent_at_a_time(cluster: FakeCluster, slots: FakeSlots) ->
         count = asked(cluster, "BlobPut") + calls_module.BLOBS_AT_ONCE
         for node in cluster.nodes.values():
             node.hangs.add("BlobPut")
-        client.map(len, [bytes([n]) * (pickling.INLINE_BYTES + 1) for n in range(20)])
+        client.map(len, [bytes([n]) * (INLINE_BYTES + 1) for n in range(20)])
         wait_until(lambda: asked(cluster, "BlobPut") >= count, DEADLINE_S, "the first are being sent")
         assert client.status().leader == "n1", "enough time for other transfers to start"
         assert asked(cluster, "BlobPut") == count

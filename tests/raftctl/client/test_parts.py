@@ -10,9 +10,9 @@ from functools import partial
 
 import pytest
 
-from raftctl.client import pickling
 from raftctl.client.parts import pickle_call
 from raftctl.client.sync_client import Client
+from raftd.scheduler.files import INLINE_BYTES
 from raftd.scheduler.model import MAX_FILES
 from tests.raftctl.fake_server import Failure, FakeCluster
 from tests.raftctl.fake_slots import FakeSlots
@@ -147,7 +147,7 @@ def test_equal_parts_are_in_memory_once() -> None:
 def test_the_task_of_a_large_call_is_small(argument: list[object]) -> None:
     call = pickle_call(len, (argument,), {})
     assert len(call.parts) < MAX_FILES // 2 - 20, "with the values of futures, a call has two lists of parts"
-    assert len(call.payload()) <= pickling.INLINE_BYTES
+    assert len(call.payload()) <= INLINE_BYTES
     data = b"".join(step if isinstance(step, bytes) else call.parts[step].data for step in call.steps)
     assert pickle.loads(data) == (len, (argument,), {})
 

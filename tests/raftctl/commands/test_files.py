@@ -5,16 +5,17 @@ from __future__ import annotations
 import hashlib
 import io
 import os
+import shutil
 import socket
 import subprocess
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 
-from raftctl.client.pickling import INLINE_BYTES
 from raftd.errors import ExitCode
 from raftd.pb import scheduler_pb2 as pb
-from raftd.scheduler.files import SURROUNDINGS, files_for
+from raftd.scheduler.files import INLINE_BYTES, SURROUNDINGS, files_for
 from raftd.tasks.files import files_below, pack, unpack
 from tests.raftctl.commands.conftest import Shell
 from tests.raftctl.fake_server import FakeCluster
@@ -188,6 +189,18 @@ def test_standard_input_can_have_any_size(
     assert (len(cluster.payloads["t1"]), sent(cluster, "t1")) == (INLINE_BYTES, {})
     for task_id in ("t2", "t3"):
         assert (cluster.payloads[task_id], sent(cluster, task_id)) == (b"", {"-": b"l" * (INLINE_BYTES + 1)})
+
+
+def test_a_small_standard_input_needs_no_disk(
+    shell: Shell, cluster: FakeCluster, here: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """In many containers, the directory for temporary files has less space than a large input must leave free."""
+    monkeypatch.setattr(shutil, "disk_usage", lambda _: SimpleNamespace(free=1_000_000))
+    (here / "small").write_bytes(b"s" * INLINE_BYTES)
+    with (here / "small").open("rb") as stdin:
+        monkeypatch.setattr("sys.stdin", io.TextIOWrapper(stdin))
+        assert shell("submit", "noop", "--stdin", "-").err == ""
+    assert cluster.payloads["t1"] == b"s" * INLINE_BYTES
 
 
 def test_a_program_gets_variables_and_a_directory_from_another_machine(
