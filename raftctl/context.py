@@ -14,7 +14,6 @@ A command reads the options like this::
 import os
 import re
 from copy import copy
-from dataclasses import dataclass
 from enum import StrEnum
 from functools import cache
 from pathlib import Path
@@ -22,6 +21,8 @@ from typing import Annotated, Any
 
 import typer
 import typer.main
+from msgspec import Struct
+from msgspec.structs import replace
 
 from raftctl import config
 from raftctl.durations import parse_duration_ms
@@ -62,8 +63,7 @@ class OutputFormat(StrEnum):
     NAME = "name"
 
 
-@dataclass(slots=True)
-class Invocation:
+class Invocation(Struct):
     """The global options of one command line. Those that are None were not given.
 
     Attributes:
@@ -129,6 +129,10 @@ class Invocation:
             f"this command needs a local cluster, but {_variable()} chooses the nodes of {os.environ[_variable()]}",
             f"-c NAME, or unset {_variable()}",
         )
+
+    def for_cluster(self, name: str) -> "Invocation":
+        """Return the same options for another local cluster."""
+        return replace(self, cluster=name)
 
     def for_same_cluster(self, text: str) -> str:
         """Adapt the raftctl commands that a text suggests, so that they work for the cluster of this command line.

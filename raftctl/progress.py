@@ -23,11 +23,12 @@ import weakref
 from collections.abc import Callable, Iterator, Sequence
 from typing import TYPE_CHECKING, Any, TypeVar
 
-from raftctl.client.futures import Future
 from raftctl.endpoints import count_of
 
 if TYPE_CHECKING:
     from rich.text import Text
+
+    from raftctl.client.futures import Future
 
 WIDTH = 20
 

@@ -21,7 +21,7 @@ from raftctl.client.administration import Administration
 from raftctl.client.caller import Caller
 from raftctl.client.calls import MAX_IN_FLIGHT, UNREACHABLE_TIMEOUT_S, Calls
 from raftctl.client.channel import Router, Stubs
-from raftctl.client.cluster_view import LEADER_S, ClusterView, view_cluster
+from raftctl.client.cluster_view import LEADER_S, RECENT_COUNT, ClusterView, view_cluster
 from raftctl.client.files import FileTransfers, naming_task
 from raftctl.client.follower_reads import FollowerReads
 from raftctl.client.futures import Future, completed, outcomes, settled
@@ -433,7 +433,7 @@ class AsyncClient(Caller, Administration, FileTransfers):
             if not token:
                 return
 
-    async def status(self, *, stale: bool = False, recent_count: int = 10) -> m.Status:
+    async def status(self, *, stale: bool = False, recent_count: int = RECENT_COUNT) -> m.Status:
         """Return the state of the cluster: nodes, running tasks, queue.
 
         Args:
@@ -456,7 +456,7 @@ class AsyncClient(Caller, Administration, FileTransfers):
         self,
         *,
         timeout_s: float | None = None,
-        recent_count: int = 10,
+        recent_count: int = RECENT_COUNT,
         stale: bool = False,
         leader_timeout_s: float = LEADER_S,
     ) -> ClusterView:

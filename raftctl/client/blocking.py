@@ -13,7 +13,7 @@ from raftctl.client import models as m
 from raftctl.client import nodes as n
 from raftctl.client.async_client import AsyncClient
 from raftctl.client.backups import SILENCE_S
-from raftctl.client.cluster_view import LEADER_S, ClusterView
+from raftctl.client.cluster_view import LEADER_S, RECENT_COUNT, ClusterView
 from raftctl.client.futures import Future
 from raftctl.client.history import AttemptHistory
 from raftctl.client.models import ArrayRange, BlobRef, BlobStat, Task
@@ -261,7 +261,7 @@ class BlockingCalls(ABC):
         self,
         *,
         timeout_s: float | None = None,
-        recent_count: int = 10,
+        recent_count: int = RECENT_COUNT,
         stale: bool = False,
         leader_timeout_s: float = LEADER_S,
     ) -> ClusterView:
@@ -609,7 +609,7 @@ class BlockingCalls(ABC):
         """
         return self._run(self._client.signal(task_id, name))
 
-    def status(self, *, stale: bool = False, recent_count: int = 10) -> m.Status:
+    def status(self, *, stale: bool = False, recent_count: int = RECENT_COUNT) -> m.Status:
         """Return the state of the cluster: nodes, running tasks, queue.
 
         Args:

@@ -22,7 +22,7 @@ import math
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from enum import IntEnum
-from typing import Any, NamedTuple, TypeAlias, TypeVar
+from typing import Any, TypeAlias, TypeVar
 
 from msgspec import Struct, field
 
@@ -118,19 +118,19 @@ Submitted = TypeVar("Submitted", bound="Call | Request")
 # --- actions ----------------------------------------------------------------------------------------------------------
 
 
-class Send(NamedTuple):
+class Send(Struct, frozen=True):
     """Send this message over the connection."""
 
     message: pb.RunRequest
 
 
-class Store(NamedTuple):
+class Store(Struct, frozen=True):
     """Store the blobs of a call. Then call `CallCore.on_stored`, or `CallCore.end` if that is impossible."""
 
     call: Call
 
 
-class Report(NamedTuple):
+class Report(Struct, frozen=True):
     """Note that the cluster has a call whose task did not end at once.
 
     Attributes:
@@ -141,33 +141,33 @@ class Report(NamedTuple):
     is_running: bool
 
 
-class End(NamedTuple):
+class End(Struct, frozen=True):
     """Complete the future of a call. If the result is a blob, fetch it first, and then call `CallCore.end`."""
 
     call: Call
     end: pb.TaskEnd
 
 
-class Answer(NamedTuple):
+class Answer(Struct, frozen=True):
     """Complete the future of a request, or let the future of a call fail."""
 
     submitted: Call | Request
     answer: Accepted | Exception
 
 
-class CancelTask(NamedTuple):
+class CancelTask(Struct, frozen=True):
     """Cancel the task of a call that was cancelled."""
 
     task_id: str
 
 
-class Wake(NamedTuple):
+class Wake(Struct, frozen=True):
     """Call `CallCore.send` at this time."""
 
     at_s: float
 
 
-class Leave(NamedTuple):
+class Leave(Struct, frozen=True):
     """End the connection and use another node, because this one cannot accept tasks now."""
 
     why: errors.Unavailable

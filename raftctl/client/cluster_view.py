@@ -25,6 +25,7 @@ from raftd.pb import scheduler_pb2 as pb
 
 LEADER_S = 0.3  # how long `view_cluster` waits for the election of a leader
 POLL_S = 0.05
+RECENT_COUNT = 10  # how many ended tasks a status contains, unless the caller chooses another number
 
 
 class ClusterView(Record):

@@ -121,15 +121,19 @@ def _span(idents: list[str]) -> str:
 def print_accepted(asked: Invocation, accepted: Accepted) -> None:
     """Print the ids that a submission got."""
     from raftctl.client.submitter import is_new
-    from raftctl.views import data
 
+    value = None  # only programs need it
+    if asked.machine:
+        from raftctl.views import data
+
+        value = data.accepted(accepted)
     # The client repeats a request if its answer was lost, for example during an election. Then the cluster knows the
     # id, but for the user this is a new task.
     repeated = accepted.duplicate and not is_new(accepted.request_id)
     known = " (already known; nothing new was submitted)" if repeated else ""
     output.emit(
         asked,
-        data.accepted(accepted),
+        value,
         [accepted.job_id or accepted.task_id],
         lambda: submitted_text(accepted) + known,
     )

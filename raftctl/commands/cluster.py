@@ -341,7 +341,7 @@ def down(
     chosen = cluster_names() if all_ else (asked.cluster_name(),)
     gone = []
     for one in chosen:
-        of_one = replace(asked, cluster=one)
+        of_one = asked.for_cluster(one)
         with explaining_interruption(of_one, stops=True), local_cluster(of_one) as cluster:
             if cluster.launcher.down(purge=purge):
                 gone.append(one)

@@ -53,13 +53,24 @@ def status(
 
 
 async def _look(asked: Invocation, *, stale: bool) -> "tuple[ClusterView, str]":
-    from raftctl.client.cluster_view import LEADER_S
-    from raftctl.connecting import connect
+    """Return the state of the cluster, and its name."""
+    # Not with a client: its import would take a tenth of the time of this command.
+    from raftctl.client.channel import Router
+    from raftctl.client.cluster_view import LEADER_S, RECENT_COUNT, view_cluster
+    from raftctl.connecting import find_endpoints
 
-    async with connect(asked) as client:
-        # Without --timeout, wait only briefly for a leader. If there is none, the user still wants to see a status.
-        leader_timeout_s = asked.timeout_s(LEADER_S)
-        return await client.cluster_view(stale=stale, leader_timeout_s=leader_timeout_s), client.cluster
+    endpoints = find_endpoints(asked.cluster, asked.address)
+    timeout_s = endpoints.timeout_s(asked.chosen_timeout_s())
+    # Without --timeout, wait only briefly for a leader. If there is none, the user still wants to see a status.
+    leader_timeout_s = asked.timeout_s(LEADER_S)
+    router = Router(endpoints)
+    try:
+        view = await view_cluster(
+            router, timeout_s, RECENT_COUNT, stale=stale, leader_timeout_s=leader_timeout_s
+        )
+    finally:
+        await router.close()
+    return view, endpoints.cluster
 
 
 def _print(asked: Invocation, view: "ClusterView", name: str) -> None:
