@@ -3,8 +3,11 @@
 import gc
 import importlib
 
-from raftctl import root
-from raftd.codec import mirror
+from raftctl import deferred_imports
+
+deferred_imports.install()  # before all other imports, as in the real command
+root = importlib.import_module("raftctl.root")
+mirror = importlib.import_module("raftd.codec.mirror")
 
 for module in ("plumbum", "raftctl.app", "raftctl.sdk"):
     importlib.import_module(module)

@@ -14,6 +14,7 @@ from types import SimpleNamespace
 import pytest
 
 from raftctl import app, config, context, root
+from raftctl.deferred_imports import DEFERRED
 from raftctl.errors import UsageError
 from raftd.errors import ExitCode
 from tests.raftctl.fake_server import FakeCluster
@@ -66,9 +67,12 @@ SLOW_IMPORTS = {
     "hmac",
     "multiprocessing",
     "plumbum",
+    "raftctl.client.blocking",
+    "raftctl.client.executor",
     "raftctl.cluster.faults",
     "raftctl.cluster.launcher",
     "raftctl.cluster.nodes",
+    "raftctl.views.data",
     "raftd.backup_file",
     "raftd.config",
     "rich.live",
@@ -77,14 +81,19 @@ SLOW_IMPORTS = {
 }
 """Modules that would slow down the most frequent commands. Only few other commands need them."""
 
+DEFERRED_BUT_USED = {"status": {"random"}}
+"""The deferred modules that these commands execute after all."""
+
 
 @pytest.mark.parametrize("words", [("submit", "noop"), ("run", "true"), ("status",)])
-def test_frequent_commands_import_little_and_create_few_dataclasses(
+def test_frequent_commands_import_little_and_create_no_dataclasses(
     words: tuple[str, ...], cluster: FakeCluster
 ) -> None:
     """Most of the time of a short command goes to this. Python needs up to a millisecond to create one dataclass."""
     code = """if True:
         import os, sys
+        from raftctl import deferred_imports
+        deferred_imports.install()
         from raftctl.app import run
         from raftctl.client import channel, survey
         channel.FIRST_PROBE_S = survey.NODE_ANSWERS_S = 30.0  # a busy machine must not change what is imported
@@ -98,7 +107,8 @@ def test_frequent_commands_import_little_and_create_few_dataclasses(
             and value.__module__ == module.__name__
             and isinstance(vars(value).get("__dataclass_fields__"), dict)
         }
-        print("\\n", *sys.modules, "\\n", *dataclasses, flush=True)
+        executed = [name for name, module in sys.modules.items() if type(module) is type(sys)]
+        print("\\n", *executed, "\\n", *dataclasses, flush=True)
         os._exit(code)
     """
     cluster.kinds.add("shell")
@@ -115,7 +125,9 @@ def test_frequent_commands_import_little_and_create_few_dataclasses(
     assert process.returncode == 0
     modules, dataclasses = (line.split() for line in said.splitlines()[-2:])
     assert SLOW_IMPORTS.isdisjoint(modules), SLOW_IMPORTS.intersection(modules)
-    assert len(dataclasses) <= 2, dataclasses
+    assert set(modules) & set(DEFERRED) <= DEFERRED_BUT_USED.get(words[0], set())
+    assert words[0] != "status" or "raftctl.client.async_client" not in modules
+    assert not dataclasses
 
 
 def test_every_command_has_a_help_text(
