@@ -42,3 +42,17 @@ def test_an_inner_record_is_compared_at_its_first_use_and_by_compare_all(
         compare_all()
     with pytest.raises(TypeError, match="Quorum lacks"):
         mirror.from_message(pb.StatusResponse(quorum=pb.Quorum(voters=3)))
+
+
+def test_compare_all_includes_the_fields_of_inner_records(monkeypatch: pytest.MonkeyPatch) -> None:
+    class Quorum(Struct):
+        voters: int
+        up: int
+        ok: bool
+
+    class Status(Struct):
+        quorum: Quorum
+
+    monkeypatch.setattr("raftd.codec.mirror._MIRRORS", {})
+    Mirror(Status, pb.StatusResponse, only_message=None)
+    assert compare_all() == 1 + 3
