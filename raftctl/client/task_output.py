@@ -74,8 +74,14 @@ class TaskOutput:
         failures = 0
         most_failures = CONSUME_TRIES if consume else 3 * len(self._router.addresses)
         times = RoundTimes(pause_s=LONGEST_PAUSE_S)  # long pauses, so that a node can restart meanwhile
+        # A node that is cut off answers, but cannot get the output. So try the others before the same one again.
+        tried: set[str] = set()
+        unreachable: set[str] = set()
         while True:
-            address = self._router.order()[0]
+            others = [one for one in self._router.order() if one not in tried | unreachable]
+            if not others:
+                tried.clear()
+            address = (others or self._router.order())[0]
             request = pb.LogsRequest(task_id=task_id, attempt=attempt, follow=follow, consume=consume)
             try:
                 await self._router.reach(address, times.probe_s)
@@ -89,6 +95,7 @@ class TaskOutput:
                 failures += 1
                 if not isinstance(error, errors.Unavailable) or failures > most_failures:
                     raise
+                (unreachable if isinstance(error, errors.NodeUnreachable) else tried).add(address)
             await times.pause(LONGEST_PAUSE_S)
 
     async def _read_from(

@@ -288,3 +288,21 @@ def test_a_wait_for_a_job_ends_although_some_tasks_never_had_a_record(
         assert [task.task_id for task in await waiting] == ["t1", "t2"]
 
     with_client(cluster, use)
+
+
+def test_output_comes_from_another_node_if_the_first_one_is_cut_off(
+    cluster: FakeCluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """A node that is cut off still answers the client, but cannot reach the node that has the output."""
+    monkeypatch.setattr(task_output, "LONGEST_PAUSE_S", 0.0)
+    cluster.logs["t1"] = [(False, b"one\n")]
+    cluster.nodes["n1"].always["LogsStart"] = Failure("peer_unreachable")
+    cluster.stop("n2")
+
+    async def use(client: AsyncClient) -> None:
+        assert [chunk.data async for chunk in client.logs("t1")] == [b"one\n"]
+        cluster.nodes["n3"].always["LogsStart"] = Failure("peer_unreachable")
+        with pytest.raises(errors.PeerUnreachable):
+            await anext(client.logs("t1"))
+
+    with_client(cluster, use)
