@@ -23,7 +23,7 @@ def connect(asked: Invocation, *, timeout_s: float | None = None) -> client.Asyn
     limit_s = asked.chosen_timeout_s(timeout_s)
     endpoints = find_endpoints(asked.cluster, asked.address)
     if len(endpoints.addresses) > 1:
-        # Otherwise, each command would ask the same node first, and wait for it if its machine is lost.
+        # Ask the last known leader first, so that a lost first node does not delay each command.
         endpoints = replace(endpoints, last_leader=last.noted_leader(), note_leader=last.note_leader)
     return client.AsyncClient(endpoints, timeout_s=endpoints.timeout_s(limit_s))
 

@@ -58,8 +58,8 @@ class Endpoints(Record):
         own_node: the address and the store id of the node that runs this program as a task. A task may send its token
             to this node, also if it is a worker.
         note_last: is called with the id of a task that the cluster has accepted, and its request id.
-        last_leader: the address of the node that led when an earlier command ended, which is asked first; or empty.
-        note_leader: is called with the address of the leader when the client is closed, unless it is `last_leader`.
+        last_leader: the address of the last leader that an earlier command has found, or empty. It is asked first.
+        note_leader: is called with the new value of `last_leader` when the client closes, if it has changed.
         least_timeout_s: how long to repeat requests at least if the caller chooses no timeout, because an election can
             take this long.
         join_file: the join file that contains the addresses and the token; empty if they come from elsewhere.

@@ -1,6 +1,7 @@
-"""What a command leaves for the next one: what was submitted last from this terminal, and which node led.
+"""State that commands share: the last submission of this terminal, and the last known leader.
 
-The word ``last`` of the command line means what was submitted last.
+The word ``last`` of the command line means this submission.
+
 A terminal is recognized by its session: all processes that were started in it have the same one, and each window, pane
 and ssh login has its own. A script without a terminal has a session, too. The number of a session is the pid of its
 first process. Pids are used again, so the start time of this process belongs to the key.
@@ -50,8 +51,8 @@ def noted(cluster: str) -> tuple[str, str]:
 
 
 def note_leader(address: str) -> None:
-    """Store the address of the leader. There is one file for all clusters, because it is only a hint."""
-    with contextlib.suppress(OSError, CliError):  # without the hint, the next command only takes longer
+    """Store the address of the leader, or an empty one. It is only a hint, so all clusters share one file."""
+    with contextlib.suppress(OSError, CliError):  # the hint is optional, so the command must not fail
         state_home().mkdir(mode=0o700, parents=True, exist_ok=True)
         _replace(state_home() / _LEADER, address)
 

@@ -247,7 +247,8 @@ class Router:
         """Why a node has refused an encrypted connection, or one without encryption. None if none has."""
         self._stubs: dict[str, Stubs] = {}
         self._leader: str | None = None  # the leader's address
-        self._last_leader = endpoints.last_leader  # unlike `_leader`, never a node that has only answered
+        # The last node that was named as the leader. `_leader` can also be any node that has answered.
+        self._last_leader = endpoints.last_leader
         self._noted_leader, self._note_leader = endpoints.last_leader, endpoints.note_leader
         self._found_unknown_leader = False  # whether a node that was unknown before has become the leader
         self._refreshed_at_s = time.monotonic()  # when the members were last read
@@ -316,7 +317,7 @@ class Router:
 
     def order(self) -> list[str]:
         """Return all addresses in the order in which to ask them: the leader first, nodes that did not answer last."""
-        first = self._leader or self._noted_leader
+        first = self._leader or self._last_leader
         return sorted(self._names, key=lambda address: (self._failed.get(address, 0), address != first))
 
     def another(self, address: str, given_up: Mapping[str, int] | None = None) -> str:
@@ -482,6 +483,8 @@ class Router:
         info = await self.ask(address, lambda s: s.admin.NodeInfo, NodeInfoRequest(), timeout_s)
         if info.leader_address:
             self.set_leader(info.leader, info.leader_address)
+        elif address == self._last_leader:
+            self._last_leader = ""  # it may be cut off, so the next command must not begin with it
         return info
 
     async def call(

@@ -58,3 +58,14 @@ def test_commands_work_if_the_leader_cannot_be_noted(
     (tmp_path / "raftctl" / "_leader").mkdir(parents=True)
     assert asked_by(shell, cluster, "submit", "noop") == {"n1"}
     assert [path.name for path in (tmp_path / "raftctl").glob("_leader*")] == ["_leader"]
+
+
+def test_a_node_that_knows_no_leader_is_not_asked_first_again(shell: Shell, cluster: FakeCluster) -> None:
+    """A leader that was cut off still answers with --stale, and its answers become older and older."""
+    cluster.lead("n3")
+    shell("submit", "noop")
+    cluster.lead("n1")
+    cluster.no_leader("n3")
+    del cluster.nodes["n3"].always["List"]
+    shell("task", "list", "--stale")
+    assert asked_by(shell, cluster, "task", "list", "--stale") == {"n1"}
