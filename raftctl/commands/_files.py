@@ -12,10 +12,10 @@ import tempfile
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager, nullcontext
 from fnmatch import fnmatchcase
-from itertools import islice
+from itertools import chain, islice
 from pathlib import Path
 from threading import Timer
-from typing import IO, TYPE_CHECKING, BinaryIO
+from typing import IO, TYPE_CHECKING
 
 from msgspec.structs import replace
 
@@ -27,7 +27,7 @@ from raftctl.context import Invocation
 from raftctl.endpoints import count_of
 from raftctl.errors import CliError, UsageError, naming_file
 from raftctl.output import printable
-from raftctl.reading import MAX_STREAM_BYTES
+from raftctl.reading import MAX_STREAM_BYTES, beginning, pieces
 
 if TYPE_CHECKING:
     from raftctl.client.async_client import AsyncClient
@@ -35,7 +35,6 @@ if TYPE_CHECKING:
     from raftctl.client.models import ArrayRange, Submission, Task
 
 _RETURNED = r"(?as)(last|[tj]\d+|t\d+-t?\d+)(:.+)?"
-_READ_BYTES = 1024 * 1024
 _READING_S = 2.0
 _FREE_BYTES = 1 << 30  # copies of input streams leave this much of the disk for other programs
 _SHOWN = 5
@@ -130,11 +129,12 @@ def _standard_input(asked: Invocation, name: str | None) -> Iterator[tuple[bytes
     with ExitStack() as cleanup:
         opened = nullcontext(sys.stdin.buffer) if name == "-" else path.open("rb")
         with naming_file(path), opened as stream, _saying_what_is_read(asked, name):
-            payload, copy = stream.read(INLINE_BYTES + 1), None
+            source = pieces(stream)
+            payload, copy = beginning(source, INLINE_BYTES), None
             if len(payload) > INLINE_BYTES:
                 kept = cleanup.enter_context(tempfile.NamedTemporaryFile(prefix="raftctl-"))
-                kept.write(payload)
-                _copy(stream, kept, name)
+                is_device = stat.S_ISCHR(os.fstat(stream.fileno()).st_mode)
+                _copy(chain([payload], source), kept, name, is_device=is_device)
                 kept.flush()
                 payload, copy = b"", Path(kept.name)
         yield payload, copy
@@ -154,14 +154,13 @@ def _saying_what_is_read(asked: Invocation, name: str) -> Iterator[None]:
         timer.cancel()
 
 
-def _copy(source: BinaryIO, target: IO[bytes], name: str) -> None:
+def _copy(source: Iterable[bytes], target: IO[bytes], name: str, *, is_device: bool) -> None:
     """Copy a stream. One without an end, such as ``/dev/zero`` or the output of ``yes``, must not fill the disk.
 
     Raises:
         UsageError: it is a device and has more than MAX_STREAM_BYTES, or the disk is nearly full.
     """
-    is_device = stat.S_ISCHR(os.fstat(source.fileno()).st_mode)
-    while data := source.read(_READ_BYTES):
+    for data in source:
         target.write(data)
         if is_device and target.tell() > MAX_STREAM_BYTES:
             raise UsageError(f"{name} has more than {MAX_STREAM_BYTES >> 20} MiB", "write it to a file first")

@@ -16,6 +16,7 @@ from raftctl.commands._running import run
 from raftctl.context import Invocation, invocation
 from raftctl.endpoints import count_of
 from raftctl.output import printable
+from raftctl.reading import pieces
 from raftd.errors import ExitCode
 
 if TYPE_CHECKING:
@@ -64,7 +65,7 @@ def put(
     if file == Path("-"):
         # Copy all of the input to a file first: the digest must be sent before the first byte.
         with NamedTemporaryFile(prefix="raftctl-") as kept:
-            shutil.copyfileobj(sys.stdin.buffer, kept)
+            kept.writelines(pieces(sys.stdin.buffer))
             kept.flush()
             ref = _ask(asked, lambda client: client.blob_put_file(kept.name, name=name, replicas=replicas))
     else:
