@@ -209,20 +209,27 @@ def run(arguments: Sequence[str]) -> int:
         arguments = [*arguments[1:], "--help"]
     asked = Invocation(tuple(arguments))
     try:
-        code = _invoke(arguments, asked)
-        sys.stdout.flush()
+        code = _invoke_and_report(arguments, asked)
     except KeyboardInterrupt:
         code = ExitCode.INTERRUPTED
-    except BrokenPipeError:  # the reader of stdout has closed it: `raftctl status | head -1`
-        code = ExitCode.ERROR
-    except SystemExit as left:
-        code = left.code if isinstance(left.code, int) else ExitCode.OK
-    except Exception as error:
-        code = _report(error, asked)
-        code = code if asked.failure_code is None else asked.failure_code
     if code == ExitCode.INTERRUPTED and sys.stderr.isatty():
         output.print_error("")  # the terminal has printed ^C: let the shell's prompt begin on a new line
     output.drop_unwritten()
+    return code
+
+
+def _invoke_and_report(arguments: Sequence[str], asked: Invocation) -> int:
+    """Run a command line, print its errors and return the exit code. Raises only KeyboardInterrupt."""
+    try:
+        code = _invoke(arguments, asked)
+        sys.stdout.flush()
+    except BrokenPipeError:  # the reader of stdout has closed it: `raftctl status | head -1`
+        return ExitCode.ERROR
+    except SystemExit as left:
+        return left.code if isinstance(left.code, int) else ExitCode.OK
+    except Exception as error:
+        code = _report(error, asked)
+        return code if asked.failure_code is None else asked.failure_code
     return code
 
 

@@ -251,9 +251,11 @@ def test_an_interrupted_command_exits_with_130(
         raise KeyboardInterrupt
 
     monkeypatch.setattr("raftctl.connecting.load_endpoints", interrupted)
-    code, _, err = said(capsys, "status")
-    assert code == ExitCode.INTERRUPTED
-    assert "Traceback" not in err
+    monkeypatch.setattr("raftctl.suggestions.correction", interrupted)  # while an error is reported
+    for word in ("status", "stauts"):
+        code, _, err = said(capsys, word)
+        assert code == ExitCode.INTERRUPTED
+        assert "Traceback" not in err
 
 
 @pytest.mark.parametrize(
