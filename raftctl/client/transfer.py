@@ -327,7 +327,7 @@ async def _write(call: PutCall, requests: Iterator[pb.PutRequest]) -> None:
     """Send a blob. Return early if the node has refused it: then the result of the call has the reason."""
     with contextlib.suppress(asyncio.InvalidStateError):  # the call has ended
         await call.write(next(requests))
-        if "raftd-accepted" not in dict(await call.initial_metadata()):
+        if (await call.initial_metadata()).get("raftd-accepted") is None:
             return
         for request in requests:
             await call.write(request)

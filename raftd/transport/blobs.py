@@ -125,7 +125,7 @@ class GrpcPeerBlobs:
             # A write fails if the other node has already answered.
             with suppress(asyncio.InvalidStateError):
                 await call.write(pb.PutRequest(header=header))
-                if ACCEPTED_KEY in dict(await call.initial_metadata()):
+                if (await call.initial_metadata()).get(ACCEPTED_KEY) is not None:
                     await call.write(pb.PutRequest(data=first))
                     async for frame in others:
                         self._caller.check(remote)
