@@ -2,7 +2,8 @@
 
 The nodes answer a short command in a few milliseconds, and nearly all the rest of its time goes to imports. Libraries
 import modules that such a command never uses. For example, protobuf imports its implementation in Python, although it
-uses the one in C. After `install`, ``import ssl`` only creates an empty module, and ``ssl.SSLContext`` executes it.
+uses the one in C. After `install`, ``import ssl`` only creates a placeholder, and ``ssl.SSLContext`` executes
+the module.
 
 Only the ``raftctl`` command calls `install`. A program that uses the SDK imports everything as usual. The reasons and
 the alternatives are in docs/decisions/commands.md.
@@ -13,7 +14,7 @@ from __future__ import annotations
 import sys
 from collections.abc import Callable, Mapping, Sequence
 from importlib.machinery import ModuleSpec, PathFinder, SourceFileLoader
-from threading import RLock
+from threading import Lock
 from types import ModuleType
 from typing import Any
 
@@ -46,59 +47,47 @@ DEFERRED: Mapping[str, tuple[str, ...]] = {
     "ssl": (),
     "tempfile": (),
 }
-"""The modules, each with those of its functions that are imported by name: ``from difflib import get_close_matches``.
+"""The modules to defer. Each value lists the functions that other modules import with ``from ... import``.
 
-Such a function executes its module when it is called. Every other name executes the module when it is imported. So if a
-new version of a library imports other names, a command only becomes slower.
+Such a function executes its module when it is called. Importing any other name executes the module at once. So if a new
+version of a library imports other names, a command only becomes slower.
 
-Add a module only if its import changes nothing outside of it. For example, it must not register a codec.
+Add a module only if no other code depends on a side effect of its import, such as registering a codec.
 """
 
-_lock = RLock()
+_used: set[str] = set()
+"""The modules of `DEFERRED` that are no longer deferred, because they have been used."""
+
+_lock = Lock()
 
 
-class _DeferredModule(ModuleType):
-    """A module whose code has not been executed yet."""
+class _Placeholder(ModuleType):
+    """What ``import`` returns for a deferred module. It passes each use on to the real module."""
 
     def __getattr__(self, name: str) -> Any:
-        """Execute the module and return its attribute. Python calls this only for attributes that are missing."""
-        if name != "__path__":  # `from ... import` asks for it. A package has it without being executed.
-            _execute(self)
-        return ModuleType.__getattribute__(self, name)
+        if name == "__path__":  # `from x import y` reads it, which must not execute the module
+            raise AttributeError(name)
+        return getattr(_real(self), name)
+
+    def __setattr__(self, name: str, value: Any) -> None:
+        setattr(_real(self), name, value)
 
 
-class _ExecutingModule(ModuleType):
-    """A module that one thread is executing. Other threads wait, as they do during an ordinary import."""
-
-    def __getattribute__(self, name: str) -> Any:
-        with _lock:
-            return ModuleType.__getattribute__(self, name)
-
-
-def _execute(module: ModuleType) -> None:
-    """Execute a deferred module, unless that has been done. After an error, the next use tries again."""
+def _real(placeholder: ModuleType) -> ModuleType:
+    """Import and return the real module. Raises what its import raises."""
+    name = placeholder.__name__
+    # Import outside of this lock. Python has its own locks for imports, and detects deadlocks only among these.
     with _lock:
-        if type(module) is _DeferredModule:
-            _change_class(module, _ExecutingModule)
-            try:
-                SourceFileLoader.exec_module(vars(module)["__loader__"], module)
-            except BaseException:
-                _change_class(module, _DeferredModule)
-                raise
-            _change_class(module, ModuleType)
+        _used.add(name)
+        if sys.modules.get(name) is placeholder:
+            del sys.modules[name]
+    # `importlib.import_module` would raise an error if two threads import modules that need each other.
+    return __import__(name, fromlist=["__name__"])
 
 
-def _change_class(module: ModuleType, new: type[ModuleType]) -> None:
-    module.__class__ = new
-
-
-def _deferred_function(module: ModuleType, name: str) -> Callable[..., Any]:
+def _deferred_function(placeholder: ModuleType, name: str) -> Callable[..., Any]:
     def call(*args: Any, **kwargs: Any) -> Any:
-        _execute(module)
-        function = getattr(module, name)
-        if function is call:
-            raise AttributeError(f"module {module.__name__!r} has no function {name!r}")
-        return function(*args, **kwargs)
+        return getattr(_real(placeholder), name)(*args, **kwargs)
 
     return call
 
@@ -107,16 +96,16 @@ class _DeferringLoader(SourceFileLoader):
     def exec_module(self, module: ModuleType) -> None:
         for name in DEFERRED[self.name]:
             setattr(module, name, _deferred_function(module, name))
-        _change_class(module, _DeferredModule)
+        module.__class__ = _Placeholder
 
 
 class _DeferringFinder:
     @staticmethod
     def find_spec(name: str, path: Sequence[str] | None, target: object = None) -> ModuleSpec | None:
         """Return how to import a module of `DEFERRED`. Return None for other modules, so that Python looks for them."""
-        is_deferred = name in DEFERRED and target is None  # `importlib.reload` gives a target
-        spec = PathFinder.find_spec(name, path) if is_deferred else None
-        if spec is None or type(spec.loader) is not SourceFileLoader:
+        spec = PathFinder.find_spec(name, path) if name in DEFERRED and name not in _used else None
+        # A package cannot be deferred: its placeholder would not have the modules that are imported into it.
+        if spec is None or type(spec.loader) is not SourceFileLoader or spec.loader.is_package(name):
             return None
         spec.loader = _DeferringLoader(name, spec.loader.path)
         return spec
@@ -125,8 +114,8 @@ class _DeferringFinder:
 def install() -> None:
     """Defer the modules of `DEFERRED` that are imported from now on, and import asyncio without ``ssl``.
 
-    asyncio would use ``ssl`` for each connection, to check that it is not encrypted already. Encrypted connections work
-    without this: gRPC and ``raftd.transport.tls`` encrypt them, and not asyncio.
+    Otherwise asyncio would execute ``ssl`` for its first connection, only to check the type of the socket. The
+    encryption of asyncio is then unavailable. gRPC and ``raftd.transport.tls`` do not need it.
     """
     sys.meta_path.insert(0, _DeferringFinder)
     if "ssl" not in sys.modules:

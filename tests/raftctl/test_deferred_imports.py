@@ -7,7 +7,6 @@ import subprocess
 import sys
 import threading
 from collections.abc import Callable, Iterator
-from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from types import ModuleType
 
@@ -25,6 +24,7 @@ def write(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Write]:
     monkeypatch.syspath_prepend(tmp_path)
     monkeypatch.setattr(sys, "meta_path", list(sys.meta_path))
     monkeypatch.setattr(deferred_imports, "DEFERRED", {"late": ("double",), "missing": ()})
+    monkeypatch.setattr(deferred_imports, "_used", set())
     (tmp_path / "early.py").write_text("executions = []")
     deferred_imports.install()
 
@@ -33,7 +33,7 @@ def write(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Write]:
         importlib.invalidate_caches()
 
     yield write
-    for name in ("early", "late"):
+    for name in ("early", "late", "ordinary"):
         sys.modules.pop(name, None)
 
 
@@ -48,7 +48,7 @@ def test_a_module_is_executed_once_at_its_first_use(write: Write) -> None:
     assert executions() == 0
     assert (late.answer, late.answer, hasattr(late, "question")) == (42, 42, False)
     assert executions() == 1
-    assert type(late) is ModuleType
+    assert type(__import__("late")) is ModuleType
 
 
 def test_a_listed_function_executes_its_module_only_when_it_is_called(write: Write) -> None:
@@ -60,7 +60,7 @@ def test_a_listed_function_executes_its_module_only_when_it_is_called(write: Wri
 
 def test_a_listed_function_that_does_not_exist_is_an_error(write: Write) -> None:
     write("")
-    with pytest.raises(AttributeError, match="module 'late' has no function 'double'"):
+    with pytest.raises(AttributeError, match="module 'late' has no attribute 'double'"):
         __import__("late").double()
 
 
@@ -83,33 +83,47 @@ def test_a_module_can_look_at_itself_while_it_is_executed(write: Write) -> None:
     assert (__import__("late").answer, executions()) == (42, 1)
 
 
+def waits_for_an_import(thread: threading.Thread) -> bool:
+    frame = sys._current_frames().get(thread.ident or 0)
+    return frame is not None and frame.f_code.co_qualname == "_ModuleLock.acquire"
+
+
 def test_other_threads_do_not_see_a_half_executed_module(write: Write) -> None:
     write("answer = 'half'\nearly.halfway()\nanswer = 'complete'")
-    late, asking = __import__("late"), threading.Event()
+    late, seen = __import__("late"), []
+    other = threading.Thread(target=lambda: seen.append(late.answer))
 
-    def ask() -> object:
-        asking.set()
-        return late.answer
+    def halfway() -> None:
+        other.start()
+        wait_until(lambda: bool(seen) or waits_for_an_import(other), 30, "the other thread")
 
-    def is_waiting() -> bool:
-        files = [frame.f_code.co_filename for frame in sys._current_frames().values()]
-        return asking.is_set() and deferred_imports.__file__ in files
-
-    with ThreadPoolExecutor(1) as other:
-        answers = []
-
-        def halfway() -> None:
-            answers.append(other.submit(ask))
-            wait_until(lambda: answers[0].done() or is_waiting(), 30, "the other thread")
-
-        vars(importlib.import_module("early"))["halfway"] = halfway
-        assert (late.answer, answers[0].result(), executions()) == ("complete", "complete", 1)
+    vars(importlib.import_module("early"))["halfway"] = halfway
+    assert late.answer == "complete"
+    other.join(30)
+    assert (seen, executions()) == (["complete"], 1)
 
 
-def test_reload_executes_a_module(write: Write) -> None:
-    write("answer = 42")
+def test_two_threads_whose_modules_need_each_other_do_not_hang(write: Write, tmp_path: Path) -> None:
+    (tmp_path / "ordinary.py").write_text("import early, late\nearly.halfway()\nhasattr(late, 'answer')")
+    write("import ordinary\nanswer = 42")
+    late, seen = __import__("late"), []
+    other = threading.Thread(target=lambda: seen.append(late.answer), daemon=True)
+
+    def halfway() -> None:
+        other.start()
+        wait_until(lambda: waits_for_an_import(other), 30, "the other thread")
+
+    vars(importlib.import_module("early"))["halfway"] = halfway
+    __import__("ordinary")
+    other.join(30)
+    assert (seen, executions()) == ([42], 1)
+
+
+def test_an_assignment_changes_the_real_module(write: Write) -> None:
+    write("answer = 41\ndef ask():\n    return answer")
     late = __import__("late")
-    assert (late.answer, importlib.reload(late).answer, executions()) == (42, 42, 2)
+    late.answer = 42  # type: ignore[attr-defined]  # mypy does not know this module
+    assert late.ask() == 42
 
 
 def test_all_deferred_modules_exist_and_have_their_functions() -> None:
@@ -118,8 +132,9 @@ def test_all_deferred_modules_exist_and_have_their_functions() -> None:
         from raftctl import deferred_imports
         deferred_imports.install()
         for name, functions in deferred_imports.DEFERRED.items():
+            assert not hasattr(importlib.import_module(name), "no_such_name")
             module = importlib.import_module(name)
-            assert not hasattr(module, "no_such_name") and type(module) is type(importlib), name
+            assert type(module) is type(importlib), name
             for function in functions:
                 assert getattr(module, function).__name__ == function, (name, function)
     """
