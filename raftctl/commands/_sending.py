@@ -122,7 +122,7 @@ def print_accepted(asked: Invocation, accepted: Accepted) -> None:
     """Print the ids that a submission got."""
     from raftctl.client.submitter import is_new
 
-    value = None  # only programs need it
+    value = None  # only machine-readable output needs it
     if asked.machine:
         from raftctl.views import data
 

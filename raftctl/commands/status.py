@@ -54,7 +54,7 @@ def status(
 
 async def _look(asked: Invocation, *, stale: bool) -> "tuple[ClusterView, str]":
     """Return the state of the cluster, and its name."""
-    # Not with a client: its import would take a tenth of the time of this command.
+    # Use the router directly, because importing `AsyncClient` would add a tenth to the time of this command.
     from raftctl.client.channel import Router
     from raftctl.client.cluster_view import LEADER_S, RECENT_COUNT, view_cluster
     from raftctl.connecting import find_endpoints
@@ -86,7 +86,7 @@ def _print(asked: Invocation, view: "ClusterView", name: str) -> None:
 
         return views.summary(view, name)
 
-    value = None  # only programs need it
+    value = None  # only machine-readable output needs it
     if asked.machine:
         from raftctl.views import data
 

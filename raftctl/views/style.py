@@ -99,9 +99,8 @@ class _FittingTable(Table):
 
     def __rich_console__(self, console: Console, options: ConsoleOptions) -> RenderResult:
         self.expand = False
-        if (
-            self._widest() > options.max_width
-        ):  # only then, because rich needs ten times as long to measure a table
+        # Measure only a table that may be too wide, because this takes much longer than `_widest`.
+        if self._widest() > options.max_width:
             natural = self.__rich_measure__(console, options.update_width(_UNLIMITED)).maximum
             self.expand = natural > options.max_width
         title, self.title = self.title, None
@@ -110,7 +109,7 @@ class _FittingTable(Table):
         self.title = title
 
     def _widest(self) -> int:
-        """Return a number of columns that is certainly enough for the table."""
+        """Return an upper bound for the width of the table, in characters."""
 
         def width(cell: RenderableType) -> int:
             return cell_len(printable(str(cell))) if isinstance(cell, str | Text) else _UNLIMITED

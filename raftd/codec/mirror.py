@@ -214,14 +214,15 @@ def _converter_of_field(field: _Field, names: dict[str, Any], *, encodes: bool) 
     Most inner messages are absent from the few messages that a short command converts.
 
     Args:
-        names: the global names of the function that calls the converter. The compiled one replaces it there.
+        names: the global names of the function that calls the converter. At its first use, the converter replaces
+            itself there with the compiled converter.
     """
     if field.counterpart.message_type is None:
         return _converter(field.type, field.counterpart, encodes=encodes)
 
     def first_use(value: Any) -> Any:
         convert = _converter(field.type, field.counterpart, encodes=encodes)
-        assert convert is not None, "a message is never the same value as a record"
+        assert convert is not None, "a message always needs a converter"
         names[f"convert_{field.name}"] = convert
         return convert(value)
 

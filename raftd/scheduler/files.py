@@ -6,7 +6,7 @@ import re
 from collections.abc import Iterable
 
 INLINE_BYTES = 256 * 1024
-"""The size up to which a pickled call or a standard input is in the record of its task, and not in a blob."""
+"""A pickled call or standard input up to this size is stored in the task's record. A larger one is a blob."""
 
 STDIN = "-"
 """If the standard input of a task is too large for the task's record, it is one of the task's files, with this name."""
