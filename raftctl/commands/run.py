@@ -79,7 +79,14 @@ def run(
     # A terminal counts as empty input.
     if options.stdin is None and options.each_line != "-" and not sys.stdin.isatty():
         options = replace(options, stdin="-")
-    submission = new_submission(asked, options, "shell", _words(program, args or []))
+    in_shell = _is_command_line(program, args or [])
+    submission = new_submission(
+        asked, options, "shell", ["sh", "-c", program] if in_shell else [program, *(args or ())]
+    )
+    if in_shell:
+        from raftctl.commands._shell_values import shell_words
+
+        submission = replace(submission, args=shell_words(program, submission.array))
     if sys.stdout.isatty():
         # The program writes to a pipe. Python would keep its output until it has 8 KiB, and a user would see nothing.
         submission = replace(submission, env={"PYTHONUNBUFFERED": "1", **submission.env})
@@ -95,11 +102,11 @@ def run(
         raise typer.Exit(status)
 
 
-def _words(program: str, args: list[str]) -> list[str]:
-    """Return the program and its arguments. A whole command line in quotes runs in a shell, as with ssh."""
+def _is_command_line(program: str, args: list[str]) -> bool:
+    """Return whether PROGRAM is a whole command line in quotes. It runs in a shell then, as with ssh."""
     if not any(map(str.isspace, program)) or os.path.exists(program):
-        return [program, *args]
+        return False
     if args:
         meant = command_line(["run", *(as_program([program]) or program.split()), *args])
         raise UsageError(f"there is no program {program!r}", meant)
-    return ["sh", "-c", program]
+    return True
