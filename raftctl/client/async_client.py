@@ -605,6 +605,18 @@ class AsyncClient(Caller, Administration, FileTransfers):
         """
         return self._output.read(task_id, attempt, follow=follow, consume=consume)
 
+    async def release_output(self, task_id: str, attempt: int) -> None:
+        """Tell the node of an attempt that this program will not read the rest of its complete output.
+
+        Otherwise, a task with much output waits up to 10 minutes for the program that called `logs` with `consume`.
+
+        Args:
+            task_id: such as ``t17``.
+            attempt: the number of the attempt, from 1 on.
+        """
+        request = pb.ConfirmOutputRequest(task_id=task_id, attempt=attempt, release=True)
+        await self._call(lambda s: s.scheduler.ConfirmOutput, request)
+
     # --- calls of functions -------------------------------------------------------------------------------------------
 
     async def gather(

@@ -454,6 +454,17 @@ class BlockingCalls(ABC):
             self._client.read_log(node, entry_count=entry_count, only_terms=only_terms, timeout_s=timeout_s)
         )
 
+    def release_output(self, task_id: str, attempt: int) -> None:
+        """Tell the node of an attempt that this program will not read the rest of its complete output.
+
+        Otherwise, a task with much output waits up to 10 minutes for the program that called `logs` with `consume`.
+
+        Args:
+            task_id: such as ``t17``.
+            attempt: the number of the attempt, from 1 on.
+        """
+        return self._run(self._client.release_output(task_id, attempt))
+
     def remove_member(self, name: str, *, force: bool = False, timeout_s: float | None = None) -> int:
         """Remove a member. Return the index of this change in the log.
 

@@ -28,6 +28,12 @@ _FIRST_PAUSE_S, _LONGEST_PAUSE_S = 0.02, 0.5
 _WAITING_S = 2.0
 """After this time, a message says why a task has not started yet."""
 
+_RELEASE_S = 1.0
+"""How long a command that ends early tries to tell the node that it reads no more output."""
+
+_INTERRUPTED_S = 2.0
+"""After this time without a connection, a message says so. If one node is lost, another one answers sooner."""
+
 
 class TaskWatch:
     """The latest record of a task, which `watching` keeps up to date."""
@@ -71,15 +77,18 @@ class TaskWatch:
 
 @asynccontextmanager
 async def watching(asked: Invocation, client: AsyncClient, task_id: str) -> AsyncIterator[TaskWatch]:
-    """Watch a task until the block ends. If the connection to the cluster is lost, say so and try again."""
+    """Watch a task until the block ends. If the connection to the cluster is lost, try again."""
     watch = TaskWatch(await client.task(task_id))
+    loop, later = asyncio.get_running_loop(), contextlib.ExitStack()
 
     async def receive() -> None:
         changes = client.watch(from_index=watch.task.changed_index + 1, task_id=task_id)
         async with aclosing(changes) as batches:
             async for batch in batches:
+                later.close()  # cancels the message about the last interruption
                 if batch.interruption is not None:
-                    output.say(asked, f"{batch.interruption}: trying again; {task_id} is not affected")
+                    text = f"{batch.interruption}: trying again; {task_id} is still in the cluster"
+                    later.callback(loop.call_later(_INTERRUPTED_S, output.say, asked, text).cancel)
                 for change in batch.changes:
                     if change.task is not None:
                         watch.update(change.task)
@@ -88,10 +97,11 @@ async def watching(asked: Invocation, client: AsyncClient, task_id: str) -> Asyn
                         watch.update(await client.task(task_id))
                         break
 
-    async with task_group() as group:
-        receiving = group.create_task(receive())
-        yield watch
-        receiving.cancel()
+    with later:
+        async with task_group() as group:
+            receiving = group.create_task(receive())
+            yield watch
+            receiving.cancel()
 
 
 async def follow_several(
@@ -139,8 +149,20 @@ async def follow_task(
         if transcript is not None:
             transcript.begin_attempt()
         shown = attempt.number
-        await follow_attempt(asked, client, watch, shown, tail=tail, transcript=transcript)
+        try:
+            await follow_attempt(asked, client, watch, shown, tail=tail, transcript=transcript)
+        except BaseException:  # also after a signal, or if the reader of stdout has ended
+            if transcript is not None:
+                await _release(client, task.task_id, shown)
+            raise
         tail = None
+
+
+async def _release(client: AsyncClient, task_id: str, attempt: int) -> None:
+    """Let the program go on without this command. If the node cannot be told, it notices this later."""
+    with contextlib.suppress(errors.RaftdError, TimeoutError):
+        async with asyncio.timeout(_RELEASE_S):
+            await client.release_output(task_id, attempt)
 
 
 def _next_attempt(task: Task, shown: int) -> Attempt | None:

@@ -236,6 +236,10 @@ class Executor:
         """See ``logs.LogStore.confirm``."""
         self.logs.confirm(task_id, attempt, {STDOUT: stdout_bytes, STDERR: stderr_bytes})
 
+    def release_output(self, task_id: int, attempt: int) -> None:
+        """See ``logs.LogStore.release``."""
+        self.logs.release(task_id, attempt)
+
     def find_running(self, token: FencingToken) -> RunningAttempt | None:
         """Return the running attempt with this token, or None."""
         return next((attempt for attempt in self.running() if attempt.token == token), None)

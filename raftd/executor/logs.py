@@ -342,8 +342,8 @@ class CompleteOutput(AttemptOutput):
     What the client has not confirmed stays on disk, also after the attempt has ended. If it reaches a limit, the
     program waits for the client, as with a pipe.
 
-    The client is gone if it has not read for ``CLIENT_TIMEOUT_S``. Then the program does not wait any more, and only
-    the beginning and the end are kept. If the client comes back, everything from then on is kept again.
+    The client is gone if it says so, or has not read for ``CLIENT_TIMEOUT_S``. Then the program does not wait any more,
+    and only the beginning and the end are kept. If the client comes back, everything from then on is kept again.
 
     Args:
         found: the output that an earlier run of this node has left; the attempt has ended with that run.
@@ -634,6 +634,12 @@ class LogStore:
         output = self._running.get((task_id, attempt))
         if output is not None:
             output.confirm(positions)
+
+    def release(self, task_id: int, attempt: int) -> None:
+        """Stop waiting for the client of a complete output, because it has said that it reads no more. Idempotent."""
+        output = self._running.get((task_id, attempt))
+        if isinstance(output, CompleteOutput):
+            output.give_up()
 
     def disk_is_nearly_full(self) -> bool:
         """Return whether the rest of the disk is needed for other things, such as the log."""

@@ -2699,11 +2699,14 @@ class ConfirmOutputRequest(_message.Message):
     ATTEMPT_FIELD_NUMBER: _builtins.int
     STDOUT_BYTES_FIELD_NUMBER: _builtins.int
     STDERR_BYTES_FIELD_NUMBER: _builtins.int
+    RELEASE_FIELD_NUMBER: _builtins.int
     task_id: _builtins.str
     attempt: _builtins.int
     stdout_bytes: _builtins.int
     """the client has everything before this position"""
     stderr_bytes: _builtins.int
+    release: _builtins.bool
+    """the client reads no more, so the program must not wait for it; the positions are ignored"""
     def __init__(
         self,
         *,
@@ -2711,10 +2714,11 @@ class ConfirmOutputRequest(_message.Message):
         attempt: _builtins.int = ...,
         stdout_bytes: _builtins.int = ...,
         stderr_bytes: _builtins.int = ...,
+        release: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["attempt", b"attempt", "stderr_bytes", b"stderr_bytes", "stdout_bytes", b"stdout_bytes", "task_id", b"task_id"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["attempt", b"attempt", "release", b"release", "stderr_bytes", b"stderr_bytes", "stdout_bytes", b"stdout_bytes", "task_id", b"task_id"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

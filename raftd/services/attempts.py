@@ -44,6 +44,10 @@ class OwnAttempts(Protocol):
         """Record up to which positions a client has the output of an attempt."""
         ...
 
+    def release_output(self, task_id: int, attempt: int) -> None:
+        """Stop keeping the complete output of an attempt for its client."""
+        ...
+
 
 class AttemptRouter:
     """Passes calls about an attempt on to the node that runs it. Only members have this.
@@ -162,11 +166,14 @@ class AttemptCalls:
     async def ConfirmOutput(
         self, request: pb.ConfirmOutputRequest, context: Context
     ) -> pb.ConfirmOutputResponse:
-        """Record how much of its complete output a client has."""
+        """Record how much of its complete output a client has, or that it needs no more."""
         if self._router is not None and (answer := await self._router.confirm(request, context)) is not None:
             return pb.ConfirmOutputResponse.FromString(answer)
         task_id = parse_id(request.task_id, "t")
-        self._own.confirm_output(task_id, request.attempt, request.stdout_bytes, request.stderr_bytes)
+        if request.release:
+            self._own.release_output(task_id, request.attempt)
+        else:
+            self._own.confirm_output(task_id, request.attempt, request.stdout_bytes, request.stderr_bytes)
         return pb.ConfirmOutputResponse()
 
 

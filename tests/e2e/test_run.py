@@ -109,6 +109,8 @@ def test_interrupts_reach_the_program(three: Cluster) -> None:
 def test_the_program_goes_on_without_its_command(three: Cluster, tmp_path: Path) -> None:
     """The program waits for a file, and the file is created only when the command has ended."""
     script = f"echo ready; until [ -e {tmp_path}/go ]; do sleep 0.1; done; echo done"
+    # A node keeps at most 256 MiB for a client. It must know that the client is gone, or this program would wait.
+    talkative = f"{script}; head -c 300000000 /dev/zero >&2"
     terminated = start(three, "sh", "-c", script)
     task_id = three.task("last")["task_id"]
     terminated.send_signal(signal.SIGTERM)
@@ -121,7 +123,7 @@ def test_the_program_goes_on_without_its_command(three: Cluster, tmp_path: Path)
     pid, terminal = pty.fork()
     if pid == 0:
         os.chdir(three.home)
-        os.execve(sys.executable, [*RUN, "sh", "-c", script], three.environment)
+        os.execve(sys.executable, [*RUN, "sh", "-c", talkative], three.environment)
     assert os.read(terminal, 100) == b"ready\r\n"
     os.close(terminal)
     assert os.waitstatus_to_exitcode(os.waitpid(pid, 0)[1]) == 129

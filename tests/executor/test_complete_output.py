@@ -148,6 +148,17 @@ async def test_a_program_does_not_wait_for_a_client_that_never_comes(disk: Disk)
         assert data.endswith(100 * LINE), "nothing is left out while the client reads"
 
 
+async def test_a_program_does_not_wait_for_a_client_that_has_left(disk: Disk) -> None:
+    store = disk.store()
+    output = store.begin(1, 1, complete=True)
+    output.write("stdout", UNREAD // 100 * LINE)
+    with store.open(1, 1).reading():  # the node may notice the end of this call later
+        assert disk.must_wait(output)
+        store.release(1, 1)
+    assert not disk.must_wait(output)
+    assert read(store.open(1, 1))[1] > 0, "only the beginning and the end are kept"
+
+
 async def test_a_client_that_reads_slowly_is_not_given_up(disk: Disk) -> None:
     store = disk.store(client_timeout_s=0)
     output, other = store.begin(1, 1, complete=True), store.begin(2, 1, complete=True)

@@ -52,6 +52,9 @@ class RecordedAttempts:
     def confirm_output(self, task_id: int, attempt: int, stdout_bytes: int, stderr_bytes: int) -> None:
         self.calls.append((task_id, attempt, stdout_bytes, stderr_bytes))
 
+    def release_output(self, task_id: int, attempt: int) -> None:
+        self.calls.append((task_id, attempt))
+
 
 @dataclass
 class ServedMember:

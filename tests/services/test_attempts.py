@@ -36,8 +36,11 @@ def test_signals_and_confirmations_reach_the_node_that_runs_the_task(tmp_path: P
                 await asked.stub.ConfirmOutput(
                     pb.ConfirmOutputRequest(task_id=task_id, attempt=1, stdout_bytes=7), timeout=30
                 )
+                await asked.stub.ConfirmOutput(
+                    pb.ConfirmOutputRequest(task_id=task_id, attempt=1, release=True), timeout=30
+                )
             assert leader.attempts.calls == []
-            assert other.attempts.calls == 2 * [(1, "INT"), (1, 1, 7, 0)]
+            assert other.attempts.calls == 2 * [(1, "INT"), (1, 1, 7, 0), (1, 1)]
             (reply,) = await submit(leader, a_task("b"))  # the only slot is occupied
             for unknown, code in ((reply.accepted.task_id, "not_running"), ("t999", "task_not_found")):
                 call = leader.stub.Signal(pb.SignalRequest(task_id=unknown, signal="INT"), timeout=30)

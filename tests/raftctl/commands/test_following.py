@@ -32,6 +32,10 @@ class ClientWithOutput:
     def __init__(self, *answers: tuple[bytes | Exception | None, Task]) -> None:
         self.watch = TaskWatch(running())
         self._answers = list(answers)
+        self.released: list[int] = []
+
+    async def release_output(self, task_id: str, attempt: int) -> None:
+        self.released.append(attempt)
 
     async def logs(self, task_id: str, *, attempt: int, **_: bool) -> AsyncGenerator[LogChunk, None]:
         found, changed = self._answers.pop(0)
@@ -67,6 +71,14 @@ def test_output_is_requested_again_if_the_program_ended_after_a_request_that_was
     too_early = errors.LogsGone("attempt 1 of t1 has not begun yet")
     assert follow(ClientWithOutput((too_early, ended()), (b"done", ended()))) == ended()
     assert capfdbinary.readouterr() == (b"done", b"")
+
+
+def test_a_command_that_ends_early_lets_the_program_go_on(capfdbinary: pytest.CaptureFixture[bytes]) -> None:
+    lost = attempt(1, "n2", LOST)
+    client = ClientWithOutput((b"one", running()), (None, running(lost)), (b"two", running(lost)))
+    with pytest.raises(OutputDiffers):
+        follow(client)
+    assert client.released == [2]
 
 
 def test_a_lost_node_is_not_waited_for(capfdbinary: pytest.CaptureFixture[bytes]) -> None:
