@@ -129,7 +129,8 @@ def test_the_program_goes_on_without_its_command(three: Cluster, tmp_path: Path)
     assert os.waitstatus_to_exitcode(os.waitpid(pid, 0)[1]) == 129
 
     (tmp_path / "go").touch()
-    for one in (task_id, three.task("last")["task_id"]):
+    # Not `last`: the closed terminal has its own.
+    for one in (task_id, three.run("task", "list", "-q", "--limit", "1").stdout.strip()):
         assert three.run("logs", "-f", one).stdout == "ready\ndone\n"
 
 
