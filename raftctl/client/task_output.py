@@ -9,8 +9,9 @@ from msgspec.structs import replace
 
 from raftctl.client import errors, wire
 from raftctl.client.channel import LONGEST_PAUSE_S, RoundTimes, Router
-from raftctl.client.models import LogChunk, OutputStream
+from raftctl.client.models import LogChunk, OutputStream, Task, TaskState
 from raftd.pb import scheduler_pb2 as pb
+from raftd.scheduler.files import STDOUT_RESULT_BYTES
 
 CONFIRM_BYTES = 4 * 1024 * 1024
 """After this many bytes, a program that reads a complete output confirms them. Its node then deletes them."""
@@ -25,6 +26,14 @@ QUIET_S = 60.0
 
 CONSUME_TRIES = 120
 """How often to connect again, with pauses of 0.5 s, before a program loses a complete output."""
+
+
+def stdout_in_record(task: Task) -> bytes | None:
+    """Return all of a program's stdout if the record of its task has it. The record survives the loss of the node."""
+    if task.kind != "shell" or task.state is not TaskState.SUCCEEDED:
+        return None
+    stdout = b"" if task.result is None else task.result.inline
+    return stdout if stdout is not None and len(stdout) < STDOUT_RESULT_BYTES else None
 
 
 class Seen:

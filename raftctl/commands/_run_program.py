@@ -102,6 +102,8 @@ async def _follow(asked: Invocation, client: AsyncClient, task_id: str, signals:
 
         output.print_error(ending(task), title="error:")
     transcript.check_end(task)
+    if task.output_files:
+        output.say(asked, f"to get its files: raftctl result {task_id} --into DIR")
     return status
 
 

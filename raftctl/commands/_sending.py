@@ -64,8 +64,11 @@ async def acknowledged(asked: Invocation, client: AsyncClient, submission: Submi
         ) from error
 
 
-async def submit_many(asked: Invocation, submissions: list[Submission], request_id: str) -> None:
-    """Submit several tasks. Print the accepted ones before any error, so that the user does not submit them again."""
+async def submit_many(asked: Invocation, submissions: list[Submission], request_id: str) -> list[str]:
+    """Submit several tasks and arrays, and return the ids of these tasks and jobs.
+
+    Print the accepted ones before any error, so that the user does not submit them again.
+    """
     from raftctl.client import errors
     from raftctl.client.models import Accepted
     from raftctl.client.submitter import in_batches
@@ -111,6 +114,7 @@ async def submit_many(asked: Invocation, submissions: list[Submission], request_
             getattr(refused[0], "try_", ""),
             getattr(refused[0], "exit_code", ExitCode.ERROR),
         )
+    return idents
 
 
 def _span(idents: list[str]) -> str:

@@ -1,8 +1,9 @@
-"""``raftctl submit --wait`` and ``--follow``: submit, then wait until the tasks have ended."""
+"""Waits until tasks have ended: for ``raftctl submit --wait``, ``submit --follow`` and ``task wait``."""
 
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Sequence
 from typing import TYPE_CHECKING
 
 import typer
@@ -23,7 +24,7 @@ from raftctl.commands._submitted import (
 )
 from raftctl.context import Invocation
 from raftctl.endpoints import count_of
-from raftctl.errors import UsageError
+from raftctl.errors import CliError, UsageError
 from raftd.errors import ExitCode, RaftdError
 
 if TYPE_CHECKING:
@@ -37,6 +38,7 @@ class _Waited(Struct):
     accepted: Accepted | None = None
     task: Task | None = None
     job: Job | None = None
+    incomplete: Sequence[str] = ()  # tasks of the job whose stdout was not printed completely
 
     @property
     def ident(self) -> str:
@@ -79,8 +81,49 @@ def submit_and_wait(
     finally:
         if waited.accepted is not None and asked.machine:
             _print_waited(asked, waited)
+    if waited.incomplete:
+        first, *others = waited.incomplete
+        tasks = f"{first} and {count_of(len(others), 'other task')}" if others else first
+        raise CliError(
+            f"a part of the stdout of {tasks} is missing",
+            "let each task write its output to a file, or run one program at a time",
+        )
     if not waited.succeeded:
         raise typer.Exit(ExitCode.TASK_FAILED)
+
+
+def wait_for(asked: Invocation, words: Sequence[str]) -> list[Task]:
+    """Wait until the tasks and jobs that these words name have ended. Print how each task ends, and return them."""
+    from raftctl.commands._ids import named_tasks
+    from raftctl.commands._progress import showing_tasks
+    from raftctl.connecting import connect
+    from raftctl.views.tasks import ending
+
+    awaited: list[str] = []
+
+    async def wait() -> list[Task]:
+        async with connect(asked) as client:
+            awaited.extend(await named_tasks(client, words))
+            async with showing_tasks(asked, client, awaited) as count:
+
+                def ended(task: Task) -> None:
+                    count(task)
+                    if not asked.machine and not asked.quiet:
+                        output.show(ending(task))
+
+                return await client.wait(
+                    awaited,
+                    timeout_s=only_timeout_s(asked),
+                    on_ended=ended,
+                    on_interruption=lambda why: output.say(asked, f"{why}: connecting to another node"),
+                )
+
+    try:
+        return run(wait())
+    except KeyboardInterrupt:
+        if awaited:
+            say_continues(asked, tuple(awaited))
+        raise
 
 
 def _cancel(asked: Invocation, ident: str) -> None:
@@ -148,7 +191,9 @@ async def _follow(asked: Invocation, client: AsyncClient, waited: _Waited, timeo
     try:
         async with asyncio.timeout(timeout_s):
             if waited.accepted is not None and waited.accepted.job_id:
-                waited.job = await follow_job(asked, client, ident, waited.accepted.task_ids)
+                waited.job, waited.incomplete = await follow_job(
+                    asked, client, ident, waited.accepted.task_ids
+                )
             else:
                 transcript = Transcript(ident)
                 async with watching(asked, client, ident) as watch:

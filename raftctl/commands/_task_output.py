@@ -14,6 +14,7 @@ from msgspec.structs import replace
 
 from raftctl import output
 from raftctl.client.models import Job, LogChunk, OutputStream, Task, TaskState
+from raftctl.client.task_output import stdout_in_record
 from raftctl.commands._progress import showing_job
 from raftctl.commands._running import task_group
 from raftctl.context import Invocation
@@ -79,8 +80,8 @@ async def print_output(
     *,
     heading: str = "",
     tail: int | None = None,
-) -> None:
-    """Print what a task has written so far.
+) -> bool:
+    """Print what a task has written so far. Return whether the node has kept all of its stdout.
 
     Args:
         attempt: the number of an attempt; 0 for the last one.
@@ -97,6 +98,7 @@ async def print_output(
     writer.end_line()
     if superseded := max((chunk.attempt for chunk in chunks if chunk.superseded), default=0):
         output.say(asked, f"note: attempt {superseded} is not the current one: the task was started again")
+    return not any(chunk.left_out_bytes and chunk.stream is OutputStream.STDOUT for chunk in chunks)
 
 
 async def print_several(
@@ -126,30 +128,57 @@ async def print_several(
 
 async def print_with_reason(
     asked: Invocation, client: AsyncClient, task: Task, attempt: int = 0, tail: int | None = None
-) -> None:
-    """Print the output of a task below a heading, and why it failed or was cancelled."""
+) -> bool:
+    """Print the output of a task below a heading, and why it failed or was cancelled.
+
+    Returns:
+        Whether nothing of its stdout is missing.
+    """
+    is_complete = True
     if task.attempts:
-        heading = f"==> {task.task_id} {printable(task.title)} <=="
+        # If stdout goes to a file, the terminal would show nothing but headings.
+        is_alone = task.state is TaskState.SUCCEEDED and sys.stderr.isatty() and not sys.stdout.isatty()
+        heading = "" if is_alone else f"==> {task.task_id} {printable(task.title)} <=="
         try:
-            await print_output(asked, client, task.task_id, attempt, heading=heading, tail=tail)
+            is_complete = await print_output(asked, client, task.task_id, attempt, heading=heading, tail=tail)
         except RaftdError as error:
-            output.say(asked, f"the output of {task.task_id} cannot be read: {error.message}")
+            stdout = None if attempt or tail is not None else stdout_in_record(task)
+            is_complete = stdout is not None
+            missing = "stderr" if is_complete else "output"
+            output.say(asked, f"the {missing} of {task.task_id} cannot be read: {error.message}")
+            output.write_output(stdout or b"")
     if task.state in (TaskState.FAILED, TaskState.CANCELLED):
         from raftctl.views.tasks import ending
 
         output.say(asked, ending(task))
+    return is_complete
 
 
-async def follow_job(asked: Invocation, client: AsyncClient, job_id: str, task_ids: Sequence[str]) -> Job:
-    """Print the output of each task of a job when the task ends. Return the job when all its tasks have ended."""
+async def follow_job(
+    asked: Invocation, client: AsyncClient, job_id: str, task_ids: Sequence[str]
+) -> tuple[Job, list[str]]:
+    """Print the output of each task of a job when the task ends, until all have ended.
+
+    Returns:
+        The job, and the ids of the tasks that have succeeded but whose stdout was not printed completely.
+    """
     ended: asyncio.Queue[Task | None] = asyncio.Queue()
+    incomplete: list[str] = []
 
     async def print_all() -> None:
+        reasons: set[str] = (
+            set()
+        )  # why tasks have ended without an attempt: thousands can have the same reason
         while (task := await ended.get()) is not None:
-            await print_with_reason(asked, client, task)
+            if not task.attempts:
+                if task.reason in reasons:
+                    continue
+                reasons.add(task.reason)
+            if not await print_with_reason(asked, client, task) and task.state is TaskState.SUCCEEDED:
+                incomplete.append(task.task_id)
 
     async with showing_job(asked, client, job_id), task_group() as group:
         group.create_task(print_all())
         await client.wait(task_ids, job_id=job_id, on_ended=ended.put_nowait)
         ended.put_nowait(None)
-    return await client.job(job_id)
+    return await client.job(job_id), incomplete

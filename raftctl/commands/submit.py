@@ -17,6 +17,7 @@ from raftctl.errors import UsageError
 from raftctl.other_tools import as_program
 from raftctl.parsing import command_line
 from raftctl.suggestions import with_separator
+from raftd.errors import ExitCode
 
 app = typer.Typer(add_completion=False)
 
@@ -160,7 +161,7 @@ def _submit_file(asked: Invocation, path: str, request_id: str, *, wait: bool) -
     """
     from raftctl.client.models import Graph
     from raftctl.commands._submission_file import from_file
-    from raftctl.commands._submit_wait import submit_and_wait
+    from raftctl.commands._submit_wait import submit_and_wait, wait_for
 
     found = from_file(path)
     if isinstance(found, Graph):
@@ -175,12 +176,9 @@ def _submit_file(asked: Invocation, path: str, request_id: str, *, wait: bool) -
         one if one.request_id else replace(one, request_id=name)
         for one, name in zip(found, names, strict=True)
     ]
-    if wait:
-        if len(submissions) > 1:
-            raise UsageError(
-                "--wait cannot be used with a file of several submissions",
-                "without --wait, then raftctl task wait ID...",
-            )
+    if wait and len(submissions) == 1:
         submit_and_wait(asked, submissions[0])
         return
-    run(submit_many(asked, submissions, request_id))
+    ids = run(submit_many(asked, submissions, request_id))
+    if wait and any(task.state != "succeeded" for task in wait_for(asked, ids)):
+        raise typer.Exit(ExitCode.TASK_FAILED)

@@ -16,9 +16,9 @@ import typer
 from raftctl import output
 from raftctl.client.pickling import load_plain
 from raftctl.commands._affected import cancel_all, cancel_everything, show_affected
-from raftctl.commands._ids import named_job, named_tasks, named_work
-from raftctl.commands._running import only_timeout_s, run
-from raftctl.commands._submitted import say_continues, submitted_text
+from raftctl.commands._ids import LAST, named_job, named_tasks, named_work
+from raftctl.commands._running import run
+from raftctl.commands._submitted import submitted_text
 from raftctl.context import Invocation, OutputFormat, invocation
 from raftctl.endpoints import count_of
 from raftctl.errors import CliError, UsageError, naming_file
@@ -200,43 +200,16 @@ def wait(ctx: typer.Context, ids: Ids) -> None:
       raftctl task wait last
       raftctl task wait t3-t9 --timeout 10m
     """
+    from raftctl.commands._submit_wait import wait_for
+    from raftctl.views import data
+
     asked = invocation(ctx)
-    awaited: list[str] = []
-    try:
-        tasks = run(_wait(asked, ids, awaited))
-    except KeyboardInterrupt:
-        if awaited:
-            say_continues(asked, tuple(awaited))
-        raise
+    tasks = wait_for(asked, ids)
+    if asked.machine:
+        names = [task.task_id for task in tasks]
+        output.emit(asked, _one_or_all([data.task(task) for task in tasks]), names, lambda: "")
     if any(task.state != "succeeded" for task in tasks):
         raise typer.Exit(ExitCode.TASK_FAILED)
-
-
-async def _wait(asked: Invocation, words: list[str], awaited: list[str]) -> list[Task]:
-    """Wait for the tasks that these words name. Add their ids to `awaited` first, for a message after Ctrl-C."""
-    from raftctl.commands._progress import showing_tasks
-    from raftctl.connecting import connect
-    from raftctl.views import data
-    from raftctl.views import tasks as view
-
-    async with connect(asked) as client:
-        awaited += await named_tasks(client, words)
-        async with showing_tasks(asked, client, awaited) as count:
-
-            def ended(task: Task) -> None:
-                count(task)
-                if not asked.machine and not asked.quiet:
-                    output.show(view.ending(task))
-
-            tasks = await client.wait(
-                awaited,
-                timeout_s=only_timeout_s(asked),
-                on_ended=ended,
-                on_interruption=lambda why: output.say(asked, f"{why}: connecting to another node"),
-            )
-    if asked.machine:
-        output.emit(asked, _one_or_all([data.task(task) for task in tasks]), awaited, lambda: "")
-    return tasks
 
 
 @app.command()
@@ -495,7 +468,10 @@ async def _purge(asked: Invocation, words: list[str], age_ms: int | None, states
 @app.command()
 def logs(
     ctx: typer.Context,
-    ids: Ids,
+    ids: Annotated[
+        list[str] | None,
+        typer.Argument(metavar="ID", help="Tasks: t17, t3-t9, or all of a job: j3. [default: last]"),
+    ] = None,
     follow: Annotated[bool, typer.Option("--follow", "-f", help="Continue until the task ends.")] = False,
     attempt: Annotated[
         int, typer.Option("--attempt", metavar="N", min=0, help="Number of the attempt; 0: the last one.")
@@ -519,7 +495,7 @@ def logs(
         raise UsageError(
             "--failed cannot be combined with --follow or --attempt", "raftctl logs last --failed"
         )
-    run(_logs(invocation(ctx), ids, attempt, tail, follow=follow, failed=failed))
+    run(_logs(invocation(ctx), ids or [LAST], attempt, tail, follow=follow, failed=failed))
 
 
 async def _logs(
@@ -547,6 +523,7 @@ def cancel(
         list[str] | None, typer.Argument(metavar="ID", help="Tasks and jobs: t17, t3-t9, j3, last, or all.")
     ] = None,
     mine: Annotated[bool, typer.Option("--mine", help="Cancel everything that you have submitted.")] = False,
+    all_: Annotated[bool, typer.Option("--all", help="The same as the ID all.")] = False,
 ) -> None:
     """Cancel tasks and jobs.
 
@@ -557,12 +534,12 @@ def cancel(
       raftctl task cancel t3-t9 j1
       raftctl task cancel --mine
     """
-    if mine == bool(ids):
+    if mine + all_ + bool(ids) != 1:
         raise UsageError(
-            "name the tasks and jobs, or use --mine, but not both",
+            "name the tasks and jobs, or use either --mine or --all",
             "raftctl task cancel last, or raftctl task cancel --mine",
         )
-    if mine or ids == [ALL]:
+    if mine or all_ or ids == [ALL]:
         run(cancel_everything(invocation(ctx), mine=mine))
     else:
         run(cancel_all(invocation(ctx), ids or [], named_work))

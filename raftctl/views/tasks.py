@@ -179,9 +179,12 @@ def jobs(found: Sequence[Job], now: int) -> Table:
     )  # fmt: skip
     for one in found:
         counts = (one.total, one.pending, one.running, one.failed)
+        is_cancelled = one.stopping and one.cancelled > 0 and one.ended == one.total
         made.add_row(
             one.job_id,
-            style.bar(one.ended / one.total if one.total else 1.0),
+            style.state("cancelled")
+            if is_cancelled
+            else style.bar(one.ended / one.total if one.total else 1.0),
             *(str(count) if count else "-" for count in counts),
             ago(one.submitted_at_ms, now),
             one.name or one.kind or "graph",

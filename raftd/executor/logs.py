@@ -29,6 +29,7 @@ from types import MappingProxyType
 from typing import NamedTuple
 
 from raftd.errors import LogsGone
+from raftd.scheduler.files import STDOUT_RESULT_BYTES
 
 log = logging.getLogger(__name__)
 
@@ -36,7 +37,6 @@ STDOUT = "stdout"
 STDERR = "stderr"
 STREAMS = (STDOUT, STDERR)
 
-_TAIL_BYTES = 4_096
 _ESCAPE_SEQUENCE = re.compile(r"\x1b(?:\[[0-?]*[ -/]*[@-~]|\][^\x07\x1b]*(?:\x07|\x1b\\)?|.)?")
 _MAX_LINE = 200
 _NEWEST = 2
@@ -278,7 +278,7 @@ class AttemptOutput:
 
     def write(self, stream: str, data: bytes) -> None:
         """Append output to a stream. If it cannot be written to disk, log that and go on."""
-        self._tails[stream] = (self.tail(stream) + data[-_TAIL_BYTES:])[-_TAIL_BYTES:]
+        self._tails[stream] = (self.tail(stream) + data[-STDOUT_RESULT_BYTES:])[-STDOUT_RESULT_BYTES:]
         try:
             self._writer(stream).write(data)
         except OSError as error:

@@ -8,6 +8,9 @@ from collections.abc import Iterable
 INLINE_BYTES = 256 * 1024
 """A pickled call or standard input up to this size is stored in the task's record. A larger one is a blob."""
 
+STDOUT_RESULT_BYTES = 4_096
+"""The result of a program is the end of its stdout, up to this size."""
+
 STDIN = "-"
 """If the standard input of a task is too large for the task's record, it is one of the task's files, with this name."""
 

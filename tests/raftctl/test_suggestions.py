@@ -113,7 +113,7 @@ def test_commands_are_found_in_a_message(text: str, commands: list[list[str]] | 
         ("cancel t3", True),
         ("task", False),
         ("task wait", False),
-        ("cancel --all", False),
+        ("cancel --everything", False),
         ("cluster up -n five", False),
         ("submit sleep 2 --priority high", False),
         ("status --timeout soon", False),

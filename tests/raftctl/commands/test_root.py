@@ -286,7 +286,7 @@ def test_an_interrupted_command_exits_with_130(
         ("-n 5 cluster up", "cluster up -n 5"),
         ("node list n1", "node info n1"),
         ("task info", "task info last"),
-        ("logs --tail 10", "logs --tail 10 last"),
+        ("wait --timeout 10", "wait --timeout 10 last"),
     ],
 )
 def test_arguments_that_look_like_options_of_submit(

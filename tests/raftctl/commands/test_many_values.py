@@ -1,0 +1,97 @@
+"""What ``run`` and ``submit`` print and wait for if they make many tasks."""
+
+from __future__ import annotations
+
+import io
+import sys
+from pathlib import Path
+
+import pytest
+
+from raftctl.client import task_output
+from raftd.errors import ExitCode
+from raftd.pb import scheduler_pb2 as pb
+from raftd.scheduler.files import STDOUT_RESULT_BYTES
+from tests.raftctl.commands.conftest import Shell
+from tests.raftctl.commands.test_work import Later
+from tests.raftctl.fake_server import Failure, FakeCluster
+from tests.support import wait_until
+
+
+@pytest.fixture(autouse=True)
+def _programs(cluster: FakeCluster, monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
+    cluster.kinds.add("shell")
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setattr(sys, "stdin", io.TextIOWrapper(io.BytesIO()))
+
+
+def started(shell: Shell, cluster: FakeCluster, *words: str) -> Later:
+    running = Later(shell, *words)
+    wait_until(cluster.all_watched, 30, "the watch is open")
+    return running
+
+
+def test_run_fails_if_a_part_of_stdout_is_missing(shell: Shell, cluster: FakeCluster) -> None:
+    cluster.logs["t1"] = [(False, b"one\n"), (True, 5_000_000)]
+    cluster.logs["t2"] = [(False, b"begin\n"), (False, 5_000_000), (False, b"end\n")]
+    running = started(shell, cluster, "run", "-q", "--array", "1-2", "cat", "{}")
+    cluster.end("t1")
+    cluster.end("t2")
+    ran = running.result()
+    assert (ran.code, ran.out) == (ExitCode.NOT_RUN, "one\nbegin\nend\n")
+    assert "error: a part of the stdout of t2 is missing\n" in ran.err
+
+
+@pytest.mark.parametrize("size", [0, STDOUT_RESULT_BYTES - 1, STDOUT_RESULT_BYTES])
+def test_a_short_stdout_survives_the_loss_of_its_node(
+    shell: Shell, cluster: FakeCluster, monkeypatch: pytest.MonkeyPatch, size: int
+) -> None:
+    """The result of a program is the end of its stdout. If it has the full size, there may have been more."""
+    monkeypatch.setattr(task_output, "LONGEST_PAUSE_S", 0.0)
+    for node in cluster.nodes.values():
+        node.always["LogsStart"] = Failure("peer_unreachable")
+    running = started(shell, cluster, "run", "--array", "1-1", "cat", "{}")
+    cluster.end("t1", inline=b"x" * size)
+    ran = running.result()
+    assert (ran.code, ran.out) == ((0, "x" * size) if size < STDOUT_RESULT_BYTES else (ExitCode.NOT_RUN, ""))
+
+
+def test_tasks_that_never_ran_share_one_line(shell: Shell, cluster: FakeCluster) -> None:
+    running = started(shell, cluster, "run", "--array", "1-50", "false", "{}")
+    with cluster.changed:
+        for task in cluster.tasks.values():
+            task.state, task.reason = pb.TASK_STATE_CANCELLED, "too many failures"
+            cluster._change("cancelled", task)
+    lines = running.result().err.splitlines()
+    assert lines[1:] == ["t1 cancelled: too many failures", "j1 ended: 50 cancelled"]
+
+
+def test_a_terminal_shows_no_headings_if_the_output_goes_to_a_file(
+    shell: Shell, cluster: FakeCluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("TERM", "dumb")  # no line of progress
+    monkeypatch.setattr(sys.stderr, "isatty", lambda: True)
+    cluster.logs["t1"] = cluster.logs["t2"] = [(False, b"out\n")]
+    running = started(shell, cluster, "run", "--array", "1-2", "cat", "{}")
+    cluster.end("t1")
+    cluster.end("t2", pb.TASK_STATE_FAILED, reason="exit status 1")
+    assert [line.split()[1] for line in running.result().err.splitlines() if "==>" in line] == ["t2"]
+
+
+def test_submit_waits_for_all_tasks_of_a_file(shell: Shell, cluster: FakeCluster) -> None:
+    Path("tasks.json").write_text('[{"kind": "noop"}, {"kind": "noop"}]')
+    waiting = started(shell, cluster, "submit", "--file", "tasks.json", "--wait")
+    cluster.end("t1")
+    cluster.end("t2", pb.TASK_STATE_FAILED, reason="boom")
+    ran = waiting.result()
+    assert ran.code == ExitCode.TASK_FAILED
+    assert ran.out == "submitted 2: t1 t2\nt1 succeeded on n2 in 1.0s\nt2 failed on n2 in 1.0s: boom\n"
+
+
+def test_logs_means_the_last_task_and_cancel_all_every_task(shell: Shell, cluster: FakeCluster) -> None:
+    shell("submit", "noop")
+    shell("submit", "noop")
+    cluster.logs["t2"] = [(False, b"one\ntwo\n")]
+    assert shell("logs", "--tail", "1").out == "two\n"
+    assert shell("cancel", "--all").code == 0
+    assert {task.state for task in cluster.tasks.values()} == {pb.TASK_STATE_CANCELLED}
