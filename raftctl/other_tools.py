@@ -81,9 +81,9 @@ _TASK_OPTIONS = {
     **dict.fromkeys(("-J {}", "--job-name {}"), "--name {}"),
     **dict.fromkeys(("--gpus {}", "--gres {}", "-G {}"), "--require gpu=yes"),
     **dict.fromkeys(("--chdir {}", "-D {}", "--workdir {}", "-w {}"), "--cwd {}"),
-    **dict.fromkeys(("--time {}", "--time-limit {}"), "--run-timeout {}"),
+    **dict.fromkeys(("--time {}", "--time-limit {}", "-t {}"), "--run-timeout {}"),
     **dict.fromkeys(("--mem {}", "--memory {}", "-m {}"), ""),  # raftctl does not limit the memory of a task
-    **dict.fromkeys(("-d", "--detach", "--rm", "-i", "-t", "-it", "-ti", "--pty"), ""),
+    **dict.fromkeys(("-d", "--detach", "--rm", "-i", "-it", "-ti", "--pty"), ""),
     # A task runs on one node, there are no partitions and no containers, and --wrap is followed by the program.
     **dict.fromkeys(("-N {}", "--nodes {}", "-p {}", "--partition {}", "--volume {}", "--wrap {}"), ""),
     "-a {}": "--array {}",
@@ -114,6 +114,21 @@ _OPTIONS: Mapping[str, Mapping[str, str]] = {
 }
 """For commands of ``raftctl``: options of other tools, and what replaces them. ``{}`` stands for the value."""
 
+_FOR_EACH_OPTIONS = {
+    **dict.fromkeys(("-j {}", "--jobs {}", "-P {}", "--max-procs {}"), "--at-once {}"),
+    **dict.fromkeys(("-a {}", "--arg-file {}"), "--each-line {}"),
+    **dict.fromkeys(
+        ("-I {}", "-n {}", "-L {}", "--max-args {}"), ""
+    ),  # each task gets one value, in the place of {}
+    **dict.fromkeys(("-r", "--no-run-if-empty", "--bar", "--eta", "--progress"), ""),
+    "--halt {}": "--max-failures 1",
+}
+"""The options of GNU parallel and xargs. Some have another meaning in Slurm."""
+
+_SLURM_TIME = r"(?a)(?:(\d+)-)?(\d+)(?::(\d+))?(?::(\d+))?"
+_SOURCES = (":::", "::::")
+"""In GNU parallel, values follow the first of these words, and files with values follow the second."""
+
 _NODE = r"[nw]\d+|leader"
 _WORK = r"[tj]\d+|last"
 _IMAGE = r"[\w./-]+:[\w.-]+"
@@ -139,11 +154,17 @@ def _translations(words: list[str]) -> list[list[str]]:
     if words[:1] and words[0] in _TOOLS:
         del words[0]
     if words[:1] == ["exec"] and len(words) > 2 and re.fullmatch(_NODE, words[1]):
-        # A task runs on a certain node if only this node has the label.
-        label = f"only={words[1]}"
-        return [["node", "label", words[1], label], ["run", "--require", label, *words[2:]]]
+        return _on_node(words[1], words[2:])
     if words[:1] in (["parallel"], ["xargs"]):
         return [_for_each_value(words[1:])]
+    if words[:1] == ["run"] and any(word in _SOURCES for word in words):
+        return [_for_each_value(words[1:])]
+    if words[:3] == ["scontrol", "show", "job"] and re.fullmatch(r"j\d+", " ".join(words[3:])):
+        return [["job", "info", words[3]]]
+    if words[:2] == ["job", "cat"] and words[-1] in ("stdout", "stderr"):  # `logs` prints both
+        del words[-1]
+    if words[:2] in (["run", "-w"], ["srun", "-w"]) and len(words) > 3 and re.fullmatch(_NODE, words[2]):
+        return _on_node(words[2], words[3:])
     if words[:1] == ["exec"] and (ids := [word for word in words if re.fullmatch(_WORK, word)]):
         return [["logs", "-f", ids[0]]]  # a task is not a container, so no other program can be started in it
     if words[:1] == ["-j"]:  # make -j 4
@@ -159,18 +180,47 @@ def _translations(words: list[str]) -> list[list[str]]:
     return [changed] if changed != expanded else []
 
 
+def _on_node(node: str, program: Sequence[str]) -> list[list[str]]:
+    """Return the commands that run a program on a certain node. Only this node gets the label that it requires."""
+    label = f"only={node}"
+    return [["node", "label", node, label], ["run", "--require", label, *program]]
+
+
 def _for_each_value(words: list[str]) -> list[str]:
     """Return the command that means the same as ``parallel gzip ::: a b``, or as ``xargs gzip``."""
-    options, words = _split_options(words, "run", only_leading=True)
-    given = dict(itertools.pairwise(options))
-    at_once = ["--at-once", given["--slots"]] if "--slots" in given else []
-    at = next((at for at, word in enumerate(words) if word in (":::", "::::")), len(words))
-    program, values = words[:at], words[at + 1 :]
-    program += [] if any("{}" in word for word in program) else ["{}"]
-    if words[at : at + 1] == [":::"]:
-        program = [word.replace("{}", "{value}") for word in program]
-        return ["run", "--each", f"value={','.join(values)}", *at_once, "--", *program]
-    return ["run", "--each-line", *(values or [given.get("--each-line", "-")]), *at_once, "--", *program]
+    options, words = _split_options(words, "run", only_leading=True, for_each=True)
+    starts = [at for at, word in enumerate(words) if word in _SOURCES]
+    program = words[: starts[0]] if starts else words
+    # The place of each list of values in the program, and the options that give these values.
+    places: list[str] = []
+    sources: list[str] = []
+    for number, (start, end) in enumerate(itertools.pairwise([*starts, len(words)]), 1):
+        name = "" if words[start] == "::::" else "value" if len(starts) == 1 else f"value{number}"
+        values = words[start + 1 : end]
+        sources += ["--each", f"{name}={','.join(values)}"] if name else ["--each-line", *values]
+        places.append(f"{{{name}}}")
+    if not starts:
+        places, sources = ["{}"], [] if "--each-line" in options else ["--each-line", "-"]
+    if not any(re.search(r"\{\d*\}", word) for word in program):
+        program = [*program, "{}"]
+    # In GNU parallel, {2} is the value of the second list, and {} stands for all values.
+    by_text = {"{}": " ".join(places), **{f"{{{at}}}": place for at, place in enumerate(places, 1)}}
+    filled: list[str] = []
+    for word in program:
+        filled += places if word == "{}" else [re.sub(r"\{\d*\}", lambda at: by_text.get(at[0], at[0]), word)]
+    return ["run", *sources, *options, "--", *filled]
+
+
+def _slurm_duration(text: str) -> str:
+    """Return a time limit of Slurm, such as ``10`` (minutes), ``01:30:00`` or ``2-12``, as a duration of raftctl."""
+    found = re.fullmatch(_SLURM_TIME, text)
+    if found is None:
+        return text
+    units = (
+        "dhms" if found[1] or found[4] else "dmss"
+    )  # without days, only three numbers begin with the hours
+    parts = zip(found.groups(), units, strict=True)
+    return "".join(f"{int(number)}{unit}" for number, unit in parts if number and int(number)) or "0"
 
 
 def _split_global_options(words: Sequence[str]) -> tuple[list[str], list[str]]:
@@ -211,8 +261,17 @@ def as_program(words: Sequence[str]) -> list[str]:
     if os.path.isfile(first) and os.access(first, os.X_OK):
         return [f"./{first}", *arguments]
     if first.endswith(".sh"):
-        return ["sh", first, *arguments]
+        return ["bash" if _is_for_bash(first) else "sh", first, *arguments]
     return []
+
+
+def _is_for_bash(path: str) -> bool:
+    """Return whether the first line of a script names bash. False if it cannot be read."""
+    try:
+        with open(path, "rb") as script:
+            return re.match(rb"#!.*\bbash\b", script.readline(200)) is not None
+    except OSError:
+        return False
 
 
 def _split(line: str) -> list[str]:
@@ -258,37 +317,45 @@ def _completed(program: list[str]) -> list[str]:
     return as_program(program) or program
 
 
-def _split_options(words: Sequence[str], path: str, *, only_leading: bool) -> tuple[list[str], list[str]]:
+def _split_options(
+    words: Sequence[str], path: str, *, only_leading: bool, for_each: bool = False
+) -> tuple[list[str], list[str]]:
     """Return the options of a command, translated, and its other words.
 
     Args:
         only_leading: whether everything after the first argument belongs to a program.
+        for_each: whether the options are those of GNU parallel or xargs.
     """
     known = option_values(path)
-    foreign = {name.removesuffix(" {}"): (name.endswith("{}"), own) for name, own in _OPTIONS[path].items()}
-    if any(word.startswith(("--each", "--array")) for word in words):
-        # With GNU parallel, this is the number of programs that run at the same time.
-        foreign |= dict.fromkeys(("-j", "--jobs"), (True, "--at-once {}"))
+    table = dict(_OPTIONS[path])
+    if for_each:
+        table |= _FOR_EACH_OPTIONS
+    elif any(word.startswith(("--each", "--array")) for word in words):
+        table = {**_FOR_EACH_OPTIONS, **table, **dict.fromkeys(("-j {}", "--jobs {}"), "--at-once {}")}
+    foreign = {name.removesuffix(" {}"): (name.endswith("{}"), own) for name, own in table.items()}
     options: list[str] = []
     arguments: list[str] = []
-    left = iter(words)
-    for word in left:
+    left = list(words)
+    while left:
+        word = left.pop(0)
         name, equals, value = word.partition("=") if word.startswith("--") else (word, "", "")
-        if re.fullmatch(r"-[a-zA-Z]\d+", word):  # for example -j4
+        if re.fullmatch(r"-[a-zA-Z]\d+|-I.+", word):  # for example -j4
             name, equals, value = word[:2], "=", word[2:]
         if word == "--" or (only_leading and not word.startswith("-")):
-            arguments += [word, *left]
-            continue
+            return options, [*arguments, word, *left]
         if not word.startswith("-"):
             arguments.append(word)
             continue
         has_value, own = foreign.get(name, (known.get(name, False), ""))
+        if own == "--run-timeout {}" and name == "-t" and not (value or "".join(left[:1]))[:1].isdigit():
+            has_value, own = False, ""  # in docker, it asks for a terminal
         if has_value and not equals:
-            value = next(left, "")
+            value = left.pop(0) if left else ""
         if own == "--array {}" and not value[:1].isdigit():  # GNU parallel: the values are in this file
             own = "--each-line {}"
-        if name == "--dependency":
-            value = re.sub(r"^after(ok|any):(\w+)$", r"\2:\1", value)
+        if name == "-I":  # xargs: this text stands for the value
+            left = [one.replace(value, "{}") if value else one for one in left]
+        value = _own_value(name, own, value)
         if name == "--wrap":  # the value is the program, as a command line in quotes
             arguments.append(value)
         is_number_of_cpus = name == "-c" and value.isdecimal()  # otherwise, -c names a cluster
@@ -297,6 +364,13 @@ def _split_options(words: Sequence[str], path: str, *, only_leading: bool) -> tu
         else:
             options += [word, value] if has_value and not equals else [word]
     return options, arguments
+
+
+def _own_value(name: str, own: str, value: str) -> str:
+    """Return the value of another tool's option `name` as the option `own` of raftctl needs it."""
+    if name == "--dependency":
+        return re.sub(r"^after(ok|any):(\w+)$", r"\2:\1", value)
+    return _slurm_duration(value) if own == "--run-timeout {}" else value
 
 
 def _is_kind(arguments: Sequence[str]) -> bool:

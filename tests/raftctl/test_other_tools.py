@@ -20,6 +20,13 @@ MEANINGS = {
     "sbatch --dependency=afterok:t3 job.sh": "submit --after t3:ok shell -- sh job.sh",
     "sbatch -p gpu --wrap 'python train.py'": "submit shell -- python train.py",
     "srun -N 2 ./prog": "run ./prog",
+    "srun --time=01:30:00 ./prog": "run --run-timeout 1h30m ./prog",
+    "srun --time 10 ./prog": "run --run-timeout 10m ./prog",
+    "srun -t 10:30 ./prog": "run --run-timeout 10m30s ./prog",
+    "sbatch -t 2-12 job.sh": "submit --run-timeout 2d12h shell -- sh job.sh",
+    "srun -w n2 ls": "node label n2 only=n2, then raftctl run --require only=n2 ls",
+    "sbatch bash.sh": "submit shell -- bash bash.sh",
+    "scontrol show job j3": "job info j3",
     "squeue": "task list --state pending,running",
     "squeue --me": "task list --state pending,running",
     "scancel 17": "task cancel 17",
@@ -29,6 +36,7 @@ MEANINGS = {
     "scontrol show job t17": "task info t17",
     # docker
     "run -it --rm ./prog": "run ./prog",
+    "run -i -t ./prog": "run ./prog",
     "run --rm -it python:3.12 python train.py": "run python train.py",
     "run -d --name fit ./prog": "submit --name fit shell -- ./prog",
     "run -e A=1 -w /tmp ./prog": "run --env A=1 --cwd /tmp ./prog",
@@ -57,6 +65,7 @@ MEANINGS = {
     "hq submit --cpus 4 ./prog": "submit --slots 4 shell -- ./prog",
     "hq job list --all": "job list",
     "job cat j3": "logs j3",
+    "job cat last stdout": "logs last",
     "job progress j3": "job wait j3",
     "server start": "cluster up",
     "worker start": "node add --worker",
@@ -74,6 +83,18 @@ MEANINGS = {
     "parallel -a files.txt gzip": "run --each-line files.txt -- gzip {}",
     "run -a files.txt gzip {}": "run --each-line files.txt gzip {}",
     "run -j 4 --each-line files.txt gzip {}": "run --at-once 4 --each-line files.txt gzip {}",
+    "parallel --jobs 4 ./prog ::: a b ::: c d": (
+        "run --each value1=a,b --each value2=c,d --at-once 4 -- ./prog {value1} {value2}"
+    ),
+    "parallel ./prog --lr={2} {1} :::: files.txt ::: 1 2": (
+        "run --each-line files.txt --each value2=1,2 -- ./prog --lr={value2} {}"
+    ),
+    "parallel --halt now,fail=1 gzip ::: a b": "run --each value=a,b --max-failures 1 -- gzip {value}",
+    "run -j 2 gzip {} ::: a b": "run --each value=a,b --at-once 2 -- gzip {value}",
+    "run -P 4 --each-line files.txt gzip {}": "run --at-once 4 --each-line files.txt gzip {}",
+    "xargs -P 4 -n 1 gzip": "run --each-line - --at-once 4 -- gzip {}",
+    "xargs -0 -P4 -I{} cp {} old": "run --each-line - -0 --at-once 4 -- cp {} old",
+    "xargs -I % cp % old/%": "run --each-line - -- cp {} old/{}",
     "xargs gzip": "run --each-line - -- gzip {}",
     # Options of other tools, and whole command lines in quotes
     "submit -c 4 shell -- ./prog": "submit --slots 4 shell -- ./prog",
@@ -83,7 +104,7 @@ MEANINGS = {
     "submit 'python train.py'": "run python train.py",
     "submit --array 1-3 shell -- 'python train.py {}'": "submit --array 1-3 shell -- python train.py {}",
     "submit 'sort words | head'": "run sh -c 'sort words | head'",
-    "cancel --all": "task cancel all",
+    "cancel -a": "task cancel all",
     "-c test ps -a": "-c test task list",
 }
 
@@ -94,6 +115,7 @@ def _programs(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     (tmp_path / "bin").mkdir()
     for name in ("prog", "bin/python", "bin/make", "bin/ls"):
         (tmp_path / name).touch(mode=0o755)
+    (tmp_path / "bash.sh").write_text("#!/usr/bin/env bash\n")
     monkeypatch.setenv("PATH", str(tmp_path / "bin"))
     monkeypatch.chdir(tmp_path)
 
