@@ -39,7 +39,10 @@ def describe_refusal(error: OSError, argv: Sequence[str], directory: str, path: 
     if not isinstance(error, FileNotFoundError):
         return f"{program!r} cannot be executed on this node: {error.strerror}"
     if "/" not in program and os.path.isfile(os.path.join(directory, program)):
-        return f"no program {program!r} on this node; for the file in this directory: ./{program}"
+        advice = (
+            find_fault([f"./{program}"], directory, path) or f"for the file in this directory: ./{program}"
+        )
+        return f"no program {program!r} on this node; {advice}"
     return f"no program {program!r} on this node"
 
 

@@ -84,7 +84,12 @@ async def test_the_reason_says_what_is_wrong_with_a_script(
 
 
 def test_the_name_of_a_file_is_not_enough_to_run_it(tmp_path: Path) -> None:
-    (tmp_path / "job").touch()
+    (tmp_path / "train.py").write_text("print(1)")
+    assert describe_refusal(FileNotFoundError(), ["train.py"], str(tmp_path), "/bin").endswith(
+        "; to run it: raftctl run python ./train.py"
+    )
+    (tmp_path / "job").write_text("#!/bin/sh\n")
+    (tmp_path / "job").chmod(0o700)
     assert describe_refusal(FileNotFoundError(), ["job"], str(tmp_path), "/bin") == (
         "no program 'job' on this node; for the file in this directory: ./job"
     )
