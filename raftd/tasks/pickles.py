@@ -55,9 +55,12 @@ _RESTORING = frozenset(
 def _reduce_code(code: CodeType) -> tuple[Any, ...]:
     """Keep the name of the file.
 
-    cloudpickle replaces it by ``<dynamic-code>``. Then a remote traceback would not say in which file the error is.
+    From version 3.1.3 on, cloudpickle replaces it by ``<dynamic-code>``. Then a remote traceback would not say in which
+    file the error is.
     """
     create, values = cloudpickle._code_reduce(code)
+    if "<dynamic-code>" not in values:
+        return create, values
     position = values.index("<dynamic-code>")
     return create, (*values[:position], code.co_filename, *values[position + 1 :])
 
