@@ -35,9 +35,11 @@ DEFERRED: Mapping[str, tuple[str, ...]] = {
     "gettext": ("gettext",),
     "google.protobuf.internal.python_message": (),
     "msgspec.inspect": (),
+    "msgspec.json": (),
     "pickle": ("dumps", "loads"),
     "pkgutil": (),
     "rich.markup": ("render",),
+    "shutil": ("get_terminal_size",),
     "typer.completion": ("get_completion_inspect_parameters",),
     # Imported by raftctl.
     "csv": (),
