@@ -606,9 +606,10 @@ class AsyncClient(Caller, Administration, FileTransfers):
         return self._output.read(task_id, attempt, follow=follow, consume=consume)
 
     async def release_output(self, task_id: str, attempt: int) -> None:
-        """Tell the node of an attempt that this program will not read the rest of its complete output.
+        """Tell the node of an attempt that this client reads no more of its output.
 
-        Otherwise, a task with much output waits up to 10 minutes for the program that called `logs` with `consume`.
+        Call this if you stop reading ``logs(consume=True)`` early. Otherwise, a task with much output can pause for up
+        to 10 minutes.
 
         Args:
             task_id: such as ``t17``.

@@ -342,14 +342,22 @@ class CompleteOutput(AttemptOutput):
     What the client has not confirmed stays on disk, also after the attempt has ended. If it reaches a limit, the
     program waits for the client, as with a pipe.
 
-    The client is gone if it says so, or has not read for ``CLIENT_TIMEOUT_S``. Then the program does not wait any more,
-    and only the beginning and the end are kept. If the client comes back, everything from then on is kept again.
+    The client is gone if it has not read for ``CLIENT_TIMEOUT_S``. Then the program does not wait any more, and only
+    the beginning and the end are kept. If the client comes back, everything from then on is kept again.
 
     Args:
         found: the output that an earlier run of this node has left; the attempt has ended with that run.
     """
 
-    __slots__ = ("_confirmed", "_has_client", "_is_settled", "_on_room", "_reader_count", "_timer")
+    __slots__ = (
+        "_confirmed",
+        "_has_client",
+        "_is_released",
+        "_is_settled",
+        "_on_room",
+        "_reader_count",
+        "_timer",
+    )
 
     def __init__(
         self, store: LogStore, key: Key, limit_bytes: int, found: Kept = MappingProxyType({})
@@ -357,6 +365,7 @@ class CompleteOutput(AttemptOutput):
         super().__init__(store, key, limit_bytes)
         self._confirmed = dict.fromkeys(STREAMS, 0)
         self._has_client = True
+        self._is_released = False
         self._is_settled = False
         self._reader_count = 0
         self._on_room: list[Callable[[], None]] = []
@@ -398,6 +407,8 @@ class CompleteOutput(AttemptOutput):
 
     def wait_for_room(self, callback: Callable[[], None]) -> bool:
         """See ``AttemptOutput.wait_for_room``."""
+        if self._is_released and self.is_full:
+            self.give_up()
         is_full = self.is_full
         if is_full:
             self._on_room.append(callback)
@@ -428,6 +439,15 @@ class CompleteOutput(AttemptOutput):
             if self._has_client:
                 writer.keep_from(confirmed)
         self._settle()
+
+    def release(self) -> None:
+        """Never let the program wait for the client again, because the client has ended. Idempotent.
+
+        Keep the output as long as there is room: a user whose terminal was closed may still fetch it.
+        """
+        self._is_released = True
+        if self.is_full:
+            self.give_up()
 
     def give_up(self) -> None:
         """Stop waiting for the client."""
@@ -636,10 +656,10 @@ class LogStore:
             output.confirm(positions)
 
     def release(self, task_id: int, attempt: int) -> None:
-        """Stop waiting for the client of a complete output, because it has said that it reads no more. Idempotent."""
+        """Record that the client of a complete output reads no more; see ``CompleteOutput.release``."""
         output = self._running.get((task_id, attempt))
         if isinstance(output, CompleteOutput):
-            output.give_up()
+            output.release()
 
     def disk_is_nearly_full(self) -> bool:
         """Return whether the rest of the disk is needed for other things, such as the log."""

@@ -45,7 +45,7 @@ class OwnAttempts(Protocol):
         ...
 
     def release_output(self, task_id: int, attempt: int) -> None:
-        """Stop keeping the complete output of an attempt for its client."""
+        """Record that the program of an attempt must not wait for the client of its complete output."""
         ...
 
 

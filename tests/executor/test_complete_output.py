@@ -159,6 +159,18 @@ async def test_a_program_does_not_wait_for_a_client_that_has_left(disk: Disk) ->
     assert read(store.open(1, 1))[1] > 0, "only the beginning and the end are kept"
 
 
+async def test_the_output_stays_for_a_client_that_has_left_as_long_as_there_is_room(disk: Disk) -> None:
+    store = disk.store()
+    output = store.begin(1, 1, complete=True)
+    store.release(1, 1)
+    output.write("stdout", 100 * LINE)
+    assert not disk.must_wait(output)
+    assert read(store.open(1, 1)) == (100 * LINE, 0)
+    output.write("stdout", UNREAD // 100 * LINE)
+    assert not disk.must_wait(output)
+    assert read(store.open(1, 1))[1] > 0
+
+
 async def test_a_client_that_reads_slowly_is_not_given_up(disk: Disk) -> None:
     store = disk.store(client_timeout_s=0)
     output, other = store.begin(1, 1, complete=True), store.begin(2, 1, complete=True)
