@@ -1,53 +1,67 @@
 """Passes the values of ``--each`` and ``--each-line`` to a command line that runs in a shell.
 
 In ``raftctl run --each-line files.txt 'sort {} | uniq'``, the shell must not read the name of a file as code. It would
-split ``a b.txt`` into two words, and run the command in ``$(id).txt``. So the shell gets such values as arguments.
+split ``a b.txt`` into two words, and run the command in ``$(id).txt``. So the shell gets such values in variables.
 """
 
 from __future__ import annotations
 
 import re
 import shlex
-from collections.abc import Sequence
+from collections.abc import Mapping
 
 from raftctl.client.models import ArrayRange
+from raftctl.errors import UsageError
 
-_REFERENCES = {"": '"${%d}"', '"': "${%d}", "'": "'\"${%d}\"'"}
-"""How a command line refers to an argument of the shell, by the quote that is open at this place."""
+_REFERENCES = {"": '"${%s}"', '"': "${%s}", "'": "'\"${%s}\"'"}
+"""How a command line refers to a variable. The key is the quote that is open at the placeholder."""
 
 
 def shell_words(line: str, array: ArrayRange | None) -> tuple[str, ...]:
     """Return the program and the arguments that run a command line in a shell, for each task of an array.
 
     Values without special characters stay in the command line, so that lists show a shorter command.
+
+    Raises:
+        UsageError: a value has special characters, and the command line uses a syntax with other rules for quotes.
     """
-    places = [
-        f"{{{parameter.name}}}"
-        for parameter in (array.parameters if array is not None else ())
+    variables = {
+        f"{{{parameter.name}}}": f"RAFTCTL_VALUE_{number}"
+        for number, parameter in enumerate(array.parameters if array is not None else (), 1)
         if any(shlex.quote(value) != value for value in parameter.values)
-    ]
-    if not places:
+    }
+    if not variables:
         return "sh", "-c", line
-    return "sh", "-c", _with_references(line, places), "sh", *places
+    assignments = [f"{variable}={placeholder}" for placeholder, variable in variables.items()]
+    return "env", *assignments, "sh", "-c", _with_references(line, variables)
 
 
-def _with_references(line: str, places: Sequence[str]) -> str:
-    """Replace the first of `places` by a reference to the shell's first argument, and so on."""
+def _with_references(line: str, variables: Mapping[str, str]) -> str:
+    """Replace each placeholder by a reference to its variable, quoted as its position requires."""
+    placeholders = "|".join(map(re.escape, variables))
+    token = re.compile(rf"""[\\$]?(?:{placeholders})|\\.|\$\(|<<|.""", re.DOTALL)
     quotes = [""]  # the open quote of the command line, and that of each open parenthesis in it
-
-    def replaced(found: re.Match[str]) -> str:
+    result, at = "", 0
+    while found := token.match(line, at):
         text, quote = found[0], quotes[-1]
-        if text in places:
-            return _REFERENCES[quote] % (places.index(text) + 1)
-        if text.startswith("\\"):
-            if quote == "'" and text == "\\'":  # a backslash has no effect in single quotes
-                quotes[-1] = ""
+        if text in variables:
+            result, at = result + _REFERENCES[quote] % variables[text], found.end()
+            continue
+        if quote == "'":  # only a further single quote has a meaning here
+            text = text[0]
+            quotes[-1] = "" if text == "'" else quote
+        elif text == "`" or text[1:] in variables or (text == "<<" and not quote):
+            raise UsageError(
+                f"values with blanks or special characters cannot be put into a command line that contains {text}",
+                f"""sh -c '... "$1" ...' sh {next(iter(variables))}""",
+            )
+        elif not quote and re.fullmatch(r"[\s;&|(]?#", line[max(at - 1, 0) : found.end()]):  # a comment
+            text = line[at:].partition("\n")[0]
         elif text in ("'", '"'):
             quotes[-1] = {"": text, text: ""}.get(quote, quote)
-        elif (text == "$(" and quote != "'") or (text == "(" and not quote):
+        elif text == "$(" or (text == "(" and not quote):
             quotes.append("")
         elif text == ")" and not quote and len(quotes) > 1:
             quotes.pop()
-        return text
-
-    return re.sub("|".join([*map(re.escape, places), r"""\\[^{]|\$\(|['"()]"""]), replaced, line)
+        result, at = result + text, at + len(text)
+    return result

@@ -8,6 +8,7 @@ import pytest
 
 from raftctl.client.models import ArrayRange
 from raftctl.commands._shell_values import shell_words
+from raftctl.errors import UsageError
 from raftd.scheduler.model import Value
 from raftd.scheduler.values import fill
 
@@ -23,12 +24,20 @@ VALUE = """it's  "$(echo executed)" `echo too` * \\ {}"""
         ("""printf '<%s>' "it's {}" 'a "{}'""", f"<it's {VALUE}><a \"{VALUE}>"),
         ("""printf '<%s>' "$(printf '(%s)' {}) {}" """, f"<({VALUE}) {VALUE}>"),
         ("""(printf '<%s>' \\' '\\' {}); printf %s $(({n} + 1))""", f"<'><\\><{VALUE}>8"),
+        ("f() { printf '<%s>' {}; }; set -- x; f", f"<{VALUE}>"),
+        ("# don't {}\nprintf '<%s>' a#{} '#' \"#'{}\" '`<<'", f"<a#{VALUE}><#><#'{VALUE}><`<<>"),
     ],
 )
 def test_the_shell_does_not_read_a_value_as_code(line: str, printed: str) -> None:
     words = shell_words(line, ArrayRange.each({"n": [7], "": [VALUE]}))
     filled = [fill(word, 0, [Value("n", "7"), Value("", VALUE)]) for word in words]
     assert subprocess.run(filled, capture_output=True, text=True, check=True).stdout == printed
+
+
+@pytest.mark.parametrize("line", ["cat <<E\n{}\nE", 'echo "`ls {}`"', "echo \\{}", "echo ${}"])
+def test_a_syntax_with_other_rules_for_quotes_is_refused(line: str) -> None:
+    with pytest.raises(UsageError, match="cannot be put into a command line"):
+        shell_words(line, ArrayRange.each([VALUE]))
 
 
 def test_harmless_values_stay_in_the_command_line() -> None:
