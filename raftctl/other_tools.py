@@ -114,14 +114,16 @@ _OPTIONS: Mapping[str, Mapping[str, str]] = {
 }
 """For commands of ``raftctl``: options of other tools, and what replaces them. ``{}`` stands for the value."""
 
+_VALUE_COUNTS = ("-n", "-L", "--max-args")
+"""The options of xargs that say how many values each program gets."""
 _FOR_EACH_OPTIONS = {
     **dict.fromkeys(("-j {}", "--jobs {}", "-P {}", "--max-procs {}"), "--at-once {}"),
     **dict.fromkeys(("-a {}", "--arg-file {}"), "--each-line {}"),
     **dict.fromkeys(
-        ("-I {}", "-n {}", "-L {}", "--max-args {}"), ""
+        ("-I {}", *(f"{name} {{}}" for name in _VALUE_COUNTS)), ""
     ),  # each task gets one value, in the place of {}
     **dict.fromkeys(("-r", "--no-run-if-empty", "--bar", "--eta", "--progress"), ""),
-    "--halt {}": "--max-failures 1",
+    "--halt {}": "--max-failures {}",
 }
 """The options of GNU parallel and xargs. Some have another meaning in Slurm."""
 
@@ -155,10 +157,10 @@ def _translations(words: list[str]) -> list[list[str]]:
         del words[0]
     if words[:1] == ["exec"] and len(words) > 2 and re.fullmatch(_NODE, words[1]):
         return _on_node(words[1], words[2:])
-    if words[:1] in (["parallel"], ["xargs"]):
-        return [_for_each_value(words[1:])]
-    if words[:1] == ["run"] and any(word in _SOURCES for word in words):
-        return [_for_each_value(words[1:])]
+    if words[:1] in (["parallel"], ["xargs"]) or (
+        words[:1] == ["run"] and any(one in _SOURCES for one in words)
+    ):
+        return _for_each_value(words[1:])
     if words[:3] == ["scontrol", "show", "job"] and re.fullmatch(r"j\d+", " ".join(words[3:])):
         return [["job", "info", words[3]]]
     if words[:2] == ["job", "cat"] and words[-1] in ("stdout", "stderr"):  # `logs` prints both
@@ -181,13 +183,13 @@ def _translations(words: list[str]) -> list[list[str]]:
 
 
 def _on_node(node: str, program: Sequence[str]) -> list[list[str]]:
-    """Return the commands that run a program on a certain node. Only this node gets the label that it requires."""
+    """Return two commands that run a program on a certain node: one labels the node, the other requires that label."""
     label = f"only={node}"
     return [["node", "label", node, label], ["run", "--require", label, *program]]
 
 
-def _for_each_value(words: list[str]) -> list[str]:
-    """Return the command that means the same as ``parallel gzip ::: a b``, or as ``xargs gzip``."""
+def _for_each_value(words: list[str]) -> list[list[str]]:
+    """Return the command that means the same as ``parallel gzip ::: a b`` or ``xargs gzip``, if there is one."""
     options, words = _split_options(words, "run", only_leading=True, for_each=True)
     starts = [at for at, word in enumerate(words) if word in _SOURCES]
     program = words[: starts[0]] if starts else words
@@ -197,18 +199,21 @@ def _for_each_value(words: list[str]) -> list[str]:
     for number, (start, end) in enumerate(itertools.pairwise([*starts, len(words)]), 1):
         name = "" if words[start] == "::::" else "value" if len(starts) == 1 else f"value{number}"
         values = words[start + 1 : end]
+        if "--each-line" in options or (not name and ("{}" in places or len(values) != 1)):
+            return []  # raftctl reads only one file of values, and the place of the file of -a is unknown
         sources += ["--each", f"{name}={','.join(values)}"] if name else ["--each-line", *values]
         places.append(f"{{{name}}}")
     if not starts:
         places, sources = ["{}"], [] if "--each-line" in options else ["--each-line", "-"]
     if not any(re.search(r"\{\d*\}", word) for word in program):
-        program = [*program, "{}"]
+        is_line = len(program) == 1 and " " in program[0]  # a command line in quotes
+        program = [f"{program[0]} {{}}"] if is_line else [*program, "{}"]
     # In GNU parallel, {2} is the value of the second list, and {} stands for all values.
     by_text = {"{}": " ".join(places), **{f"{{{at}}}": place for at, place in enumerate(places, 1)}}
     filled: list[str] = []
     for word in program:
         filled += places if word == "{}" else [re.sub(r"\{\d*\}", lambda at: by_text.get(at[0], at[0]), word)]
-    return ["run", *sources, *options, "--", *filled]
+    return [["run", *sources, *options, "--", *filled]]
 
 
 def _slurm_duration(text: str) -> str:
@@ -216,9 +221,8 @@ def _slurm_duration(text: str) -> str:
     found = re.fullmatch(_SLURM_TIME, text)
     if found is None:
         return text
-    units = (
-        "dhms" if found[1] or found[4] else "dmss"
-    )  # without days, only three numbers begin with the hours
+    # Slurm reads 1:30 as minutes and seconds, but 1:30:00 and 2-1:30 have hours.
+    units = "dhms" if found[1] or found[4] else "dmss"
     parts = zip(found.groups(), units, strict=True)
     return "".join(f"{int(number)}{unit}" for number, unit in parts if number and int(number)) or "0"
 
@@ -329,7 +333,7 @@ def _split_options(
     known = option_values(path)
     table = dict(_OPTIONS[path])
     if for_each:
-        table |= _FOR_EACH_OPTIONS
+        table = dict(_FOR_EACH_OPTIONS)
     elif any(word.startswith(("--each", "--array")) for word in words):
         table = {**_FOR_EACH_OPTIONS, **table, **dict.fromkeys(("-j {}", "--jobs {}"), "--at-once {}")}
     foreign = {name.removesuffix(" {}"): (name.endswith("{}"), own) for name, own in table.items()}
@@ -347,7 +351,11 @@ def _split_options(
             arguments.append(word)
             continue
         has_value, own = foreign.get(name, (known.get(name, False), ""))
-        if own == "--run-timeout {}" and name == "-t" and not (value or "".join(left[:1]))[:1].isdigit():
+        if (
+            own == "--run-timeout {}"
+            and name == "-t"
+            and not re.fullmatch(_SLURM_TIME, value or "".join(left[:1]))
+        ):
             has_value, own = False, ""  # in docker, it asks for a terminal
         if has_value and not equals:
             value = left.pop(0) if left else ""
@@ -359,7 +367,8 @@ def _split_options(
         if name == "--wrap":  # the value is the program, as a command line in quotes
             arguments.append(value)
         is_number_of_cpus = name == "-c" and value.isdecimal()  # otherwise, -c names a cluster
-        if name in foreign and (name not in known or is_number_of_cpus):
+        has_no_equivalent = for_each and name in _VALUE_COUNTS and value != "1"
+        if name in foreign and (name not in known or is_number_of_cpus) and not has_no_equivalent:
             options += [part.replace("{}", value) for part in own.split()]
         else:
             options += [word, value] if has_value and not equals else [word]
@@ -370,6 +379,8 @@ def _own_value(name: str, own: str, value: str) -> str:
     """Return the value of another tool's option `name` as the option `own` of raftctl needs it."""
     if name == "--dependency":
         return re.sub(r"^after(ok|any):(\w+)$", r"\2:\1", value)
+    if name == "--halt":  # for example now,fail=3, or never
+        return found[1] if (found := re.search(r"fail=(\d+)$", value)) else "0" if value == "never" else value
     return _slurm_duration(value) if own == "--run-timeout {}" else value
 
 

@@ -89,12 +89,14 @@ MEANINGS = {
     "parallel ./prog --lr={2} {1} :::: files.txt ::: 1 2": (
         "run --each-line files.txt --each value2=1,2 -- ./prog --lr={value2} {}"
     ),
-    "parallel --halt now,fail=1 gzip ::: a b": "run --each value=a,b --max-failures 1 -- gzip {value}",
+    "parallel --halt now,fail=3 gzip ::: a b": "run --each value=a,b --max-failures 3 -- gzip {value}",
     "run -j 2 gzip {} ::: a b": "run --each value=a,b --at-once 2 -- gzip {value}",
     "run -P 4 --each-line files.txt gzip {}": "run --at-once 4 --each-line files.txt gzip {}",
     "xargs -P 4 -n 1 gzip": "run --each-line - --at-once 4 -- gzip {}",
     "xargs -0 -P4 -I{} cp {} old": "run --each-line - -0 --at-once 4 -- cp {} old",
     "xargs -I % cp % old/%": "run --each-line - -- cp {} old/{}",
+    "parallel 'gzip -9' ::: a b": "run --each value=a,b -- 'gzip -9 {value}'",
+    "run -t 7z x": "run 7z x",
     "xargs gzip": "run --each-line - -- gzip {}",
     # Options of other tools, and whole command lines in quotes
     "submit -c 4 shell -- ./prog": "submit --slots 4 shell -- ./prog",
@@ -131,3 +133,21 @@ def test_the_words_of_other_tools_are_understood(
         return
     assert app.run(words) != 0
     assert capsys.readouterr().err.endswith(f"\ntry: raftctl {meant}\n")
+
+
+@pytest.mark.parametrize(
+    "typed",
+    [
+        "parallel echo :::: a :::: b",
+        "parallel echo :::: a b",
+        "parallel -a f echo ::: a",
+        "xargs -n 2 mv",
+        "xargs -d , echo",
+        "xargs -p rm",
+    ],
+)
+def test_nothing_is_suggested_that_would_do_something_else(
+    typed: str, capsys: pytest.CaptureFixture[str]
+) -> None:
+    assert app.run(typed.split()) != 0
+    assert "--each" not in capsys.readouterr().err
