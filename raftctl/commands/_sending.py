@@ -64,10 +64,15 @@ async def acknowledged(asked: Invocation, client: AsyncClient, submission: Submi
         ) from error
 
 
-async def submit_many(asked: Invocation, submissions: list[Submission], request_id: str) -> list[str]:
+async def submit_many(
+    asked: Invocation, submissions: list[Submission], request_id: str, *, prints_ids: bool = True
+) -> list[str]:
     """Submit several tasks and arrays, and return the ids of these tasks and jobs.
 
     Print the accepted ones before any error, so that the user does not submit them again.
+
+    Args:
+        prints_ids: whether to print the ids also if there is no error.
     """
     from raftctl.client import errors
     from raftctl.client.models import Accepted
@@ -85,16 +90,17 @@ async def submit_many(asked: Invocation, submissions: list[Submission], request_
             lost = error
         accepted = [reply for reply in replies if isinstance(reply, Accepted)]
         idents = [one.job_id or one.task_id for one in accepted]
-        output.emit(
-            asked,
-            [data.accepted(one) for one in accepted],
-            idents,
-            lambda: (
-                f"submitted {len(accepted)}: " + _span(idents)
-                if len(accepted) != 1
-                else submitted_text(accepted[0])
-            ),
-        )
+        if prints_ids or len(accepted) < len(submissions):
+            output.emit(
+                asked,
+                [data.accepted(one) for one in accepted],
+                idents,
+                lambda: (
+                    f"submitted {len(accepted)}: " + _span(idents)
+                    if len(accepted) != 1
+                    else submitted_text(accepted[0])
+                ),
+            )
         if lost is None:
             pairs = zip(submissions, replies, strict=True)
             known = [(one, reply) for one, reply in pairs if isinstance(reply, Accepted)]

@@ -86,14 +86,14 @@ def submit_and_wait(
         tasks = f"{first} and {count_of(len(others), 'other task')}" if others else first
         raise CliError(
             f"a part of the stdout of {tasks} is missing",
-            "let each task write its output to a file, or run one program at a time",
+            "let each task write to a file, because a node keeps only 1 MiB for each task of a job",
         )
     if not waited.succeeded:
         raise typer.Exit(ExitCode.TASK_FAILED)
 
 
-def wait_for(asked: Invocation, words: Sequence[str]) -> list[Task]:
-    """Wait until the tasks and jobs that these words name have ended. Print how each task ends, and return them."""
+def wait_for(asked: Invocation, words: Sequence[str]) -> None:
+    """Wait for the tasks and jobs that these words name, and print how they end. Raise ``typer.Exit`` if one fails."""
     from raftctl.commands._ids import named_tasks
     from raftctl.commands._progress import showing_tasks
     from raftctl.connecting import connect
@@ -119,11 +119,18 @@ def wait_for(asked: Invocation, words: Sequence[str]) -> list[Task]:
                 )
 
     try:
-        return run(wait())
+        tasks = run(wait())
     except KeyboardInterrupt:
         if awaited:
             say_continues(asked, tuple(awaited))
         raise
+    if asked.machine:
+        from raftctl.views import data
+
+        values = [data.task(task) for task in tasks]
+        output.emit(asked, values[0] if len(values) == 1 else values, awaited, lambda: "")
+    if any(task.state != "succeeded" for task in tasks):
+        raise typer.Exit(ExitCode.TASK_FAILED)
 
 
 def _cancel(asked: Invocation, ident: str) -> None:

@@ -17,7 +17,6 @@ from raftctl.errors import UsageError
 from raftctl.other_tools import as_program
 from raftctl.parsing import command_line
 from raftctl.suggestions import with_separator
-from raftd.errors import ExitCode
 
 app = typer.Typer(add_completion=False)
 
@@ -179,6 +178,7 @@ def _submit_file(asked: Invocation, path: str, request_id: str, *, wait: bool) -
     if wait and len(submissions) == 1:
         submit_and_wait(asked, submissions[0])
         return
-    ids = run(submit_many(asked, submissions, request_id))
-    if wait and any(task.state != "succeeded" for task in wait_for(asked, ids)):
-        raise typer.Exit(ExitCode.TASK_FAILED)
+    # Machine-readable output is one document. With --wait, it has the ended tasks.
+    ids = run(submit_many(asked, submissions, request_id, prints_ids=not (wait and asked.machine)))
+    if wait:
+        wait_for(asked, ids)

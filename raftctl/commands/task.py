@@ -23,7 +23,7 @@ from raftctl.context import Invocation, OutputFormat, invocation
 from raftctl.endpoints import count_of
 from raftctl.errors import CliError, UsageError, naming_file
 from raftctl.output import printable, to_json
-from raftd.errors import ExitCode, RaftdError
+from raftd.errors import RaftdError
 
 if TYPE_CHECKING:
     from raftctl.client.async_client import AsyncClient
@@ -201,15 +201,8 @@ def wait(ctx: typer.Context, ids: Ids) -> None:
       raftctl task wait t3-t9 --timeout 10m
     """
     from raftctl.commands._submit_wait import wait_for
-    from raftctl.views import data
 
-    asked = invocation(ctx)
-    tasks = wait_for(asked, ids)
-    if asked.machine:
-        names = [task.task_id for task in tasks]
-        output.emit(asked, _one_or_all([data.task(task) for task in tasks]), names, lambda: "")
-    if any(task.state != "succeeded" for task in tasks):
-        raise typer.Exit(ExitCode.TASK_FAILED)
+    wait_for(invocation(ctx), ids)
 
 
 @app.command()
@@ -523,7 +516,7 @@ def cancel(
         list[str] | None, typer.Argument(metavar="ID", help="Tasks and jobs: t17, t3-t9, j3, last, or all.")
     ] = None,
     mine: Annotated[bool, typer.Option("--mine", help="Cancel everything that you have submitted.")] = False,
-    all_: Annotated[bool, typer.Option("--all", help="The same as the ID all.")] = False,
+    all_: Annotated[bool, typer.Option("--all", help="Cancel all tasks and jobs.")] = False,
 ) -> None:
     """Cancel tasks and jobs.
 

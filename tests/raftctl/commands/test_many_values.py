@@ -87,6 +87,12 @@ def test_submit_waits_for_all_tasks_of_a_file(shell: Shell, cluster: FakeCluster
     assert ran.code == ExitCode.TASK_FAILED
     assert ran.out == "submitted 2: t1 t2\nt1 succeeded on n2 in 1.0s\nt2 failed on n2 in 1.0s: boom\n"
 
+    waiting = Later(shell, "submit", "--file", "tasks.json", "--wait", "-o", "json")
+    wait_until(lambda: "t4" in cluster.tasks, 30, "the tasks are accepted")
+    cluster.end("t3")
+    cluster.end("t4", pb.TASK_STATE_FAILED, reason="boom")
+    assert [task["state"] for task in waiting.result().value] == ["succeeded", "failed"]
+
 
 def test_logs_means_the_last_task_and_cancel_all_every_task(shell: Shell, cluster: FakeCluster) -> None:
     shell("submit", "noop")
