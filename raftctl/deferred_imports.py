@@ -51,8 +51,8 @@ DEFERRED: Mapping[str, tuple[str, ...]] = {
 }
 """The modules to defer. Each value lists the functions that other modules import with ``from ... import``.
 
-Such a function executes its module when it is called. Importing any other name executes the module at once. So if a new
-version of a library imports other names, a command only becomes slower.
+Such a function executes its module when it is called. ``from module import x`` with an unlisted ``x`` executes the
+module at once. So if a new version of a library imports other names, a command only becomes slower.
 
 Add a module only if no other code depends on a side effect of its import, such as registering a codec.
 """

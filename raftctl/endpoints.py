@@ -59,7 +59,8 @@ class Endpoints(Record):
             to this node, also if it is a worker.
         note_last: is called with the id of a task that the cluster has accepted, and its request id.
         last_leader: the address of the last leader that an earlier command has found, or empty. It is asked first.
-        note_leader: is called with the new value of `last_leader` when the client closes, if it has changed.
+        note_leader: is called when the client closes, if the known leader has changed. It gets the new address, or an
+            empty string.
         least_timeout_s: how long to repeat requests at least if the caller chooses no timeout, because an election can
             take this long.
         join_file: the join file that contains the addresses and the token; empty if they come from elsewhere.

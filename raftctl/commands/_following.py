@@ -192,7 +192,7 @@ async def _until_begun(asked: Invocation, client: AsyncClient, watch: TaskWatch,
         async with asyncio.timeout(_WAITING_S):
             return await watch.until(begun)
     task_id = watch.task.task_id
-    with contextlib.suppress(errors.Unavailable):  # `watching` has said that the cluster does not answer
+    with contextlib.suppress(errors.Unavailable):  # `watching` reports a lost connection
         explanation = await client.explain(task_id)
         if not begun(explanation.task):
             output.say(asked, waiting_text(asked, explanation))

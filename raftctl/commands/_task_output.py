@@ -132,7 +132,7 @@ async def print_with_reason(
     """Print the output of a task below a heading, and why it failed or was cancelled.
 
     Returns:
-        Whether nothing of its stdout is missing.
+        Whether all of its stdout was printed.
     """
     is_complete = True
     if task.attempts:
@@ -166,9 +166,8 @@ async def follow_job(
     incomplete: list[str] = []
 
     async def print_all() -> None:
-        reasons: set[str] = (
-            set()
-        )  # why tasks have ended without an attempt: thousands can have the same reason
+        # Print each reason of tasks without an attempt once, because thousands of cancelled tasks can share it.
+        reasons: set[str] = set()
         while (task := await ended.get()) is not None:
             if not task.attempts:
                 if task.reason in reasons:
