@@ -109,6 +109,9 @@ REFRESH_EVERY_S = 5.0
 Without this, the client would learn about new members only when the leader changes.
 """
 
+LAST_TRY_S = 1.0
+"""If a request that must not be executed twice is repeated, wait at least this long for the answer."""
+
 TRUSTED_S = 30.0
 """Before a request that must not be sent twice, check that the node still answers if it has not for this long."""
 
@@ -605,7 +608,9 @@ class Router:
                     failure = more_useful(failure, error)
                     continue
                 try:
-                    return await self.ask(address, pick, request, deadline - loop.time())
+                    # A repetition may begin just before the deadline. If it timed out, its outcome would be unknown.
+                    least_s = 0.0 if failure is None else LAST_TRY_S
+                    return await self.ask(address, pick, request, max(deadline - loop.time(), least_s))
                 except (errors.NodeUnreachable, errors.OutcomeUnknown) as error:
                     lost = isinstance(error, errors.NodeUnreachable)
                     why = f"{self.name_of(address)} was lost: " if lost else ""

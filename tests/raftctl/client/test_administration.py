@@ -4,11 +4,13 @@ from __future__ import annotations
 
 import asyncio
 from dataclasses import replace
+from typing import Any
 
 import pytest
 
-from raftctl.client import errors
+from raftctl.client import channel, errors
 from raftctl.client.async_client import AsyncClient
+from raftd.pb.admin_pb2 import TransferLeadershipRequest
 from tests.raftctl.conftest import with_client
 from tests.raftctl.fake_server import Failure, FakeCluster
 
@@ -182,3 +184,27 @@ def test_a_snapshot_is_taken_by_the_node_that_is_asked(cluster: FakeCluster) -> 
 
     with_client(cluster, use)
     assert cluster.nodes["n2"].calls["TakeSnapshot"] == 1
+
+
+def test_the_last_try_of_a_change_has_time_for_its_answer(
+    cluster: FakeCluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """If a try timed out just because it began late, the error would say that the outcome is unknown."""
+    limits_s: list[float] = []
+    ask = channel.Router.ask
+
+    async def noting(router: channel.Router, address: str, pick: Any, request: Any, timeout_s: float) -> Any:
+        if type(request).__name__ == "TransferLeadershipRequest":
+            limits_s.append(timeout_s)
+        return await ask(router, address, pick, request, 30.0)
+
+    async def use(client: AsyncClient) -> None:
+        with pytest.raises(errors.NoLeader):
+            await client._router.call_once(
+                lambda s: s.admin.TransferLeadership, TransferLeadershipRequest(), 0.5, "look"
+            )
+
+    monkeypatch.setattr(channel.Router, "ask", noting)
+    cluster.no_leader()
+    with_client(cluster, use)
+    assert all(limit_s >= 1.0 for limit_s in limits_s[1:])
