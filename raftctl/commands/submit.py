@@ -11,12 +11,14 @@ from msgspec.structs import replace
 from raftctl.commands._misunderstood import note_misunderstood, note_values
 from raftctl.commands._running import run
 from raftctl.commands._sending import submit_many, submit_one
+from raftctl.commands._submitted import say_continues
 from raftctl.commands._task_options import TaskOptions, new_submission, with_task_options
 from raftctl.context import Invocation, invocation
 from raftctl.errors import UsageError
 from raftctl.other_tools import as_program
 from raftctl.parsing import command_line
 from raftctl.suggestions import with_separator
+from raftd.errors import RaftdError
 
 app = typer.Typer(add_completion=False)
 
@@ -180,5 +182,10 @@ def _submit_file(asked: Invocation, path: str, request_id: str, *, wait: bool) -
         return
     # Machine-readable output is one document. With --wait, it has the ended tasks.
     ids = run(submit_many(asked, submissions, request_id, prints_ids=not (wait and asked.machine)))
-    if wait:
+    if not wait:
+        return
+    try:
         wait_for(asked, ids)
+    except RaftdError:
+        say_continues(asked, tuple(ids))
+        raise

@@ -101,3 +101,13 @@ def test_logs_means_the_last_task_and_cancel_all_every_task(shell: Shell, cluste
     assert shell("logs", "--tail", "1").out == "two\n"
     assert shell("cancel", "--all").code == 0
     assert {task.state for task in cluster.tasks.values()} == {pb.TASK_STATE_CANCELLED}
+
+
+def test_the_tasks_of_a_file_are_named_if_the_wait_fails(shell: Shell, cluster: FakeCluster) -> None:
+    """Otherwise, the user would not know their ids, and might submit them again."""
+    Path("tasks.json").write_text('[{"kind": "noop"}, {"kind": "noop"}]')
+    for node in cluster.nodes.values():
+        node.always["Watch"] = Failure("refused")
+    ran = shell("submit", "--file", "tasks.json", "--wait", "-o", "json")
+    assert ran.code != 0
+    assert "t1 t2 continue in the cluster" in ran.err
