@@ -151,7 +151,7 @@ async def follow_task(
         shown = attempt.number
         try:
             await follow_attempt(asked, client, watch, shown, tail=tail, transcript=transcript)
-        except BaseException:  # also after a signal, or if the reader of stdout has ended
+        except BaseException:  # includes the cancellation after a signal or a closed pipe
             if transcript is not None:
                 await _release(client, task.task_id, shown)
             raise

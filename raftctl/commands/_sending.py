@@ -72,7 +72,7 @@ async def submit_many(
     Print the accepted ones before any error, so that the user does not submit them again.
 
     Args:
-        prints_ids: whether to print the ids also if there is no error.
+        prints_ids: if False, print the ids only after an error.
     """
     from raftctl.client import errors
     from raftctl.client.models import Accepted

@@ -52,7 +52,7 @@ def _with_references(line: str, variables: Mapping[str, str]) -> str:
             quotes[-1] = "" if text == "'" else quote
         elif text == "`" or text[1:] in variables or (text == "<<" and not quote):
             raise UsageError(
-                f"values with blanks or special characters cannot be put into a command line that contains {text}",
+                f"values with blanks or special characters cannot be put into a command line that contains {text!r}",
                 f"""sh -c '... "$1" ...' sh {next(iter(variables))}""",
             )
         elif not quote and re.fullmatch(r"[\s;&|(]?#", line[max(at - 1, 0) : found.end()]):  # a comment
