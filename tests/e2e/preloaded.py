@@ -3,9 +3,11 @@
 import gc
 import importlib
 
-from raftctl import deferred_imports
+from raftctl import deferred_imports, quick_imports
 
-deferred_imports.install()  # before all other imports, as in the real command
+# Install both before all other imports, as the real command does.
+quick_imports.install()
+deferred_imports.install()
 root = importlib.import_module("raftctl.root")
 mirror = importlib.import_module("raftd.codec.mirror")
 
