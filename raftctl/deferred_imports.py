@@ -11,12 +11,15 @@ the alternatives are in docs/decisions/commands.md.
 
 from __future__ import annotations
 
+import os
 import sys
 from collections.abc import Callable, Mapping, Sequence
 from importlib.machinery import ModuleSpec, PathFinder, SourceFileLoader
 from threading import Lock
 from types import ModuleType
-from typing import Any
+from typing import Any, NotRequired, Required, Self, TypeGuard
+
+from raftctl import quick_imports
 
 DEFERRED: Mapping[str, tuple[str, ...]] = {
     # Imported by the standard library.
@@ -27,20 +30,30 @@ DEFERRED: Mapping[str, tuple[str, ...]] = {
     "linecache": (),
     "locale": (),
     "lzma": (),
+    "ntpath": (),
+    "subprocess": (),
     "textwrap": (),
     "tokenize": (),
+    "urllib.parse": ("quote", "quote_from_bytes"),
     # Imported by gRPC, msgspec, protobuf, rich and typer.
     "calendar": (),
     "difflib": ("get_close_matches",),
     "gettext": ("gettext",),
+    "google.protobuf.descriptor_database": (),
+    "google.protobuf.descriptor_pb2": (),
     "google.protobuf.internal.python_message": (),
+    "google.protobuf.text_encoding": (),
+    "grpc._runtime_protos": ("protos", "protos_and_services", "services"),
+    "grpc.aio._server": ("server",),
     "msgspec.inspect": (),
     "msgspec.json": (),
     "pickle": ("dumps", "loads"),
     "pkgutil": (),
+    "platform": (),
     "rich.markup": ("render",),
     "shutil": ("get_terminal_size",),
     "typer.completion": ("get_completion_inspect_parameters",),
+    "typing_extensions": ("get_type_hints",),
     # Imported by raftctl.
     "csv": (),
     "glob": (),
@@ -55,6 +68,22 @@ Such a function executes its module when it is called. ``from module import x`` 
 module at once. So if a new version of a library imports other names, a command only becomes slower.
 
 Add a module only if no other code depends on a side effect of its import, such as registering a codec.
+"""
+
+KNOWN: Mapping[str, Mapping[str, object]] = {
+    "platform": {"system": lambda: os.uname().sysname},
+    "subprocess": {"PIPE": -1, "STDOUT": -2, "DEVNULL": -3},
+    # gRPC has `TypeIs` only in an annotation. For a running program, it is the same as `TypeGuard`.
+    "typing_extensions": {
+        "NotRequired": NotRequired,
+        "Required": Required,
+        "Self": Self,
+        "TypeIs": TypeGuard,
+    },
+}
+"""The few values that other modules read from a deferred module while they are imported.
+
+The placeholder has these values, so the module is not executed for them.
 """
 
 _used: set[str] = set()
@@ -98,6 +127,7 @@ class _DeferringLoader(SourceFileLoader):
     def exec_module(self, module: ModuleType) -> None:
         for name in DEFERRED[self.name]:
             setattr(module, name, _deferred_function(module, name))
+        vars(module).update(KNOWN.get(self.name, {}))
         module.__class__ = _Placeholder
 
 
@@ -105,9 +135,11 @@ class _DeferringFinder:
     @staticmethod
     def find_spec(name: str, path: Sequence[str] | None, target: object = None) -> ModuleSpec | None:
         """Return how to import a module of `DEFERRED`. Return None for other modules, so that Python looks for them."""
-        spec = PathFinder.find_spec(name, path) if name in DEFERRED and name not in _used else None
+        if name not in DEFERRED or name in _used:
+            return None
+        spec = quick_imports.Finder.find_spec(name, path) or PathFinder.find_spec(name, path)
         # A package cannot be deferred: its placeholder would not have the modules that are imported into it.
-        if spec is None or type(spec.loader) is not SourceFileLoader or spec.loader.is_package(name):
+        if spec is None or not isinstance(spec.loader, SourceFileLoader) or spec.loader.is_package(name):
             return None
         spec.loader = _DeferringLoader(name, spec.loader.path)
         return spec

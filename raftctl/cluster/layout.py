@@ -32,8 +32,8 @@ REPLACE = "node replace"
 MOVED = "start it with --moved"
 """Parts of the advice that raftd gives if it refuses a data directory. In the second case, the node is not lost."""
 
-_WORK_ID = re.compile(r"[tj]\d+")
-_CLUSTER_DIRECTORY = re.compile(r"[a-z0-9][a-z0-9-]*")
+_WORK_ID = r"[tj]\d+"
+_CLUSTER_DIRECTORY = r"[a-z0-9][a-z0-9-]*"
 
 
 DEFAULT_ALLOW: Final = ("python", "shell")
@@ -118,7 +118,7 @@ class ClusterRecord(Record):
             if node.name == name:
                 return node
         one_of = f"one of: {', '.join(node.name for node in self.nodes)}, leader"
-        if _WORK_ID.fullmatch(name):
+        if re.fullmatch(_WORK_ID, name):
             one_of = f"raftctl task cancel {name}, to end a task or job"
         raise CliError(f"cluster {self.name!r} has no node {name!r}", one_of, ExitCode.NOT_FOUND)
 
@@ -419,7 +419,7 @@ def cluster_names() -> tuple[str, ...]:
         found = [path.name for path in state_home().iterdir() if ClusterDirectory(path.name).exists()]
     except (FileNotFoundError, NotADirectoryError):
         return ()
-    return tuple(sorted(name for name in found if _CLUSTER_DIRECTORY.fullmatch(name)))
+    return tuple(sorted(name for name in found if re.fullmatch(_CLUSTER_DIRECTORY, name)))
 
 
 def new_id() -> str:

@@ -35,8 +35,8 @@ several tasks share the blob or file, a colon and the position of this task foll
 
 _OWN = "//"
 
-_UNDECODED = re.compile("[\udc80-\udcff]")
-_ESCAPED = re.compile("\0([\x80-\xff])")
+_UNDECODED = "[\udc80-\udcff]"
+_ESCAPED = "\0([\x80-\xff])"
 
 
 def split_surroundings(value: str) -> tuple[str, str]:
@@ -82,9 +82,9 @@ def to_utf8(name: str) -> str:
     cannot be encoded. This function replaces it by a zero byte and the character with the number of the byte. So the
     text is never equal to that of another file, because no name contains a zero byte.
     """
-    return _UNDECODED.sub(lambda found: f"\0{chr(ord(found[0]) - 0xDC00)}", name)
+    return re.sub(_UNDECODED, lambda found: f"\0{chr(ord(found[0]) - 0xDC00)}", name)
 
 
 def from_utf8(text: str) -> str:
     """Return the name of a file as ``os.fsdecode`` returns it."""
-    return _ESCAPED.sub(lambda found: chr(ord(found[1]) + 0xDC00), text)
+    return re.sub(_ESCAPED, lambda found: chr(ord(found[1]) + 0xDC00), text)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import importlib
+import inspect
 import subprocess
 import sys
 import threading
@@ -139,3 +140,20 @@ def test_all_deferred_modules_exist_and_have_their_functions() -> None:
                 assert getattr(module, function).__name__ == function, (name, function)
     """
     subprocess.run([sys.executable, "-W", "error", "-c", code], check=True, timeout=100)
+
+
+def test_a_known_value_does_not_execute_its_module(write: Write, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(deferred_imports, "KNOWN", {"late": {"answer": 42}})
+    write("answer = 42")
+    assert (__import__("late", fromlist=["answer"]).answer, executions()) == (42, 0)
+
+
+def test_the_known_values_are_those_of_the_real_modules() -> None:
+    for name, values in deferred_imports.KNOWN.items():
+        assert name in deferred_imports.DEFERRED
+        for attribute, known in values.items():
+            real = getattr(importlib.import_module(name), attribute)
+            if inspect.isfunction(known):
+                assert known() == real(), attribute
+            elif attribute != "TypeIs":  # see the comment in `KNOWN`
+                assert known == real, attribute
