@@ -278,9 +278,23 @@ def _read_file(path: str) -> bytes:
 
 def digest_of(data: bytes) -> str:
     """Return the SHA-256 of these bytes in hex. If they are stored as a blob, this is the blob's name."""
-    import hashlib  # not at the top, because every slot loads this module and many never need hashlib
+    # `hashlib` loads OpenSSL, which takes as long as Python's own, slower code needs for several hundred kilobytes.
+    # Most commands and slots hash only their environment.
+    own = _own_sha256() if len(data) <= _SMALL_BYTES else None
+    digest: str = (own or importlib.import_module("hashlib")).sha256(data).hexdigest()
+    return digest
 
-    return hashlib.sha256(data).hexdigest()
+
+_SMALL_BYTES = 32 * 1024
+
+
+@cache
+def _own_sha256() -> ModuleType | None:
+    """Return the module with Python's own SHA-256; None if this Python was built without it."""
+    try:
+        return importlib.import_module("_sha2" if sys.version_info >= (3, 12) else "_sha256")
+    except ImportError:
+        return None
 
 
 @cache

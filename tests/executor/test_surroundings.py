@@ -1,6 +1,9 @@
 """Tasks on another machine than their submitter, on real slot processes: environment, directory and modules."""
 
+import hashlib
 import os
+import subprocess
+import sys
 from collections.abc import Mapping
 from concurrent.futures import ThreadPoolExecutor
 from glob import glob
@@ -22,6 +25,7 @@ from raftd.scheduler.model import AttemptOutcome
 from raftd.tasks.builtin import PYTHON_VERSION
 from raftd.tasks.surroundings import (
     Surroundings,
+    digest_of,
     encode_modules,
     encrypt,
     own_modules,
@@ -237,3 +241,15 @@ def test_objects_among_the_modules_that_have_every_attribute_are_ignored() -> No
 
     modules = {"everything": Everything("everything"), "nothing": None}
     assert own_modules(modules) == {}  # type: ignore[arg-type]  # Python allows None there
+
+
+@pytest.mark.parametrize("size_bytes", [0, 1_000, 1_000_000])
+def test_small_and_large_data_has_the_digest_of_a_blob(size_bytes: int) -> None:
+    assert digest_of(b"x" * size_bytes) == hashlib.sha256(b"x" * size_bytes).hexdigest()
+
+
+def test_the_digest_of_an_environment_does_not_load_openssl() -> None:
+    """`raftctl run` needs this digest before it can submit its task."""
+    pytest.importorskip("_sha2" if sys.version_info >= (3, 12) else "_sha256")
+    code = "import sys, raftd.tasks.surroundings as s; s.digest_of(bytes(8_000)); sys.exit('_hashlib' in sys.modules)"
+    subprocess.run([sys.executable, "-c", code], check=True, timeout=100)
