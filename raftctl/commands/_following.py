@@ -82,6 +82,8 @@ async def watching(asked: Invocation, client: AsyncClient, task_id: str) -> Asyn
     loop, later = asyncio.get_running_loop(), contextlib.ExitStack()
 
     async def receive() -> None:
+        if watch.task.state.terminal:
+            return  # the record does not change any more
         changes = client.watch(from_index=watch.task.changed_index + 1, task_id=task_id)
         async with aclosing(changes) as batches:
             async for batch in batches:

@@ -13,14 +13,18 @@ import typer
 from msgspec.structs import replace
 
 from raftctl import output
-from raftctl.client import errors
+from raftctl.client import errors, wire
 from raftctl.client.models import AttemptOutcome
-from raftctl.commands._following import TaskWatch, follow_task, watching
 from raftctl.commands._run_core import Reaction, RunCore
-from raftctl.commands._running import caught_signals, only_timeout_s, stop_when_stdout_closes, task_group
+from raftctl.commands._running import (
+    caught_signals,
+    imports,
+    only_timeout_s,
+    stop_when_stdout_closes,
+    task_group,
+)
 from raftctl.commands._sending import acknowledged
 from raftctl.commands._submitted import after_submission, submitted_text, timed_out
-from raftctl.commands._transcript import Transcript
 from raftctl.connecting import connect
 from raftctl.context import Invocation
 from raftd.errors import RaftdError
@@ -28,12 +32,16 @@ from raftd.errors import RaftdError
 if TYPE_CHECKING:
     from raftctl.client.async_client import AsyncClient
     from raftctl.client.models import Accepted, Submission
+    from raftctl.commands._following import TaskWatch
 
 _ACCEPT_S = 1.0
 """After Ctrl-C, wait this long for the answer to the submission. Then the task is known, and can be cancelled."""
 
 _CANCEL_S = 2.0
 """How long to wait for the answer to a cancellation if stdout has been closed."""
+
+PREPARATIONS = (wire.prepare_task, *imports("hashlib", "raftctl.commands._following"))
+"""Steps for `_running.run`. They prepare what `run_program` needs only after the cluster has accepted the task."""
 
 
 async def run_program(asked: Invocation, submission: Submission) -> int:
@@ -91,6 +99,9 @@ async def _submit(
 
 async def _follow(asked: Invocation, client: AsyncClient, task_id: str, signals: asyncio.Queue[int]) -> int:
     """Print the output of a program until it has ended, and handle signals. Return the exit status."""
+    from raftctl.commands._following import follow_task, watching
+    from raftctl.commands._transcript import Transcript
+
     core, transcript = RunCore(), Transcript(task_id)
     async with watching(asked, client, task_id) as watch, stop_when_stdout_closes(), task_group() as group:
         reacting = group.create_task(_react(asked, client, watch, core, signals))

@@ -6,10 +6,14 @@ import asyncio
 import errno
 import os
 import select
+import selectors
 import signal
 import sys
-from collections.abc import AsyncIterator, Coroutine, Iterator
-from contextlib import asynccontextmanager, contextmanager
+from collections import deque
+from collections.abc import AsyncIterator, Callable, Coroutine, Iterable, Iterator
+from contextlib import asynccontextmanager, contextmanager, suppress
+from functools import partial
+from importlib import import_module
 from typing import Any, TypeVar
 
 from raftctl.context import Invocation
@@ -18,10 +22,43 @@ T = TypeVar("T")
 
 CHECK_EVERY_S = 0.5
 
+Step = Callable[[], object]
 
-def run(coroutine: Coroutine[Any, Any, T]) -> T:
-    """Run a coroutine in a new event loop. Ctrl-C cancels it and raises KeyboardInterrupt."""
-    return asyncio.run(coroutine)
+
+def run(coroutine: Coroutine[Any, Any, T], *, meanwhile: Iterable[Step] = ()) -> T:
+    """Run a coroutine in a new event loop. Ctrl-C cancels it and raises KeyboardInterrupt.
+
+    Args:
+        meanwhile: short steps that do work in advance, such as `imports`. One of them runs whenever the coroutine waits
+            for a node. The command must also work without them: if it does not wait long enough, some do not run.
+    """
+    with asyncio.Runner(loop_factory=lambda: asyncio.SelectorEventLoop(_BusySelector(meanwhile))) as runner:
+        return runner.run(coroutine)
+
+
+def imports(*modules: str) -> list[Step]:
+    """Return steps for `run` that import these modules."""
+    return [partial(import_module, name) for name in modules]
+
+
+class _BusySelector(selectors.DefaultSelector):
+    """Runs one of the steps whenever the event loop would sleep.
+
+    A thread would not save time: the event loop would wait for the interpreter's lock after each system call.
+    """
+
+    def __init__(self, steps: Iterable[Step]) -> None:
+        super().__init__()
+        self._steps = deque(steps)
+
+    def select(self, timeout: float | None = None) -> list[tuple[selectors.SelectorKey, int]]:
+        if not self._steps or timeout == 0:
+            return super().select(timeout)
+        if ready := super().select(0):
+            return ready
+        with suppress(Exception):  # the command does the same work again later, and reports the error then
+            self._steps.popleft()()
+        return super().select(0)
 
 
 @asynccontextmanager

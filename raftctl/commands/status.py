@@ -5,7 +5,7 @@ from typing import TYPE_CHECKING, Annotated
 import typer
 
 from raftctl import output
-from raftctl.commands._running import run
+from raftctl.commands._running import imports, run
 from raftctl.context import Invocation, invocation
 from raftd.errors import ExitCode
 
@@ -16,6 +16,9 @@ if TYPE_CHECKING:
 
 
 app = typer.Typer(add_completion=False)
+
+_DRAWING = ("rich.style", "rich.segment", "rich.text", "rich.console", "rich.table", "raftctl.views.status")
+"""The slow modules that draw the tables. Each imports the ones before it, so each step of `run` is short."""
 
 
 @app.command()
@@ -46,7 +49,7 @@ def status(
 
         run(watch_status(asked, stale=stale))
         return
-    view, name = run(_look(asked, stale=stale))
+    view, name = run(_look(asked, stale=stale), meanwhile=() if asked.machine else imports(*_DRAWING))
     _print(asked, view, name)
     if check and view.degraded:
         raise typer.Exit(ExitCode.DEGRADED)

@@ -136,7 +136,9 @@ def submit(
 
         submit_and_wait(asked, submission, follow=follow)
     else:
-        run(submit_one(asked, submission))
+        from raftctl.client import wire
+
+        run(submit_one(asked, submission), meanwhile=[wire.prepare_explanation])
         note_misunderstood(asked, kind, args or ())
         if kind == "shell" and submission.array is None:
             note_values(asked, submission.args)
