@@ -162,6 +162,8 @@ class AsyncClient(Caller, Administration, FileTransfers):
         answers = [next(replies) if isinstance(one, pb.Submission) else one for one in found]
         if accepted := next((one for one in reversed(answers) if isinstance(one, m.Accepted)), None):
             self._note(accepted)
+            if submissions[-1].complete_output:  # the caller is going to read the output
+                self._router.stubs(self._router.order()[0]).connect_output()
         return answers
 
     async def submit_graph(self, graph: m.Graph, *, timeout_s: float | None = None) -> m.Accepted:

@@ -169,9 +169,18 @@ class Stubs:
     def backups(self) -> AdminStub:
         return AdminStub(self._bulk)
 
+    def connect_output(self) -> None:
+        """Begin to open the connection of `output`, without waiting for it."""
+        self._bulk.get_state(try_to_connect=True)
+
     async def close(self) -> None:
         """Close all connections."""
         await asyncio.gather(*(channel.close() for channel in self._channels))
+
+
+def _quoted(name: str) -> str:
+    """Return a name in the form that metadata can contain. Most names need no change, and `quote` is slow to import."""
+    return name if name.isascii() and name.isalnum() else quote(name)
 
 
 def leader_hint(metadata: Iterable[tuple[str, str | bytes]] | None) -> tuple[str, str] | None:
@@ -240,7 +249,7 @@ class Router:
     def __init__(self, endpoints: Endpoints) -> None:
         self._names: dict[str, str] = {address: name for name, address in endpoints.addresses}
         token = (("authorization", f"Bearer {endpoints.token}"),) if endpoints.token else ()
-        self._metadata = (("raftd-version", __version__), ("raftd-user", quote(user_name())), *token)
+        self._metadata = (("raftd-version", __version__), ("raftd-user", _quoted(user_name())), *token)
         self.cluster = endpoints.cluster  # the cluster's name; empty if only addresses are known
         self.wake = endpoints.wake  # returns a command for the user, like "raftctl node start n1"
         self.absent = endpoints.absent  # returns the nodes of this machine that are down or paused
@@ -317,6 +326,10 @@ class Router:
         """
         own, store_id = self._own_node
         return store_id if address == own else 0
+
+    def is_noted_leader(self, address: str) -> bool:
+        """Return whether this node led during an earlier command, and no call of this client to it has failed."""
+        return address == self._noted_leader and address not in self._failed
 
     def order(self) -> list[str]:
         """Return all addresses in the order in which to ask them: the leader first, nodes that did not answer last."""

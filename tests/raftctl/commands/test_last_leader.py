@@ -29,7 +29,8 @@ def test_only_the_first_command_searches_for_the_leader(shell: Shell, cluster: F
     cluster.lead("n3")
     assert asked_by(shell, cluster, "submit", "noop") == {"n1", "n3"}
     assert asked_by(shell, cluster, "status") == {"n1", "n2", "n3"}
-    assert asked_by(shell, cluster, "submit", "noop") == {"n3"}
+    assert asked_by(shell, cluster, "submit", "noop") == set()
+    assert cluster.nodes["n3"].calls["Run"] == 2
     assert asked_by(shell, cluster, "task", "list") == {"n3"}
 
 
@@ -39,7 +40,20 @@ def test_a_new_leader_replaces_the_lost_one(shell: Shell, cluster: FakeCluster) 
     cluster.stop("n3")
     cluster.lead("n2")
     assert "n2" in asked_by(shell, cluster, "submit", "noop")
-    assert asked_by(shell, cluster, "submit", "noop") == {"n2"}
+    assert asked_by(shell, cluster, "submit", "noop") == set()
+    assert last.noted_leader() == cluster.nodes["n2"].address
+
+
+def test_a_submission_goes_to_the_new_leader_if_the_noted_one_hangs(
+    shell: Shell, cluster: FakeCluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    cluster.lead("n3")
+    shell("submit", "noop")
+    cluster.pause("n3")
+    cluster.lead("n2")
+    monkeypatch.setattr("raftctl.client.leaders.ASK_OTHER_S", 0.01)
+    assert shell("submit", "noop").out == "submitted t2\n"
+    assert last.noted_leader() == cluster.nodes["n2"].address
 
 
 def test_the_leader_of_another_cluster_gets_no_call(
