@@ -6,6 +6,7 @@ the command lines that they may mean. Not all of them are valid: `raftctl.sugges
 
 from __future__ import annotations
 
+import contextlib
 import itertools
 import os
 import re
@@ -73,6 +74,7 @@ _COMMANDS = {
 }
 """The first words of a command line, and the words that replace them. The longest entry that fits is used."""
 
+_MEMORY_OPTIONS = ("--mem", "--memory")
 _TASK_OPTIONS = {
     **dict.fromkeys(
         ("-c {}", "--cpus-per-task {}", "-n {}", "--ntasks {}", "--cpus {}", "-j {}", "--jobs {}"),
@@ -82,7 +84,7 @@ _TASK_OPTIONS = {
     **dict.fromkeys(("--gpus {}", "--gres {}", "-G {}"), "--require gpu=yes"),
     **dict.fromkeys(("--chdir {}", "-D {}", "--workdir {}", "-w {}"), "--cwd {}"),
     **dict.fromkeys(("--time {}", "--time-limit {}", "-t {}"), "--run-timeout {}"),
-    **dict.fromkeys(("--mem {}", "--memory {}", "-m {}"), ""),  # raftctl does not limit the memory of a task
+    **{f"{name} {{}}": "" for name in (*_MEMORY_OPTIONS, "-m")},
     **dict.fromkeys(("-d", "--detach", "--rm", "-i", "-it", "-ti", "--pty"), ""),
     # A task runs on one node, there are no partitions and no containers, and --wrap is followed by the program.
     **dict.fromkeys(("-N {}", "--nodes {}", "-p {}", "--partition {}", "--volume {}", "--wrap {}"), ""),
@@ -148,6 +150,18 @@ def translations(words: Sequence[str]) -> list[list[str]]:
     """
     before, typed = _split_global_options(words)
     return [[*before, *meant] for meant in _translations(typed)]
+
+
+def difference(words: Sequence[str], suggestion: str) -> str:
+    """Return what a suggested command does not do, although the typed words ask for it; empty if there is nothing."""
+    suggested = _split(suggestion)
+    if not {"run", "submit"} & {*suggested} or not translations(words):
+        return ""
+    if any(word.partition("=")[0] in _MEMORY_OPTIONS and word not in suggested for word in words):
+        return "a task cannot reserve memory; with more --slots, fewer other tasks run on its node"
+    if "sbatch" in words and any(b"\n#SBATCH" in _beginning(word) for word in words):
+        return "lines with #SBATCH are ignored; give their options on the command line"
+    return ""
 
 
 def _translations(words: list[str]) -> list[list[str]]:
@@ -271,11 +285,16 @@ def as_program(words: Sequence[str]) -> list[str]:
 
 def _is_for_bash(path: str) -> bool:
     """Return whether the first line of a script names bash. False if it cannot be read."""
-    try:
-        with open(path, "rb") as script:
-            return re.match(rb"#!.*\bbash\b", script.readline(200)) is not None
-    except OSError:
-        return False
+    return re.match(rb"#!.*\bbash\b", _beginning(path)) is not None
+
+
+def _beginning(path: str) -> bytes:
+    """Return the first 4 KiB of a script; nothing if it is not a regular file or cannot be read."""
+    with contextlib.suppress(OSError):
+        if os.path.isfile(path):  # opening a named pipe would block
+            with open(path, "rb") as script:
+                return script.read(4096)
+    return b""
 
 
 def _split(line: str) -> list[str]:

@@ -151,3 +151,25 @@ def test_nothing_is_suggested_that_would_do_something_else(
 ) -> None:
     assert app.run(typed.split()) != 0
     assert "--each" not in capsys.readouterr().err
+
+
+@pytest.mark.parametrize(
+    ("typed", "note"),
+    [
+        ("srun --mem 4G ./prog", "a task cannot reserve memory"),
+        ("submit --mem=4G shell -- ./prog", "a task cannot reserve memory"),
+        ("sbatch slurm.sh", "lines with #SBATCH are ignored"),
+        ("sbatch bash.sh", ""),
+        ("nohup python -m train", ""),
+        ("submit 'python -m train'", ""),
+        ("run --slots many python -m train", ""),
+        ("status -m", ""),
+    ],
+)
+def test_a_note_says_what_the_suggestion_leaves_out(
+    typed: str, note: str, capsys: pytest.CaptureFixture[str]
+) -> None:
+    Path("slurm.sh").write_text("#!/bin/bash\n#SBATCH --time=10\n")
+    assert app.run(shlex.split(typed)) != 0
+    notes = [line for line in capsys.readouterr().err.splitlines() if line.startswith("note: ")]
+    assert [line.removeprefix("note: ").partition(";")[0] for line in notes] == ([note] if note else [])
