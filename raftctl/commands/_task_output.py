@@ -118,12 +118,25 @@ async def print_several(
             tasks = [task async for task in client.tasks(states=states, job_id=ident)]
         else:
             tasks = [await client.task(ident)]
+        reasons: set[str] = set()
         for task in tasks:
-            if not failed_only or task.state is TaskState.FAILED:
+            if (not failed_only or task.state is TaskState.FAILED) and _has_news(task, reasons):
                 is_empty = False
                 await print_with_reason(asked, client, task, attempt, tail)
     if is_empty and failed_only:
         output.say(asked, "none of these tasks has failed")
+
+
+def _has_news(task: Task, reasons: set[str]) -> bool:
+    """Return False if a task has never run and its reason is in `reasons`. Otherwise add the reason of such a task.
+
+    Thousands of cancelled tasks of a job can have the same reason, and one line is enough for them.
+    """
+    if task.attempts:
+        return True
+    is_new = task.reason not in reasons
+    reasons.add(task.reason)
+    return is_new
 
 
 async def print_with_reason(
@@ -166,13 +179,10 @@ async def follow_job(
     incomplete: list[str] = []
 
     async def print_all() -> None:
-        # Print each reason of tasks without an attempt once, because thousands of cancelled tasks can share it.
         reasons: set[str] = set()
         while (task := await ended.get()) is not None:
-            if not task.attempts:
-                if task.reason in reasons:
-                    continue
-                reasons.add(task.reason)
+            if not _has_news(task, reasons):
+                continue
             if not await print_with_reason(asked, client, task) and task.state is TaskState.SUCCEEDED:
                 incomplete.append(task.task_id)
 

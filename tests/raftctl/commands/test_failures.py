@@ -60,6 +60,12 @@ def test_the_output_of_failed_tasks(shell: Shell) -> None:
     assert shell("logs", "j1").out == "one\ntwo\n" * 2 + "fine\n" + "one\ntwo\n"
 
 
+def test_logs_has_one_line_for_all_tasks_that_were_cancelled_before_they_ran(shell: Shell) -> None:
+    shell("submit", "noop", "--array", "0-99")
+    shell("cancel", "j1")
+    assert shell("logs", "j1").err == "t1 cancelled\n"
+
+
 @pytest.mark.usefixtures("prices")
 def test_a_name_means_the_newest_task_or_job_with_it(
     shell: Shell, cluster: FakeCluster, tmp_path: Path
