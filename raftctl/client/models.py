@@ -342,6 +342,7 @@ class Job(Answer):
         stopping: whether it was cancelled or had too many failures, so that no more of its tasks start.
         graph: whether its tasks depend on each other.
         read: how fresh this answer is.
+        title: its name, or else the program and the arguments of its tasks. Nodes of version 0.2.0 leave it empty.
     """
 
     job_id: str
@@ -362,6 +363,7 @@ class Job(Answer):
     graph: bool = False
     max_running: int = 0
     read: ReadInfo | None = None
+    title: str = ""
 
     @property
     def task_ids(self) -> tuple[str, ...]:

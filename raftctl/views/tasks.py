@@ -187,7 +187,7 @@ def jobs(found: Sequence[Job], now: int) -> Table:
             else style.bar(one.ended / one.total if one.total else 1.0),
             *(str(count) if count else "-" for count in counts),
             ago(one.submitted_at_ms, now),
-            one.name or one.kind or "graph",
+            one.title or one.name or one.kind or "graph",
         )
     return made
 
@@ -205,6 +205,7 @@ def job(found: Job, now: int, failed: Sequence[Failures] = ()) -> RenderableType
             ("job", Text(found.job_id, style="bold")),
             ("name", found.name or None),
             ("kind", found.kind or "graph"),
+            ("task", None if found.title in ("", found.name, found.kind or "graph") else found.title),
             ("tasks", f"{found.total} ({span})" if span else str(found.total)),
             ("progress", style.bar(found.ended / found.total if found.total else 1.0)),
             ("states", counts),

@@ -51,7 +51,7 @@ _JOB = Mirror(
     pb.Job,
     names={"id": "job_id"},
     only_record=["forgotten", "returned", "uncreated"],
-    only_message=["graph"],
+    only_message=["graph", "title"],
 )
 _EXPLANATION = Mirror(
     Explanation,
@@ -342,11 +342,12 @@ def encode_page(tasks: Iterable[Task], page_bytes: int, dates: Dates) -> tuple[l
     return taken, False
 
 
-def encode_job(job: Job, dates: Dates) -> pb.Job:
-    """Return the message of a job."""
+def encode_job(job: Job, dates: Dates, title: str = "") -> pb.Job:
+    """Return the message of a job. ``title`` is that of ``job_progress.title``."""
     return _JOB.to_message(
         job,
         graph=not job.kind,
+        title=title,
         submitted_at_ms=dates.date_ms(job.submitted_at_ms),
         finished_at_ms=dates.date_ms(job.finished_at_ms),
     )

@@ -1593,6 +1593,7 @@ class Job(_message.Message):
     STOPPING_FIELD_NUMBER: _builtins.int
     GRAPH_FIELD_NUMBER: _builtins.int
     MAX_RUNNING_FIELD_NUMBER: _builtins.int
+    TITLE_FIELD_NUMBER: _builtins.int
     job_id: _builtins.str
     name: _builtins.str
     kind: _builtins.str
@@ -1614,6 +1615,8 @@ class Job(_message.Message):
     """its tasks depend on each other; false: it is an array"""
     max_running: _builtins.int
     """as in Array"""
+    title: _builtins.str
+    """how to show it to people: its name, or else the program and the arguments of its tasks"""
     def __init__(
         self,
         *,
@@ -1634,10 +1637,11 @@ class Job(_message.Message):
         stopping: _builtins.bool = ...,
         graph: _builtins.bool = ...,
         max_running: _builtins.int = ...,
+        title: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["cancelled", b"cancelled", "changed_index", b"changed_index", "failed", b"failed", "finished_at_ms", b"finished_at_ms", "first_task_id", b"first_task_id", "graph", b"graph", "job_id", b"job_id", "kind", b"kind", "max_failures", b"max_failures", "max_running", b"max_running", "name", b"name", "pending", b"pending", "running", b"running", "stopping", b"stopping", "submitted_at_ms", b"submitted_at_ms", "succeeded", b"succeeded", "total", b"total"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["cancelled", b"cancelled", "changed_index", b"changed_index", "failed", b"failed", "finished_at_ms", b"finished_at_ms", "first_task_id", b"first_task_id", "graph", b"graph", "job_id", b"job_id", "kind", b"kind", "max_failures", b"max_failures", "max_running", b"max_running", "name", b"name", "pending", b"pending", "running", b"running", "stopping", b"stopping", "submitted_at_ms", b"submitted_at_ms", "succeeded", b"succeeded", "title", b"title", "total", b"total"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -27,14 +27,17 @@ class UnfinishedJob:
 def unfinished(state: State, now_ms: int, limit: int) -> tuple[UnfinishedJob, ...]:
     """Return the oldest unfinished jobs. `now_ms` is the cluster time."""
     jobs = [state.jobs[job_id] for job_id in islice(state.indexes.unfinished_jobs, limit)]
-    return tuple(UnfinishedJob(job, _title(state, job), _left_ms(state, job, now_ms)) for job in jobs)
+    return tuple(UnfinishedJob(job, title(state, job), _left_ms(state, job, now_ms)) for job in jobs)
 
 
-def _title(state: State, job: Job) -> str:
+def title(state: State, job: Job) -> str:
+    """Return a job's name, or else the program and arguments of its tasks. If no record is left, its kind."""
     if job.name or not job.kind:
         return job.name or "graph"
-    # The records of its first tasks may have been deleted. The job is unfinished, so it has others.
-    return array_title(next(state.tasks.from_key(job.first_task_id)).spec)
+    task = next(
+        state.tasks.from_key(job.first_task_id), None
+    )  # the records of its tasks may have been deleted
+    return job.kind if task is None or task.job_id != job.id else array_title(task.spec)
 
 
 def _left_ms(state: State, job: Job, now_ms: int) -> int | None:

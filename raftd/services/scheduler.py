@@ -44,9 +44,9 @@ from raftd.node.protocols import SmallStore
 from raftd.node.sessions import Sessions
 from raftd.pb import scheduler_pb2 as pb
 from raftd.pb.scheduler_pb2_grpc import SchedulerServicer
-from raftd.scheduler import commands, queries
+from raftd.scheduler import commands, job_progress, queries
 from raftd.scheduler.dates import Dates
-from raftd.scheduler.model import Task
+from raftd.scheduler.model import Job, Task
 from raftd.scheduler.replies import Affected, Refused, Reply
 from raftd.scheduler.state import State
 from raftd.services.attach import Attachments
@@ -261,7 +261,10 @@ class SchedulerService(AttemptCalls, SchedulerServicer):
         job = self._state().jobs.get(job_id)
         if job is None:
             raise JobNotFound(f"there is no job j{job_id}")
-        return pb.GetJobResponse(job=encode_job(job, self._state().dates), read=self._view.read_info(stale))
+        return pb.GetJobResponse(job=self._encode_job(job), read=self._view.read_info(stale))
+
+    def _encode_job(self, job: Job) -> pb.Job:
+        return encode_job(job, self._state().dates, job_progress.title(self._state(), job))
 
     @served
     async def ListJobs(self, request: pb.ListJobsRequest, context: Context) -> pb.ListJobsResponse:
@@ -278,7 +281,7 @@ class SchedulerService(AttemptCalls, SchedulerServicer):
                 newest_first=request.newest_first,
             )
             return pb.ListJobsResponse(
-                jobs=[encode_job(job, self._state().dates) for job in page.jobs],
+                jobs=[self._encode_job(job) for job in page.jobs],
                 next_page_token=f"j{page.next_after}" if page.next_after else "",
                 read=self._view.read_info(request.options.stale),
             )

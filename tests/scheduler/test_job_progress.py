@@ -38,6 +38,17 @@ def test_the_title_stays_when_the_first_records_are_deleted(max_array: int) -> N
     assert [row.title for row in job_progress.unfinished(world.state, 0, 10)] == ["render-tile {}"]
 
 
+def test_an_ended_job_keeps_its_title_and_never_gets_that_of_another() -> None:
+    world = World(["n1"], settings=Settings(tasks_kept=1))
+    first, second = world.submit_array(1), world.submit_array(1)
+    world.run(first.first_task_id)
+    ended = world.state.jobs[first.job_id or 0]
+    assert job_progress.title(world.state, ended) == "render-tile {}"
+    world.run(second.first_task_id)
+    assert first.first_task_id not in world.state.tasks
+    assert job_progress.title(world.state, ended) == "render-tile"
+
+
 def test_only_unfinished_jobs_are_listed() -> None:
     world = World(["n1"])
     first, second = world.submit_array(1), world.submit_array(2)

@@ -34,6 +34,7 @@ def test_a_follower_answers_linearizable_reads_itself(tmp_path: Path) -> None:
             job = await follower.stub.GetJob(pb.GetJobRequest(job_id=reply.accepted.job_id), timeout=30)
             page = await follower.stub.List(pb.ListRequest(job_id=reply.accepted.job_id), timeout=30)
             assert (job.read.answered_by, page.read.answered_by, len(page.tasks)) == (me, me, 3)
+            assert job.job.title.split()[0] == page.tasks[0].kind
             logs = follower.stub.Logs(pb.LogsRequest(task_id="t999"), timeout=30)
             assert (await failure_of(logs.read()))[1]["raftd-error"] == "task_not_found"
 
