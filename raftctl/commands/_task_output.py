@@ -19,7 +19,7 @@ from raftctl.commands._progress import showing_job
 from raftctl.commands._running import task_group
 from raftctl.context import Invocation
 from raftctl.output import printable
-from raftd.errors import RaftdError
+from raftd.errors import LogsGone, RaftdError
 
 if TYPE_CHECKING:
     from raftctl.client.async_client import AsyncClient
@@ -158,7 +158,10 @@ async def print_with_reason(
             stdout = None if attempt or tail is not None else stdout_in_record(task)
             is_complete = stdout is not None
             missing = "stderr" if is_complete else "output"
-            output.say(asked, f"the {missing} of {task.task_id} cannot be read: {error.message}")
+            # A task can be cancelled after it has got a slot, but before it has started. Then no output is missing.
+            has_started = any(one.started_at_ms is not None for one in task.attempts)
+            if has_started or not (task.state is TaskState.CANCELLED and isinstance(error, LogsGone)):
+                output.say(asked, f"the {missing} of {task.task_id} cannot be read: {error.message}")
             output.write_output(stdout or b"")
     if task.state in (TaskState.FAILED, TaskState.CANCELLED):
         from raftctl.views.tasks import ending

@@ -10,7 +10,7 @@ from raftctl.client.user import user_name
 from raftd.errors import ExitCode
 from raftd.pb import scheduler_pb2 as pb
 from tests.raftctl.commands.conftest import Shell
-from tests.raftctl.fake_server import FakeCluster
+from tests.raftctl.fake_server import Failure, FakeCluster
 
 FAILED = pb.TASK_STATE_FAILED
 
@@ -64,6 +64,17 @@ def test_logs_has_one_line_for_all_tasks_that_were_cancelled_before_they_ran(she
     shell("submit", "noop", "--array", "0-99")
     shell("cancel", "j1")
     assert shell("logs", "j1").err == "t1 cancelled\n"
+
+
+def test_a_task_that_was_cancelled_before_it_started_has_no_missing_output(
+    shell: Shell, cluster: FakeCluster
+) -> None:
+    shell("submit", "noop", "--array", "0-0")
+    cluster.end("t1", pb.TASK_STATE_CANCELLED, reason="too many failures")
+    cluster.tasks["t1"].attempts[0].started_at_ms = 0
+    for node in cluster.nodes.values():
+        node.always["LogsStart"] = Failure("logs_gone", "no node has the output")
+    assert shell("logs", "j1").err == "t1 cancelled on n2: too many failures\n"
 
 
 @pytest.mark.usefixtures("prices")
