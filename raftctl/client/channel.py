@@ -327,10 +327,6 @@ class Router:
         own, store_id = self._own_node
         return store_id if address == own else 0
 
-    def is_noted_leader(self, address: str) -> bool:
-        """Return whether this node led during an earlier command, and no call of this client to it has failed."""
-        return address == self._noted_leader and address not in self._failed
-
     def order(self) -> list[str]:
         """Return all addresses in the order in which to ask them: the leader first, nodes that did not answer last."""
         first = self._leader or self._last_leader

@@ -147,9 +147,7 @@ class Runs:
                     await self._times.pause(math.inf)
                     continue
                 try:
-                    # The noted leader nearly always still leads. If it hangs, `_end_when_replaced` finds the new one.
-                    if not self._router.is_noted_leader(address):
-                        await self._router.reach(address, self._times.probe_s)
+                    await self._router.reach(address, self._times.probe_s)
                     # If `reach` has found out that another node leads, use that one.
                     if address == self._search.next(self._router.order()):
                         await self._stream(address)
@@ -228,7 +226,6 @@ class Runs:
             self._router.encryption,
             self._router.store_id(address),
         )
-        self._router.note_success(address, None)
         self._search.on_connected()
         connection.on_room = self._observer.send
         self._observer.connected()

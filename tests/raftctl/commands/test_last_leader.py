@@ -29,8 +29,7 @@ def test_only_the_first_command_searches_for_the_leader(shell: Shell, cluster: F
     cluster.lead("n3")
     assert asked_by(shell, cluster, "submit", "noop") == {"n1", "n3"}
     assert asked_by(shell, cluster, "status") == {"n1", "n2", "n3"}
-    assert asked_by(shell, cluster, "submit", "noop") == set()
-    assert cluster.nodes["n3"].calls["Run"] == 2
+    assert asked_by(shell, cluster, "submit", "noop") == {"n3"}
     assert asked_by(shell, cluster, "task", "list") == {"n3"}
 
 
@@ -40,19 +39,14 @@ def test_a_new_leader_replaces_the_lost_one(shell: Shell, cluster: FakeCluster) 
     cluster.stop("n3")
     cluster.lead("n2")
     assert "n2" in asked_by(shell, cluster, "submit", "noop")
-    assert asked_by(shell, cluster, "submit", "noop") == set()
-    assert last.noted_leader() == cluster.nodes["n2"].address
+    assert asked_by(shell, cluster, "submit", "noop") == {"n2"}
 
 
-def test_a_submission_goes_to_the_new_leader_if_the_noted_one_hangs(
-    shell: Shell, cluster: FakeCluster, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    cluster.lead("n3")
-    shell("submit", "noop")
-    cluster.pause("n3")
+def test_a_submission_alone_corrects_the_noted_leader(shell: Shell, cluster: FakeCluster) -> None:
+    """A follower would forward the submission, and the answer does not name the leader."""
     cluster.lead("n2")
-    monkeypatch.setattr("raftctl.client.leaders.ASK_OTHER_S", 0.01)
-    assert shell("submit", "noop").out == "submitted t2\n"
+    last.note_leader(cluster.nodes["n3"].address)
+    shell("submit", "-q", "noop")
     assert last.noted_leader() == cluster.nodes["n2"].address
 
 
