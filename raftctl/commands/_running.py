@@ -22,6 +22,9 @@ T = TypeVar("T")
 
 CHECK_EVERY_S = 0.5
 
+CLEANUP_S = 2.0
+"""After a second Ctrl-C, how long cancelled coroutines may take to end."""
+
 Step = Callable[[], object]
 
 
@@ -33,7 +36,13 @@ def run(coroutine: Coroutine[Any, Any, T], *, meanwhile: Iterable[Step] = ()) ->
             for a node. The command must also work without them: if it does not wait long enough, some do not run.
     """
     with asyncio.Runner(loop_factory=lambda: asyncio.SelectorEventLoop(_BusySelector(meanwhile))) as runner:
-        return runner.run(coroutine)
+        try:
+            return runner.run(coroutine)
+        except KeyboardInterrupt:
+            # A second Ctrl-C can interrupt asyncio while it wakes a task. The runner would wait for this task forever.
+            if asyncio.all_tasks(loop := runner.get_loop()):
+                loop.call_later(CLEANUP_S, signal.default_int_handler, signal.SIGINT, None)
+            raise
 
 
 def imports(*modules: str) -> list[Step]:

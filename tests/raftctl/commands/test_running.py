@@ -1,12 +1,15 @@
-"""Tests of the steps that a command runs while it waits for a node."""
+"""Tests of the event loop of commands: steps that run while it waits for a node, and Ctrl-C."""
 
 from __future__ import annotations
 
 import asyncio
+import signal
 import socket
 
+import pytest
+
 from raftctl.client import wire
-from raftctl.commands import _run_program, status
+from raftctl.commands import _run_program, _running, status
 from raftctl.commands._running import imports, run
 
 
@@ -41,3 +44,20 @@ def test_the_steps_of_all_commands_work() -> None:
     """`run` ignores their errors."""
     for step in (*_run_program.PREPARATIONS, *imports(*status._DRAWING), wire.prepare_explanation):
         step()
+
+
+def test_a_second_interrupt_ends_a_command_whose_tasks_hang(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(_running, "CLEANUP_S", 0.01)
+    has_cleaned_up = []
+
+    async def command() -> None:
+        asyncio.get_running_loop().call_soon(signal.default_int_handler, signal.SIGINT, None)
+        try:
+            await asyncio.Event().wait()
+        finally:
+            await asyncio.sleep(30)
+            has_cleaned_up.append(True)
+
+    with pytest.raises(KeyboardInterrupt):
+        run(command())
+    assert not has_cleaned_up
