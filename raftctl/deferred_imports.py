@@ -73,7 +73,7 @@ Add a module only if no other code depends on a side effect of its import, such 
 KNOWN: Mapping[str, Mapping[str, object]] = {
     "platform": {"system": lambda: os.uname().sysname},
     "subprocess": {"PIPE": -1, "STDOUT": -2, "DEVNULL": -3},
-    # gRPC has `TypeIs` only in an annotation. For a running program, it is the same as `TypeGuard`.
+    # Before Python 3.13, `typing` has no `TypeIs`. gRPC uses it only in an annotation, so `TypeGuard` can replace it.
     "typing_extensions": {
         "NotRequired": NotRequired,
         "Required": Required,
@@ -81,9 +81,9 @@ KNOWN: Mapping[str, Mapping[str, object]] = {
         "TypeIs": TypeGuard,
     },
 }
-"""The few values that other modules read from a deferred module while they are imported.
+"""Values that the placeholder of a deferred module has, so that reading them does not execute the module.
 
-The placeholder has these values, so the module is not executed for them.
+For example, the import of asyncio reads ``subprocess.PIPE``.
 """
 
 _used: set[str] = set()

@@ -1,10 +1,10 @@
 """Makes commands start faster: finds and loads ordinary modules in fewer steps than Python does.
 
-A short command imports about 250 source files. For each of them, Python checks again whether the directories have
+A short command imports hundreds of modules. For each of them, Python checks again whether the directories have
 changed, and computes the same paths several times. That was 7 % of the time of ``raftctl status``.
 
 This module handles only the usual case: a source file in a directory, with bytecode that is up to date. It leaves all
-other cases to Python, and it writes nothing. Only the ``raftctl`` command calls `install`.
+other cases to Python. Only the ``raftctl`` command calls `install`.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ _OTHER_SUFFIXES = [suffix for suffix in all_suffixes() if suffix not in SOURCE_S
 @cache
 def _names_in(directory: str) -> frozenset[str] | None:
     """Return the names in a directory of the search path. Return None if it is something else, such as a zip file."""
-    # A relative path changes its meaning with the working directory. From other paths, Python removes the last slash.
+    # A relative path depends on the working directory. After a final slash, file names would differ from Python's.
     if not directory.startswith("/") or directory.endswith("/"):
         return None
     try:
@@ -47,18 +47,16 @@ class _Loader(SourceFileLoader):
 
     Args:
         name: the full name of the module.
-        path, source: the source file, and its size and time.
-        cached: the file with its bytecode.
+        path: the source file.
+        source: what ``os.stat`` returns for the source file.
+        cached: the file with the bytecode.
     """
 
     def __init__(self, name: str, path: str, source: os.stat_result, cached: str) -> None:
         super().__init__(name, path)
         self._cached = cached
-        fields = (
-            0,
-            int(source.st_mtime),
-            source.st_size,
-        )  # 0: the bytecode is checked by time, not by a hash
+        # The header of the bytecode has flags, a time and a size. Without flags, Python compares these with the source.
+        fields = (0, int(source.st_mtime), source.st_size)
         self._header = MAGIC_NUMBER + b"".join(
             [(field & 0xFFFFFFFF).to_bytes(4, "little") for field in fields]
         )

@@ -179,7 +179,8 @@ class Stubs:
 
 
 def _quoted(name: str) -> str:
-    """Return a name in the form that metadata can contain. Most names need no change, and `quote` is slow to import."""
+    """Return a name in the form that metadata can contain."""
+    # Most names need no change. Then a command need not execute `urllib.parse` (see `raftctl.deferred_imports`).
     return name if name.isascii() and name.isalnum() else quote(name)
 
 

@@ -41,7 +41,7 @@ _CANCEL_S = 2.0
 """How long to wait for the answer to a cancellation if stdout has been closed."""
 
 PREPARATIONS = (wire.prepare_task, *imports("hashlib", "raftctl.commands._following"))
-"""Steps for `_running.run`. They prepare what `run_program` needs only after the cluster has accepted the task."""
+"""Steps for `_running.run`. While the task is submitted, they prepare the code that prints its output."""
 
 
 async def run_program(asked: Invocation, submission: Submission) -> int:

@@ -18,7 +18,7 @@ if TYPE_CHECKING:
 app = typer.Typer(add_completion=False)
 
 _DRAWING = ("rich.style", "rich.segment", "rich.text", "rich.console", "rich.table", "raftctl.views.status")
-"""The slow modules that draw the tables. Each imports the ones before it, so each step of `run` is short."""
+"""The modules that draw the tables. They are in such an order that each import takes only a few milliseconds."""
 
 
 @app.command()

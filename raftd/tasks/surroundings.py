@@ -278,8 +278,8 @@ def _read_file(path: str) -> bytes:
 
 def digest_of(data: bytes) -> str:
     """Return the SHA-256 of these bytes in hex. If they are stored as a blob, this is the blob's name."""
-    # `hashlib` loads OpenSSL, which takes as long as Python's own, slower code needs for several hundred kilobytes.
-    # Most commands and slots hash only their environment.
+    # `hashlib` needs 4 ms to load OpenSSL. Most commands and slots hash only their environment, which is small. For
+    # them, Python's own SHA-256 is finished sooner.
     own = _own_sha256() if len(data) <= _SMALL_BYTES else None
     digest: str = (own or importlib.import_module("hashlib")).sha256(data).hexdigest()
     return digest

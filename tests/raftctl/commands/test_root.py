@@ -84,6 +84,9 @@ SLOW_IMPORTS = {
 DEFERRED_BUT_USED = {"status": {"random"}}
 """The deferred modules that these commands execute after all."""
 
+USED_BY_PYTHON = {"glob", "linecache"} if sys.version_info >= (3, 13) else set()
+"""The deferred modules that the standard library needs at the start of a command."""
+
 
 @pytest.mark.parametrize("words", [("submit", "noop"), ("run", "true"), ("status",)])
 def test_frequent_commands_import_little_and_create_no_dataclasses(
@@ -125,7 +128,8 @@ def test_frequent_commands_import_little_and_create_no_dataclasses(
     assert process.returncode == 0
     modules, dataclasses = (line.split() for line in said.splitlines()[-2:])
     assert SLOW_IMPORTS.isdisjoint(modules), SLOW_IMPORTS.intersection(modules)
-    assert set(modules) & set(DEFERRED) <= DEFERRED_BUT_USED.get(words[0], set())
+    used = DEFERRED_BUT_USED.get(words[0], set()) | USED_BY_PYTHON
+    assert set(modules) & set(DEFERRED) <= used
     assert words[0] != "status" or "raftctl.client.async_client" not in modules
     assert not dataclasses
 
