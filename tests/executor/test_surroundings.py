@@ -250,6 +250,5 @@ def test_small_and_large_data_has_the_digest_of_a_blob(size_bytes: int) -> None:
 
 def test_the_digest_of_an_environment_does_not_load_openssl() -> None:
     """`raftctl run` needs this digest before it can submit its task."""
-    pytest.importorskip("_sha2" if sys.version_info >= (3, 12) else "_sha256")
     code = "import sys, raftd.tasks.surroundings as s; s.digest_of(bytes(8_000)); sys.exit('_hashlib' in sys.modules)"
     subprocess.run([sys.executable, "-c", code], check=True, timeout=100)

@@ -55,7 +55,7 @@ def test_a_second_interrupt_ends_a_command_whose_tasks_hang(monkeypatch: pytest.
         try:
             await asyncio.Event().wait()
         finally:
-            await asyncio.sleep(30)
+            await asyncio.wait([asyncio.get_running_loop().create_future()], timeout=30)
             has_cleaned_up.append(True)
 
     with pytest.raises(KeyboardInterrupt):
