@@ -18,6 +18,7 @@ from raftctl.client.task_output import stdout_in_record
 from raftctl.commands._progress import showing_job
 from raftctl.commands._running import task_group
 from raftctl.context import Invocation
+from raftctl.endpoints import count_of
 from raftctl.output import printable
 from raftd.errors import LogsGone, RaftdError
 
@@ -118,25 +119,39 @@ async def print_several(
             tasks = [task async for task in client.tasks(states=states, job_id=ident)]
         else:
             tasks = [await client.task(ident)]
-        reasons: set[str] = set()
+        repeated = _RepeatedReasons()
         for task in tasks:
-            if (not failed_only or task.state is TaskState.FAILED) and _has_news(task, reasons):
+            if (not failed_only or task.state is TaskState.FAILED) and not repeated.leaves_out(task):
                 is_empty = False
                 await print_with_reason(asked, client, task, attempt, tail)
+        if repeated.count:
+            text = f"{count_of(repeated.count, 'more task')} ended in the same way without running"
+            output.say(asked, f"{text}; to see all: raftctl task list --job {ident}")
     if is_empty and failed_only:
         output.say(asked, "none of these tasks has failed")
 
 
-def _has_news(task: Task, reasons: set[str]) -> bool:
-    """Return False if a task has never run and its reason is in `reasons`. Otherwise add the reason of such a task.
+class _RepeatedReasons:
+    """Finds tasks of a job that have ended without running, for the same reason as an earlier one.
 
-    Thousands of cancelled tasks of a job can have the same reason, and one line is enough for them.
+    A cancelled job can have thousands of them, and one line for each reason is enough.
+
+    Attributes:
+        count: how many such tasks were found.
     """
-    if task.attempts:
-        return True
-    is_new = task.reason not in reasons
-    reasons.add(task.reason)
-    return is_new
+
+    def __init__(self) -> None:
+        self.count = 0
+        self._seen: set[tuple[TaskState, str]] = set()
+
+    def leaves_out(self, task: Task) -> bool:
+        """Look at the next task. Return whether nothing needs to be printed about it."""
+        if task.attempts or not task.state.terminal:
+            return False
+        is_repeated = (task.state, task.reason) in self._seen
+        self._seen.add((task.state, task.reason))
+        self.count += is_repeated
+        return is_repeated
 
 
 async def print_with_reason(
@@ -182,9 +197,9 @@ async def follow_job(
     incomplete: list[str] = []
 
     async def print_all() -> None:
-        reasons: set[str] = set()
+        repeated = _RepeatedReasons()  # the summary at the end has the numbers
         while (task := await ended.get()) is not None:
-            if not _has_news(task, reasons):
+            if repeated.leaves_out(task):
                 continue
             if not await print_with_reason(asked, client, task) and task.state is TaskState.SUCCEEDED:
                 incomplete.append(task.task_id)

@@ -63,7 +63,22 @@ def test_the_output_of_failed_tasks(shell: Shell) -> None:
 def test_logs_has_one_line_for_all_tasks_that_were_cancelled_before_they_ran(shell: Shell) -> None:
     shell("submit", "noop", "--array", "0-99")
     shell("cancel", "j1")
-    assert shell("logs", "j1").err == "t1 cancelled\n"
+    assert shell("logs", "j1").err.splitlines() == [
+        "t1 cancelled",
+        "99 more tasks ended in the same way without running; to see all: raftctl task list --job j1",
+    ]
+
+
+def test_logs_counts_the_failed_tasks_that_it_leaves_out(shell: Shell, cluster: FakeCluster) -> None:
+    shell("submit", "noop", "--array", "0-3")
+    for task_id in ("t2", "t3"):
+        cluster.tasks[task_id].state, cluster.tasks[task_id].reason = FAILED, "it waited too long"
+    said = [
+        "t2 failed: it waited too long",
+        "1 more task ended in the same way without running; to see all: raftctl task list --job j1",
+    ]
+    assert shell("logs", "j1", "--failed").err.splitlines() == said
+    assert shell("logs", "j1").err.splitlines() == said, "pending tasks are not counted"
 
 
 def test_a_task_that_was_cancelled_before_it_started_has_no_missing_output(
