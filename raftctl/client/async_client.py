@@ -163,7 +163,7 @@ class AsyncClient(Caller, Administration, FileTransfers):
         if accepted := next((one for one in reversed(answers) if isinstance(one, m.Accepted)), None):
             self._note(accepted)
             if submissions[-1].complete_output:  # the caller is going to read the output
-                self._router.stubs(self._router.order()[0]).connect_output()
+                self._router.connect_output()
         return answers
 
     async def submit_graph(self, graph: m.Graph, *, timeout_s: float | None = None) -> m.Accepted:

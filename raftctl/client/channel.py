@@ -320,6 +320,11 @@ class Router:
             self._stubs[address] = found
         return found
 
+    def connect_output(self) -> None:
+        """Begin to open a connection for the output of tasks, so that it is ready sooner. Raises nothing."""
+        if not self._closed:
+            self.stubs(self.order()[0]).connect_output()
+
     def store_id(self, address: str) -> int:
         """Return the store id of the node that runs this program as a task, and 0 for other nodes.
 

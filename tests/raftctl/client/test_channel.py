@@ -15,7 +15,7 @@ import raftd.errors
 from raftctl.client import channel, diagnosis, errors, leaders, submitter
 from raftctl.client.async_client import AsyncClient
 from raftctl.client.channel import LONGEST_TRY_S, RoundTimes, more_useful
-from raftctl.client.models import Submission
+from raftctl.client.models import Accepted, Submission
 from raftctl.client.transfer import FRAME_BYTES
 from raftctl.endpoints import NO_FILES, Endpoints
 from raftd.encryption import open_channel
@@ -583,3 +583,20 @@ def test_grpc_prints_nothing_between_the_output_of_programs(monkeypatch: pytest.
     open_channel("127.0.0.1:1", (), None)
     assert during == ["NONE"]
     assert "GRPC_VERBOSITY" not in os.environ, "a task would inherit it"
+
+
+def test_an_accepted_task_is_returned_even_if_the_client_is_closed_at_that_moment(
+    cluster: FakeCluster,
+) -> None:
+    """After the answer, the client begins to connect for the output. The caller must still learn the id of its task."""
+
+    class ClosedAfterAnswer(AsyncClient):
+        def _note(self, accepted: Accepted) -> Accepted:
+            self._router._closed = True
+            return accepted
+
+    async def scenario() -> str:
+        async with ClosedAfterAnswer(cluster.endpoints) as client:
+            return (await client.submit(Submission("noop", complete_output=True))).task_id
+
+    assert asyncio.run(scenario()) == "t1"
