@@ -23,7 +23,7 @@ T = TypeVar("T")
 CHECK_EVERY_S = 0.5
 
 CLEANUP_S = 2.0
-"""After a second Ctrl-C, how long cancelled coroutines may take to end."""
+"""If Ctrl-C has interrupted the event loop, how long the remaining asyncio tasks may take to end."""
 
 Step = Callable[[], object]
 
@@ -51,10 +51,7 @@ def imports(*modules: str) -> list[Step]:
 
 
 class _BusySelector(selectors.DefaultSelector):
-    """Runs one of the steps whenever the event loop would sleep.
-
-    A thread would not save time: the event loop would wait for the interpreter's lock after each system call.
-    """
+    """A selector that runs one of the steps whenever the event loop would sleep."""
 
     def __init__(self, steps: Iterable[Step]) -> None:
         super().__init__()
@@ -65,7 +62,9 @@ class _BusySelector(selectors.DefaultSelector):
             return super().select(timeout)
         if ready := super().select(0):
             return ready
-        with suppress(Exception):  # the command does the same work again later, and reports the error then
+        # An import can fail, for example if too many files are open. The command imports the module again when it needs
+        # it, and reports the error then. At this moment, `raftctl run` may not know yet whether its task was accepted.
+        with suppress(ImportError, OSError):
             self._steps.popleft()()
         return super().select(0)
 

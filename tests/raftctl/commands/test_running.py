@@ -40,8 +40,14 @@ def test_a_step_that_fails_does_not_end_the_command() -> None:
     run(asyncio.wait_for(has_run.wait(), 30), meanwhile=[*imports("no_such_module"), has_run.set])
 
 
+def test_a_bug_in_a_step_is_not_hidden() -> None:
+    has_run = asyncio.Event()
+    with pytest.raises(ZeroDivisionError):
+        run(asyncio.wait_for(has_run.wait(), 30), meanwhile=[lambda: 1 / 0, has_run.set])
+
+
 def test_the_steps_of_all_commands_work() -> None:
-    """`run` ignores their errors."""
+    """`run` would ignore a wrong name of a module."""
     for step in (*_run_program.PREPARATIONS, *imports(*status._DRAWING), wire.prepare_explanation):
         step()
 
