@@ -44,7 +44,7 @@ def find_endpoints(
             cluster that is chosen by its name always gets its own token.
 
     Raises:
-        CliError: there is no such cluster.
+        CliError: the chosen local cluster does not exist on this machine.
         UsageError: an address or the token is not valid.
         ConfigError, UnknownFormat: the join file cannot be used.
     """

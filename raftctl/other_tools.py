@@ -152,8 +152,8 @@ def translations(words: Sequence[str]) -> list[list[str]]:
     return [[*before, *meant] for meant in _translations(typed)]
 
 
-def difference(words: Sequence[str], suggestion: str) -> str:
-    """Return what a suggested command does not do, although the typed words ask for it; empty if there is nothing."""
+def note_for_suggestion(words: Sequence[str], suggestion: str) -> str:
+    """Return a note if the suggested command ignores something that the user has asked for; otherwise nothing."""
     suggested = _split(suggestion)
     if not {"run", "submit"} & {*suggested} or not translations(words):
         return ""

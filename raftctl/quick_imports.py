@@ -1,7 +1,7 @@
 """Makes commands start faster: finds and loads ordinary modules in fewer steps than Python does.
 
 A short command imports hundreds of modules. For each of them, Python checks again whether the directories have
-changed, and computes the same paths several times. That was 7 % of the time of ``raftctl status``.
+changed, and computes the same paths several times. Without this work, ``raftctl status`` was 7 % faster in a trial.
 
 This module handles only the usual case: a source file in a directory, with bytecode that is up to date. It leaves all
 other cases to Python. Only the ``raftctl`` command calls `install`.
@@ -55,7 +55,7 @@ class _Loader(SourceFileLoader):
     def __init__(self, name: str, path: str, source: os.stat_result, cached: str) -> None:
         super().__init__(name, path)
         self._cached = cached
-        # The header of the bytecode has flags, a time and a size. Without flags, Python compares these with the source.
+        # Valid bytecode begins with the magic number, flags (0: no hash), and the time and size of the source file.
         fields = (0, int(source.st_mtime), source.st_size)
         self._header = MAGIC_NUMBER + b"".join(
             [(field & 0xFFFFFFFF).to_bytes(4, "little") for field in fields]

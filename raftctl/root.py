@@ -267,9 +267,9 @@ def _report(error: Exception, asked: Invocation) -> int:
         output.print_error("".join(traceback.format_exception(error)).rstrip())
     output.print_error(" ".join(message.split()), title="error:")
     if try_ and (checked := _checked(asked.for_same_cluster(try_))):
-        from raftctl.other_tools import difference
+        from raftctl.other_tools import note_for_suggestion
 
-        if code == ExitCode.USAGE and (note := difference(asked.words, checked)):
+        if code == ExitCode.USAGE and (note := note_for_suggestion(asked.words, checked)):
             output.print_error(f"note: {note}")
         output.print_error(f"try: {checked}")
     return code

@@ -18,7 +18,7 @@ if TYPE_CHECKING:
 app = typer.Typer(add_completion=False)
 
 _DRAWING = ("rich.style", "rich.segment", "rich.text", "rich.console", "rich.table", "raftctl.views.status")
-"""The modules that draw the tables. They are in such an order that each import takes only a few milliseconds."""
+"""The modules that draw the tables. In this order, each import takes only a few milliseconds."""
 
 
 @app.command()

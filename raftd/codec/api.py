@@ -343,7 +343,7 @@ def encode_page(tasks: Iterable[Task], page_bytes: int, dates: Dates) -> tuple[l
 
 
 def encode_job(job: Job, dates: Dates, title: str = "") -> pb.Job:
-    """Return the message of a job. ``title`` is that of ``job_progress.title``."""
+    """Return the message of a job. ``title`` comes from ``job_progress.title``."""
     return _JOB.to_message(
         job,
         graph=not job.kind,

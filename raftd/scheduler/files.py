@@ -35,6 +35,7 @@ several tasks share the blob or file, a colon and the position of this task foll
 
 _OWN = "//"
 
+# These patterns are compiled at their first use, because every command of raftctl imports this module.
 _UNDECODED = "[\udc80-\udcff]"
 _ESCAPED = "\0([\x80-\xff])"
 

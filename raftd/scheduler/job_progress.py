@@ -31,12 +31,14 @@ def unfinished(state: State, now_ms: int, limit: int) -> tuple[UnfinishedJob, ..
 
 
 def title(state: State, job: Job) -> str:
-    """Return a job's name, or else the program and arguments of its tasks. If no record is left, its kind."""
+    """Return the name of a job, or else the program and the arguments of its tasks.
+
+    If the records of all its tasks were deleted, return their kind.
+    """
     if job.name or not job.kind:
         return job.name or "graph"
-    task = next(
-        state.tasks.from_key(job.first_task_id), None
-    )  # the records of its tasks may have been deleted
+    # The records of its tasks may have been deleted. Then the next record belongs to something else.
+    task = next(state.tasks.from_key(job.first_task_id), None)
     return job.kind if task is None or task.job_id != job.id else array_title(task.spec)
 
 

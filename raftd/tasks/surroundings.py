@@ -285,7 +285,7 @@ def digest_of(data: bytes) -> str:
     return digest
 
 
-_SMALL_BYTES = 32 * 1024
+_SMALL_BYTES = 32 * 1024  # larger data is hashed with OpenSSL, which is faster once it is loaded
 
 
 @cache
