@@ -191,6 +191,8 @@ def pack(files: Mapping[str, Path], archive: Path) -> None:
 def unpack(archive: Path, directory: Path) -> None:
     """Write the files of an archive to a directory. Existing files with the same names are replaced.
 
+    Files and new empty directories get the modification times that they had when they were packed.
+
     Raises:
         OSError: the archive is invalid, or would write outside of the directory; or a file cannot be written.
     """
@@ -214,7 +216,9 @@ def _extract(tar: tarfile.TarFile, member: tarfile.TarInfo, directory: Path) -> 
         raise OSError(f"the archive has an entry that is not allowed: {member.name[:80]!r}")
     target = directory / member.name
     if member.isdir():
-        target.mkdir(parents=True, exist_ok=True)
+        if not target.is_dir():  # an existing directory may belong to another user, and keeps its time
+            target.mkdir(parents=True, exist_ok=True)
+            os.utime(target, (member.mtime, member.mtime))
         return
     target.parent.mkdir(parents=True, exist_ok=True)
     source = tar.extractfile(member)

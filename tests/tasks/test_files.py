@@ -64,6 +64,8 @@ def test_a_directory_survives_being_packed_and_unpacked(tmp_path: Path) -> None:
     (source / "loop").symlink_to(".")
     (source / "lost").symlink_to("nothing")
     os.mkfifo(source / "pipe")
+    for path in files_below(source).values():
+        os.utime(path, (1_000_000, 1_000_000))  # otherwise a lost time is only noticed if a new second begins
 
     pack(files_below(source), tmp_path / "archive")
     target = tmp_path / "target"
@@ -79,6 +81,15 @@ def test_a_directory_survives_being_packed_and_unpacked(tmp_path: Path) -> None:
 
     pack(files_below(target), tmp_path / "again")
     assert (tmp_path / "again").read_bytes() == (tmp_path / "archive").read_bytes()
+
+
+def test_unpacking_does_not_change_the_time_of_an_existing_directory(tmp_path: Path) -> None:
+    (tmp_path / "source/empty").mkdir(parents=True)
+    pack(files_below(tmp_path / "source"), tmp_path / "archive")
+    existing = fill(tmp_path / "target/empty", "mine")
+    os.utime(existing, (1_000_000, 1_000_000))
+    unpack(tmp_path / "archive", tmp_path / "target")
+    assert existing.stat().st_mtime == 1_000_000
 
 
 def test_unpacking_replaces_files_and_does_not_follow_links(tmp_path: Path) -> None:
