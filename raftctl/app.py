@@ -38,13 +38,16 @@ def main() -> None:
     from raftctl import deferred_imports
 
     deferred_imports.install()
-    from raftctl import root
+    from raftctl import interrupts, root
     from raftd.errors import ExitCode
 
     _open_streams()
-    if may_interrupt:
-        signal.signal(signal.SIGINT, signal.default_int_handler)
-    code = root.run(sys.argv[1:])
+    try:
+        if may_interrupt:
+            interrupts.install()
+        code = root.run(sys.argv[1:])
+    except KeyboardInterrupt:  # it has arrived just before or after the part in which `root.run` catches it
+        code = ExitCode.INTERRUPTED
     if may_interrupt:
         signal.signal(signal.SIGINT, signal.SIG_DFL)  # the command has ended: Ctrl-C just ends the process
         if code == ExitCode.INTERRUPTED and sys.stderr.isatty():

@@ -16,6 +16,7 @@ from functools import partial
 from importlib import import_module
 from typing import Any, TypeVar
 
+from raftctl import interrupts
 from raftctl.context import Invocation
 
 T = TypeVar("T")
@@ -31,18 +32,44 @@ Step = Callable[[], object]
 def run(coroutine: Coroutine[Any, Any, T], *, meanwhile: Iterable[Step] = ()) -> T:
     """Run a coroutine in a new event loop. Ctrl-C cancels it and raises KeyboardInterrupt.
 
+    A second Ctrl-C also interrupts the code that cleans up.
+
     Args:
         meanwhile: short steps that do work in advance, such as `imports`. One of them runs whenever the coroutine waits
             for a node. The command must also work without them: if it does not wait long enough, some do not run.
     """
-    with asyncio.Runner(loop_factory=lambda: asyncio.SelectorEventLoop(_BusySelector(meanwhile))) as runner:
+    presses = 0
+    main: asyncio.Task[T] | None = None
+
+    def interrupt() -> None:
+        nonlocal presses
+        presses += 1
+        if presses > 1:
+            raise KeyboardInterrupt
+        if main is not None and not main.done():
+            main.cancel()
+            main.get_loop().call_soon_threadsafe(lambda: None)  # wake the loop
+
+    runner = asyncio.Runner(loop_factory=lambda: asyncio.SelectorEventLoop(_BusySelector(meanwhile)))
+    with interrupts.calling(interrupt), runner:
+        loop = runner.get_loop()
+        main = loop.create_task(coroutine)
+        if presses:
+            main.cancel()
         try:
-            return runner.run(coroutine)
+            result = loop.run_until_complete(main)
+        except asyncio.CancelledError:
+            if presses:
+                raise KeyboardInterrupt from None
+            raise
         except KeyboardInterrupt:
             # A second Ctrl-C can interrupt asyncio while it wakes a task. The runner would wait for this task forever.
-            if asyncio.all_tasks(loop := runner.get_loop()):
+            if asyncio.all_tasks(loop):
                 loop.call_later(CLEANUP_S, signal.default_int_handler, signal.SIGINT, None)
             raise
+    if presses and not main.cancelling():  # Ctrl-C came after the coroutine had ended
+        raise KeyboardInterrupt
+    return result
 
 
 def imports(*modules: str) -> list[Step]:
@@ -115,18 +142,19 @@ async def _wait_until_stdout_closes() -> None:
 def caught_signals() -> Iterator[asyncio.Queue[int]]:
     """Collect the signals that would end this process. Those that are ignored, for example by nohup, stay ignored."""
     loop, signals = asyncio.get_running_loop(), asyncio.Queue[int]()
-    caught = [
-        number
+    caught = {
+        number: handler
         for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
-        if signal.getsignal(number) is not signal.SIG_IGN
-    ]
+        if (handler := signal.getsignal(number)) is not signal.SIG_IGN
+    }
     for number in caught:
         loop.add_signal_handler(number, signals.put_nowait, number)
     try:
         yield signals
     finally:
-        for number in caught:
-            loop.remove_signal_handler(number)
+        for number, handler in caught.items():
+            loop.remove_signal_handler(number)  # this installs Python's default, and not the earlier handler
+            signal.signal(number, handler)
 
 
 def only_timeout_s(asked: Invocation) -> float | None:

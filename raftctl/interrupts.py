@@ -1,0 +1,84 @@
+"""How the ``raftctl`` command receives Ctrl-C.
+
+Python raises KeyboardInterrupt in whatever code is running, and not all code survives that. This module avoids the
+known cases; docs/decisions/commands.md lists them. A program that uses the SDK keeps its own handler.
+"""
+
+from __future__ import annotations
+
+import math
+import signal
+import sys
+import threading
+import time
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from types import FrameType
+
+SAME_PRESS_S = 0.05
+"""Signals within this time count as one Ctrl-C.
+
+If a wrapper script has started the command, the terminal sends the signal to both, and the script may pass it on.
+"""
+
+
+class _Handler:
+    """A handler of SIGINT that calls `react` once for each Ctrl-C."""
+
+    _pressed_at_s = -math.inf  # shared, because the handler can be replaced between two signals
+
+    def __init__(self, react: Callable[[], None]) -> None:
+        self._react = react
+
+    def __call__(self, number: int, frame: FrameType | None) -> None:
+        now_s = time.monotonic()
+        if now_s - _Handler._pressed_at_s >= SAME_PRESS_S:
+            _Handler._pressed_at_s = now_s
+            self._react()
+
+
+def install() -> None:
+    """Let Ctrl-C raise KeyboardInterrupt from now on. If a module is being imported, raise it after the import."""
+    signal.signal(signal.SIGINT, _Handler(_raise_outside_of_imports))
+
+
+@contextmanager
+def calling(react: Callable[[], None]) -> Iterator[None]:
+    """Call `react` for each Ctrl-C in this block, instead of raising KeyboardInterrupt.
+
+    Do nothing if the signal is ignored, or if this is not the main thread. `react` can run between any two statements.
+    """
+    before = signal.getsignal(signal.SIGINT)
+    if not callable(before) or threading.current_thread() is not threading.main_thread():
+        yield
+        return
+    signal.signal(signal.SIGINT, _Handler(react))
+    try:
+        yield
+    finally:
+        signal.signal(signal.SIGINT, before)
+
+
+def _raise_outside_of_imports() -> None:
+    """Raise KeyboardInterrupt now, or when the current import has ended. A second call does not wait for the import."""
+    importing = _outermost_import()
+    if importing is None or sys.getprofile() is not None:
+        raise KeyboardInterrupt
+
+    def raise_at_end(frame: FrameType, event: str, _: object) -> None:
+        if frame is importing and event == "return":
+            raise KeyboardInterrupt
+
+    # Python calls this function whenever a function begins or ends, and removes it when it raises an exception.
+    sys.setprofile(raise_at_end)
+
+
+def _outermost_import() -> FrameType | None:
+    """Return the frame with which the current ``import`` statement has begun; None if nothing is being imported."""
+    found: FrameType | None = None
+    frame: FrameType | None = sys._getframe()
+    while frame is not None:
+        if frame.f_code.co_filename == "<frozen importlib._bootstrap>":
+            found = frame
+        frame = frame.f_back
+    return found

@@ -1,0 +1,159 @@
+"""Tests of Ctrl-C at bad moments. Each runs in its own process, because it changes the handler of the signal."""
+
+from __future__ import annotations
+
+import signal
+import subprocess
+import sys
+from pathlib import Path
+from textwrap import dedent, indent
+
+from raftd.errors import ExitCode
+
+PROGRAM = """
+import asyncio, signal, time
+from raftctl import app, root
+from raftctl.commands._running import caught_signals, run
+
+now_s = 0.0
+time.monotonic = lambda: now_s  # a busy machine must not change the time between two signals
+
+def press(after_s=1.0):
+    global now_s
+    now_s += after_s
+    signal.raise_signal(signal.SIGINT)
+
+def command(arguments, asked):
+{body}
+    return 0
+
+root._invoke = command
+app.main()
+"""
+
+
+def outcome(directory: Path, body: str, before: str = "") -> tuple[int, list[str]]:
+    """Run a command whose code is `body`. Return its exit code and the words that it has printed."""
+    program = before + PROGRAM.format(body=indent(dedent(body), "    "))
+    ran = subprocess.run(
+        [sys.executable, "-c", program],
+        cwd=directory,
+        capture_output=True,
+        text=True,
+        check=False,
+        timeout=60,
+    )
+    assert not ran.stderr
+    return ran.returncode, ran.stdout.split()
+
+
+def test_an_import_is_completed_before_the_command_ends(tmp_path: Path) -> None:
+    """The C code of protobuf crashes if KeyboardInterrupt is raised while it creates the class of a message."""
+    (tmp_path / "outer.py").write_text("import inner; print('outer')")
+    (tmp_path / "inner.py").write_text("from __main__ import press; press(); print('inner')")
+    assert outcome(tmp_path, "import outer; print('too-far')") == (ExitCode.INTERRUPTED, ["inner", "outer"])
+
+
+def test_ctrl_c_right_before_the_command_begins_prints_no_traceback(tmp_path: Path) -> None:
+    before = "from raftctl import root; root.Invocation = lambda arguments: press()"
+    assert outcome(tmp_path, "print('too-far')", before) == (ExitCode.INTERRUPTED, [])
+
+
+def test_ctrl_c_is_not_lost_if_the_import_fails(tmp_path: Path) -> None:
+    (tmp_path / "optional.py").write_text("from __main__ import press; press(); raise ImportError")
+    body = """
+        try:
+            import optional
+        except ImportError:
+            print("too-far")
+    """
+    assert outcome(tmp_path, body) == (ExitCode.INTERRUPTED, [])
+
+
+def test_a_second_ctrl_c_ends_an_import_that_hangs(tmp_path: Path) -> None:
+    (tmp_path / "slow.py").write_text("from __main__ import press; press(); press(); print('too-far')")
+    body = """
+        try:
+            import slow
+        finally:
+            print("cleaned-up")
+    """
+    assert outcome(tmp_path, body) == (ExitCode.INTERRUPTED, ["cleaned-up"])
+
+
+def test_a_copy_of_the_signal_does_not_interrupt_the_cleanup(tmp_path: Path) -> None:
+    """The terminal sends the signal to a wrapper script, too, and many such scripts pass it on."""
+    body = """
+        async def wait():
+            try:
+                press()
+                await asyncio.Event().wait()
+            finally:
+                press(after_s=0.001)
+                print("coroutine")
+        try:
+            run(wait())
+        finally:
+            press(after_s=0.001)
+            print("command")
+    """
+    assert outcome(tmp_path, body) == (ExitCode.INTERRUPTED, ["coroutine", "command"])
+
+
+def test_a_second_ctrl_c_interrupts_the_cleanup(tmp_path: Path) -> None:
+    body = """
+        async def wait():
+            try:
+                press()
+                await asyncio.Event().wait()
+            finally:
+                print("cancelled")
+                press()
+                print("too-far")
+        run(wait())
+    """
+    assert outcome(tmp_path, body) == (ExitCode.INTERRUPTED, ["cancelled"])
+
+
+def test_the_event_loop_is_closed_before_the_command_ends(tmp_path: Path) -> None:
+    body = """
+        async def remaining():
+            try:
+                await asyncio.Event().wait()
+            finally:
+                press()
+                print("closed")
+        async def start():
+            task = asyncio.create_task(remaining())
+            await asyncio.sleep(0)
+            return task
+        run(start())
+        print("too-far")
+    """
+    assert outcome(tmp_path, body) == (ExitCode.INTERRUPTED, ["closed"])
+
+
+def test_ctrl_c_cancels_a_coroutine_that_has_stopped_collecting_signals(tmp_path: Path) -> None:
+    body = """
+        async def wait():
+            with caught_signals() as signals:
+                press()
+                print(int(await signals.get()))
+            press()
+            print("not-inside-a-step")
+            await asyncio.Event().wait()
+        run(wait())
+    """
+    assert outcome(tmp_path, body) == (ExitCode.INTERRUPTED, [f"{signal.SIGINT:d}", "not-inside-a-step"])
+
+
+def test_an_ignored_signal_stays_ignored(tmp_path: Path) -> None:
+    """A shell ignores it for the commands that a script starts with &."""
+    body = """
+        async def wait():
+            press()
+            await asyncio.sleep(0)
+        run(wait())
+        press()
+    """
+    assert outcome(tmp_path, body, "import signal; signal.signal(signal.SIGINT, signal.SIG_IGN)") == (0, [])
