@@ -8,6 +8,8 @@ import sys
 from pathlib import Path
 from textwrap import dedent, indent
 
+import pytest
+
 from raftd.errors import ExitCode
 
 PROGRAM = """
@@ -81,38 +83,29 @@ def test_a_second_ctrl_c_ends_an_import_that_hangs(tmp_path: Path) -> None:
     assert outcome(tmp_path, body) == (ExitCode.INTERRUPTED, ["cleaned-up"])
 
 
-def test_a_copy_of_the_signal_does_not_interrupt_the_cleanup(tmp_path: Path) -> None:
-    """The terminal sends the signal to a wrapper script, too, and many such scripts pass it on."""
-    body = """
-        async def wait():
-            try:
-                press()
-                await asyncio.Event().wait()
-            finally:
-                press(after_s=0.001)
-                print("coroutine")
-        try:
-            run(wait())
-        finally:
-            press(after_s=0.001)
-            print("command")
-    """
-    assert outcome(tmp_path, body) == (ExitCode.INTERRUPTED, ["coroutine", "command"])
-
-
-def test_a_second_ctrl_c_interrupts_the_cleanup(tmp_path: Path) -> None:
-    body = """
+@pytest.mark.parametrize(
+    ("after_s", "printed"), [(0.001, ["cancelled", "coroutine", "command"]), (1.0, ["cancelled"])]
+)
+def test_only_a_later_signal_interrupts_the_cleanup(
+    after_s: float, printed: list[str], tmp_path: Path
+) -> None:
+    """An early one is a copy: the terminal also sends the signal to a wrapper script, which may pass it on."""
+    body = f"""
         async def wait():
             try:
                 press()
                 await asyncio.Event().wait()
             finally:
                 print("cancelled")
-                press()
-                print("too-far")
-        run(wait())
+                press({after_s})
+                print("coroutine")
+        try:
+            run(wait())
+        finally:
+            press({after_s})
+            print("command")
     """
-    assert outcome(tmp_path, body) == (ExitCode.INTERRUPTED, ["cancelled"])
+    assert outcome(tmp_path, body) == (ExitCode.INTERRUPTED, printed)
 
 
 def test_the_event_loop_is_closed_before_the_command_ends(tmp_path: Path) -> None:
