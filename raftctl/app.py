@@ -46,7 +46,7 @@ def main() -> None:
         if may_interrupt:
             interrupts.install()
         code = root.run(sys.argv[1:])
-    except KeyboardInterrupt:  # it has arrived just before or after the part in which `root.run` catches it
+    except KeyboardInterrupt:  # `root.run` does not catch it during its first and last statements
         code = ExitCode.INTERRUPTED
     if may_interrupt:
         signal.signal(signal.SIGINT, signal.SIG_DFL)  # the command has ended: Ctrl-C just ends the process

@@ -1,6 +1,6 @@
 """How the ``raftctl`` command receives Ctrl-C.
 
-Python raises KeyboardInterrupt in whatever code is running, and not all code survives that. This module avoids the
+Python raises KeyboardInterrupt in whatever code is running, and some libraries crash then. This module avoids the
 known cases; docs/decisions/commands.md lists them. A program that uses the SDK keeps its own handler.
 """
 
@@ -60,9 +60,12 @@ def calling(react: Callable[[], None]) -> Iterator[None]:
 
 
 def _raise_outside_of_imports() -> None:
-    """Raise KeyboardInterrupt now, or when the current import has ended. A second call does not wait for the import."""
+    """Raise KeyboardInterrupt now, or when the current import has ended. A second call during this import raises."""
     importing = _outermost_import()
-    if importing is None or sys.getprofile() is not None:
+    is_waiting_already = (
+        sys.getprofile() is not None
+    )  # also true under a profiler, which must not be replaced
+    if importing is None or is_waiting_already:
         raise KeyboardInterrupt
 
     def raise_at_end(frame: FrameType, event: str, _: object) -> None:
