@@ -62,9 +62,8 @@ def calling(react: Callable[[], None]) -> Iterator[None]:
 def _raise_outside_of_imports() -> None:
     """Raise KeyboardInterrupt now, or when the current import has ended. A second call during this import raises."""
     importing = _outermost_import()
-    is_waiting_already = (
-        sys.getprofile() is not None
-    )  # also true under a profiler, which must not be replaced
+    # This is also true under a profiler, whose function must not be replaced.
+    is_waiting_already = sys.getprofile() is not None
     if importing is None or is_waiting_already:
         raise KeyboardInterrupt
 
