@@ -64,6 +64,8 @@ class Config:
             None if the cluster is not encrypted. Only ``raftd run --join-file`` sets it.
         certificate_s: how long the certificates that this node signs are valid, in seconds. 0 means a year for members,
             and a day for workers.
+        one_machine: whether all nodes of the cluster run on this machine. Then they all sleep when it does, so this
+            time does not count for leases. ``raftctl cluster up`` sets it. Listening on loopback does not prove it.
         fault_injection: whether this node accepts ``Admin.SetFaults``, which simulates network partitions.
         insecure: whether to serve on an address that is not loopback, although nothing is encrypted.
         tick_ms: length of one tick of Raft's clock, in milliseconds.
@@ -111,6 +113,7 @@ class Config:
     token_file: Path | None = None
     join_file: Path | None = None
     certificate_s: int = 0
+    one_machine: bool = False
     fault_injection: bool = False
     insecure: bool = False
     tick_ms: int = 50
@@ -306,6 +309,7 @@ _PARSERS: dict[str, Callable[[str, Any], Any]] = {
     "labels": _pairs,
     "token_file": _path,
     "certificate_s": _integer(0, 1 << 40),
+    "one_machine": _boolean,
     "fault_injection": _boolean,
     "insecure": _boolean,
     "tick_ms": _integer(1, 10_000),

@@ -84,7 +84,7 @@ def serve(config: Config, *, moved: bool = False, joined: JoinFile | None = None
             "the cluster, and run programs as the user of each node"
         )
     raise_limit()
-    if is_loopback(split_address(config.listen)[0]):
+    if config.one_machine:
         leave_out_sleep()
     # Use one event loop for everything. gRPC may still have events for a loop that has been closed. In a second loop,
     # it would log them as errors.

@@ -70,6 +70,7 @@ def test_every_setting_can_be_a_flag_a_variable_or_in_the_file(tmp_path: Path) -
         "task_processes": "5", "role": "worker", "join": "127.0.0.1:3,127.0.0.1:4", "store_id": "ab",
         "certificate_s": "60", "unread_output_bytes": "2048", "vote_delay_ms": "100",
         "peers": "n2=c@127.0.0.1:5,n3=d@127.0.0.1:6", "log_format": "json", "metrics": "127.0.0.1:7",
+        "one_machine": "true",
     }  # fmt: skip
     assert set(text) == set(config._PARSERS)
     by_variable = load({}, {f"RAFTD_{key.upper()}": value for key, value in text.items()}, None)

@@ -221,6 +221,8 @@ def _environment(directory: ClusterDirectory, record: ClusterRecord, node: NodeR
     search_path = _search_path(kept.get("PYTHONPATH", ""))
     if search_path:
         kept["PYTHONPATH"] = search_path
+    # Not an option, which a node with an older version would refuse.
+    kept["RAFTD_ONE_MACHINE"] = "true"
     return {**kept, MARK_VARIABLE: mark_of(directory, record, node.name)}
 
 
