@@ -100,6 +100,8 @@ class Leadership:
         self._attached: frozenset[str] = frozenset()
         self._given_up: set[tuple[str, int]] = set()
         self._incarnations: dict[str, int] = {}
+        self._unreachable_ms: dict[str, int] = {}
+        """When this node, also as a follower, has applied that another one is unreachable, by name."""
         self.next_plan_ms = 0
         self.wake_ms = 0
         self._full_plan_ms = 0
@@ -108,6 +110,7 @@ class Leadership:
         """Whether the next plan need not wake the loop: there are no unfinished tasks, only leases to check."""
         self._next_withdrawals_ms = 0
         applier.on_effects(self._on_effects)
+        applier.on_restored(self._unreachable_ms.clear)  # the snapshot may hide that a node was up in between
 
     def bind(self, sessions: Sessions) -> None:
         """Set the executors' sessions. They are created later, because they need this object as an argument."""
@@ -135,12 +138,14 @@ class Leadership:
         This leader does not know when they were last renewed, but it was before now. It does not know their lengths
         either. But an attempt's lease never shrinks, and this leader has applied everything that the earlier one had
         applied when it computed the length. So the length for now is at least as long.
+
+        No leader renews the leases of an unreachable node. So an election does not start the wait for it again.
         """
         now_ms = self._clock.monotonic_ms()
         nodes = {(node.name, node.incarnation): node for node in _not_lost(state)}
         book = LeaseBook(self._policy, nodes, now_ms)
         for key, node in nodes.items():
-            book.renew(key, now_ms, self._attempt_leases(node.name))
+            book.renew(key, self._unreachable_ms.get(node.name, now_ms), self._attempt_leases(node.name))
             if node.health is Health.UNREACHABLE:
                 book.mark_unreachable(key)
         return book
@@ -354,18 +359,24 @@ class Leadership:
     # --- applied changes ----------------------------------------------------------------------------------------
 
     def _on_effects(self, index: int, effects: Sequence[Effect]) -> None:
+        for effect in effects:
+            if isinstance(effect, NodeChanged):
+                self._on_node(effect)
         if self._book is None:
             return
         self._plan_soon()
         self._reservable.learn(effects)
-        for effect in effects:
-            if isinstance(effect, NodeChanged):
-                self._on_node(self._book, effect)
         if self._sessions is not None:
             self._sessions.on_effects(index, effects)
 
-    def _on_node(self, book: LeaseBook, effect: NodeChanged) -> None:
-        node = effect.node
+    def _on_node(self, effect: NodeChanged) -> None:
+        node, book = effect.node, self._book
+        if node.health is Health.UNREACHABLE:
+            self._unreachable_ms.setdefault(node.name, self._clock.monotonic_ms())
+        else:
+            self._unreachable_ms.pop(node.name, None)
+        if book is None:
+            return
         key = (node.name, node.incarnation)
         if effect.change is NodeChange.LOST:
             book.forget(key)

@@ -165,8 +165,8 @@ MUTANTS = (
         (
             Edit(
                 "raftd/node/leadership.py",
-                "book.renew(key, now_ms, self._attempt_leases(node.name))",
-                "book.renew(key, now_ms)",
+                "now_ms), self._attempt_leases(node.name))",
+                "now_ms))",
             ),
         ),
         checks=WHERE,
