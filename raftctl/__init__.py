@@ -19,7 +19,7 @@ if TYPE_CHECKING:
     from raftctl.local_cluster import LocalCluster
     from raftctl.sdk import AsyncClient, Client, RaftExecutor
 
-__version__ = "0.2.0"
+__version__ = "0.3.0.dev0"
 
 __all__ = [
     "ArrayRange",

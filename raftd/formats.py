@@ -12,7 +12,7 @@ from raftd.errors import UnknownFormat
 FIRST_FORMAT = 3
 """The format of version 0.1.0. Every new cluster begins with it, except one that is made from a backup."""
 
-FORMAT = 4
+FORMAT = 5
 """The newest format that this version can read. The cluster uses it as soon as all nodes can read it."""
 
 

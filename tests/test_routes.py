@@ -71,6 +71,7 @@ ROUTES: dict[type[model.Record], dict[str, str]] = {
         "spec": f"{STORED} packed {SEEN}",
         "not_before_ms after": f"{STORED} {SEEN}",
         "returns": f"{STORED} packed",
+        "stored": STORED,
     },
     Attempt: {
         "number node slot token occupied_at_ms started_at_ms ended_at_ms outcome reason stopping extra_slots "
@@ -111,7 +112,7 @@ ROUTES: dict[type[model.Record], dict[str, str]] = {
 # created, and those that refer to other records.
 MOVED: dict[type[model.Record], str] = {
     Task: "id job_id state not_before_ms attempts failures crashes returns result reason finished_at_ms changed_index "
-    "after output_files",
+    "after output_files stored",
     Attempt: "number node slot incarnation token occupied_at_ms started_at_ms ended_at_ms outcome reason stopping "
     "extra_slots exit_status",
     Job: "id first_task_id total pending running succeeded failed cancelled forgotten stopping finished_at_ms "
@@ -414,6 +415,7 @@ PLAIN: dict[type, Any] = {
 # The values that `with_other` sets in these fields. An arbitrary value would contradict the other fields of the record.
 OTHERS: dict[tuple[type, str], Any] = {
     (Task, "state"): TaskState.SUCCEEDED,
+    (Task, "stored"): ("ef" * 32,),
     (Task, "spec"): TaskSpec("noop", name="other"),
     (TaskSpec, "files"): (("scene.xml", "cd" * 32),),
     (model.Node, "executing"): (None, None, None),

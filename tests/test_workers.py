@@ -170,13 +170,13 @@ def test_a_worker_reads_blobs_from_members_and_stores_results_there(tmp_path: Pa
             assert path.read_bytes() == content
             made = tmp_path / "made"
             made.write_bytes(b"put by a task" * 100_000)
-            kept = await worker.blobs.put_file(made)
+            kept = await worker.blobs.put_file(made, 1)
             known = queries.blob(server._machine.state, kept.digest)
             assert known is not None
             assert known.holders == ("n1",), (
                 "the directory lists this copy, but only copies on members count as replicas"
             )
-            ref, holders = await worker.blobs.put(b"result" * 100_000)
+            ref, holders = await worker.blobs.put(b"result" * 100_000, 1)
             assert holders == ("n1",), "the worker's copy does not count as a replica"
             here = {path.name: path.parent.name for path in (config.data_dir / "blobs").glob("*/*")}
             assert here == dict.fromkeys((put.blob.digest, kept.digest, ref.digest), "cache")

@@ -2,15 +2,21 @@
 
 Every member cleans its own disk. The leader also removes unused blobs from the blob directory, the replicated list of
 all blobs. Then the nodes delete their copies. A node that is down deletes them after its next start.
+
+A new blob is on the disks before the log lists its holders, and must not be deleted in between:
+
+- An attempt tells the log about a blob before it stores the blob (``raftd.node.results``). So it can take any time.
+- For all other blobs, the command is proposed right after they were stored. So a node keeps a new copy for a while. The
+  command may then still wait for a quorum, so the node also waits for a write barrier before it deletes anything.
 """
 
 from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Awaitable, Callable, Iterator, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Iterator, Sequence
 from contextlib import suppress
-from typing import Protocol
+from typing import Protocol, TypeVar
 
 from raftd.blobs.local import BlobDirectory, Fetcher, LocalBlobs
 from raftd.blobs.packs import SMALL_BYTES, Place
@@ -20,12 +26,14 @@ from raftd.scheduler.model import BlobRecord
 
 log = logging.getLogger(__name__)
 
+T = TypeVar("T")
+
 INTERVAL_S = 30.0
 """How often each member looks for blobs to delete."""
 
 GRACE_MS = 600_000
-"""How long to keep a copy after its last use if the blob is not in the replicated list of all blobs. It may be a new
-blob that is still being copied to other nodes."""
+"""How long to keep a file that is not needed, after its last use. It may be a new blob that is still being copied to
+other nodes."""
 
 VERIFIED_BYTES = 32 * 1024 * 1024
 """How much data to check for damage in each interval. This is 90 GB a day."""
@@ -33,11 +41,10 @@ VERIFIED_BYTES = 32 * 1024 * 1024
 FORGOTTEN_AT_ONCE = 500
 
 CHECKED_AT_ONCE = 1000
-"""After checking this many small blobs, let the event loop do other work."""
+"""After checking this many copies, let the event loop do other work."""
 
 SMALL_GRACE_S = 60.0
-"""Delete a small blob if the blob directory does not list it now and did not list it this long ago. Then nothing will
-ever refer to it: the log refers to a new blob within this time, or never (``small.STORE_TIMEOUT_S``)."""
+"""The same for small blobs. Storing them takes less time (``small.STORE_TIMEOUT_S``)."""
 
 
 class Records(BlobDirectory, Protocol):
@@ -49,8 +56,11 @@ class Records(BlobDirectory, Protocol):
     def unused(self, records: Sequence[BlobRecord]) -> list[str]:
         """Return the digests of those of these blobs that can be deleted."""
 
-    async def refresh(self) -> None:
-        """Wait until this node has applied all entries that are committed now. Raises ``RaftdError``."""
+    def is_needed(self, digest: str, node: str) -> bool:
+        """Return whether a node must keep its copy of a blob."""
+
+    async def forget(self, digests: Sequence[str]) -> None:
+        """Delete the records of unused blobs. Raises ``RaftdError``."""
 
 
 class Cleanup:
@@ -62,10 +72,10 @@ class Cleanup:
         directory: the replicated list of all blobs and of the nodes that have them.
         small: replaces damaged and missing small blobs.
         fetcher: replaces other damaged and missing copies.
-        forget: removes unused blobs from ``directory``.
+        write_barrier: waits until all commands that were proposed before are applied on this node, or will never be.
         leads: returns whether this node is the leader.
         interval_s: the time between two cleanups.
-        grace_ms: how long to keep a copy of a blob that ``directory`` does not list.
+        grace_ms: how long to keep a file that is not needed.
         small_grace_s: the same for small blobs.
     """
 
@@ -76,7 +86,7 @@ class Cleanup:
         directory: Records,
         small: SmallBlobs,
         fetcher: Fetcher,
-        forget: Callable[[Sequence[str]], Awaitable[None]],
+        write_barrier: Callable[[], Awaitable[None]],
         leads: Callable[[], bool],
         *,
         interval_s: float = INTERVAL_S,
@@ -88,14 +98,14 @@ class Cleanup:
         self._directory = directory
         self._small = small
         self._fetcher = fetcher
-        self._forget = forget
+        self._write_barrier = write_barrier
         self._leads = leads
         self._interval_s = interval_s
         self._grace_ms = grace_ms
         self._small_grace_s = small_grace_s
-        self._unlisted: dict[str, Place] = {}
-        """The small blobs that the directory did not list at the last check, and where they were."""
-        self._unlisted_at_s = 0.0
+        self._unneeded: dict[str, Place] = {}
+        """The small blobs that were not needed at the last check, and where they were."""
+        self._unneeded_at_s = 0.0
         self._verified = ""
         """Digest of the copy that was verified last. Copies are verified in the order of their digests."""
 
@@ -115,12 +125,7 @@ class Cleanup:
         """
         if self._leads():
             await self._forget_unused()
-        if self._local.list() or not self._local.packs.is_empty:
-            # This node's list of blobs may be out of date. Update it first: a new blob that is not in the list yet
-            # would be deleted.
-            await self._directory.refresh()
-            await self._delete_unlisted()
-            await self._delete_unlisted_small()
+        await self._delete_unneeded()
         await self._restore_missing()
         await self._verify()
 
@@ -131,38 +136,39 @@ class Cleanup:
             unused += self._directory.unused(records)
             await asyncio.sleep(0)
         for first in range(0, len(unused), FORGOTTEN_AT_ONCE):
-            await self._forget(unused[first : first + FORGOTTEN_AT_ONCE])
+            await self._directory.forget(unused[first : first + FORGOTTEN_AT_ONCE])
         if unused:
             log.info("deleting %d blobs that no task or name refers to", len(unused))
 
-    async def _delete_unlisted(self) -> None:
-        """Delete this node's copies of blobs that the blob directory does not list any more."""
-        for held in self._local.list():
-            digest = held.ref.digest
-            record = self._directory.record(digest)
-            if self._local.idle_ms(digest) < self._grace_ms:
-                continue
-            if record is None:
-                await self._local.delete(digest)
-            elif held.pinned and self._local_name not in record.holders:
-                await self._local.unpin(digest)
+    async def _delete_unneeded(self) -> None:
+        """Delete the copies that this node need not keep, except those that are stored again in the meantime."""
+        files = await self._unneeded_of(self._local.disk.idle(self._grace_ms))
+        small = await self._old_small()
+        if files or small:
+            await self._write_barrier()
+            files, small = await self._unneeded_of(files.items()), await self._unneeded_of(small.items())
+            await asyncio.to_thread(self._local.disk.forget, files.items())
+            await asyncio.to_thread(self._local.packs.forget, small.items())
+        await asyncio.to_thread(self._local.packs.reclaim)
 
-    async def _delete_unlisted_small(self) -> None:
-        """Delete small blobs that the blob directory did not list at the last check, and does not list now."""
-        now_s = asyncio.get_running_loop().time()
-        if self._unlisted and now_s - self._unlisted_at_s < self._small_grace_s:
-            return
-        unlisted = {}
-        for number, (digest, place) in enumerate(self._local.packs.places()):
-            record = self._directory.record(digest)
-            if record is None or self._local_name not in record.holders:
-                unlisted[digest] = place
+    async def _old_small(self) -> dict[str, Place]:
+        """Return the small blobs that are not needed, and that were in the same place at the last check."""
+        loop = asyncio.get_running_loop()
+        if self._unneeded and loop.time() - self._unneeded_at_s < self._small_grace_s:
+            return {}
+        before, self._unneeded = self._unneeded, await self._unneeded_of(self._local.packs.places())
+        self._unneeded_at_s = loop.time()
+        return {digest: place for digest, place in self._unneeded.items() if before.get(digest) == place}
+
+    async def _unneeded_of(self, copies: Iterable[tuple[str, T]]) -> dict[str, T]:
+        """Return those of these copies that this node need not keep, by digest."""
+        unneeded = {}
+        for number, (digest, copy) in enumerate(copies):
+            if not self._directory.is_needed(digest, self._local_name):
+                unneeded[digest] = copy
             if number % CHECKED_AT_ONCE == 0:
                 await asyncio.sleep(0)
-        gone = [(digest, place) for digest, place in unlisted.items() if self._unlisted.get(digest) == place]
-        self._unlisted, self._unlisted_at_s = unlisted, now_s
-        await asyncio.to_thread(self._local.packs.forget, gone)
-        await asyncio.to_thread(self._local.packs.reclaim)
+        return unneeded
 
     async def _restore_missing(self) -> None:
         """Fetch blobs that this node should have and does not have."""

@@ -24,7 +24,7 @@ import shutil
 import sys
 import threading
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import suppress
 from dataclasses import dataclass, replace
 from io import FileIO, RawIOBase
@@ -437,10 +437,10 @@ class DiskBlobs:
         held = self._held.get(check_digest(digest))
         return BlobStat(BlobRef(digest, held.size_bytes), held.pinned) if held else None
 
-    def idle_ms(self, digest: str) -> int:
-        """Return the time since a blob was last stored or read; 0 if it is not on this node. Does not block."""
-        held = self._held.get(digest)
-        return 0 if held is None else self._clock_ms() - held.used_ms
+    def idle(self, for_ms: int) -> Iterable[tuple[str, int]]:
+        """Return the blobs that were not stored or read for this long, and when they were. Does not block."""
+        until_ms = self._clock_ms() - for_ms
+        return [(digest, one.used_ms) for digest, one in self._held.copy().items() if one.used_ms <= until_ms]
 
     def list(self) -> list[BlobStat]:
         """Return every blob on this node, sorted by digest. Does not block."""
@@ -466,6 +466,13 @@ class DiskBlobs:
         self._move(digest, pinned=False)
         with self._lock:
             self._evict()
+
+    def forget(self, blobs: Iterable[tuple[str, int]]) -> None:
+        """Delete blobs, except those that were stored or read since ``idle`` returned them."""
+        for digest, used_ms in blobs:
+            with self._lock:
+                if (held := self._held.get(digest)) is not None and held.used_ms == used_ms:
+                    self.delete(digest)
 
     def delete(self, digest: str) -> bool:
         """Remove a blob, pinned or not. Return whether it was on this node."""

@@ -185,21 +185,10 @@ class LocalBlobs:
         """Turn a pinned replica into a cached copy, which may be evicted."""
         await asyncio.to_thread(self.disk.unpin, digest)
 
-    async def delete(self, digest: str) -> bool:
-        """Remove a blob. Return whether it was on this node."""
-        place = self.packs.place(check_digest(digest))
-        if place is not None:
-            await asyncio.to_thread(self.packs.forget, [(digest, place)])
-        return await asyncio.to_thread(self.disk.delete, digest) or place is not None
-
     def stat(self, digest: str) -> BlobStat | None:
         """Return the size of a blob and whether it is pinned; None if it is not on this node."""
         size_bytes = self.packs.size_bytes(check_digest(digest))
         return self.disk.stat(digest) if size_bytes is None else BlobStat(BlobRef(digest, size_bytes), True)
-
-    def idle_ms(self, digest: str) -> int:
-        """Return the time since a file was last stored or read; 0 if the blob has no file on this node."""
-        return self.disk.idle_ms(digest)
 
     def list(self) -> list[BlobStat]:
         """Return every blob on this node that has a file of its own."""

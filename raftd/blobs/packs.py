@@ -122,11 +122,6 @@ class Packs:
         except OSError as error:
             raise storage_error(f"opening the small blobs in {directory}", error) from error
 
-    @property
-    def is_empty(self) -> bool:
-        """Whether there are no blobs here. Does not block."""
-        return not self._places
-
     def place(self, digest: str) -> Place | None:
         """Return where a blob is, or None if it is not here. Does not block."""
         return self._places.get(bytes.fromhex(digest))

@@ -196,8 +196,8 @@ class Round:
 
 log = logging.getLogger(__name__)
 
-CHECK_S = 5.0
-"""How often the leader checks whether the set of voters has changed."""
+CHECK_S = 1.0
+"""How often the leader checks whether the set of voters has changed, and whether tasks have new inputs."""
 
 CHECK_ALL_S = 60.0
 """How often the leader checks all blobs for missing replicas, for example because a copy failed before."""
@@ -218,6 +218,12 @@ class Records(BlobDirectory, Protocol):
     def slices(self) -> Iterator[Sequence[BlobRecord]]:
         """Yield all records in parts, so that the event loop can do other work in between."""
 
+    def inputs(self) -> Collection[str]:
+        """Return the digests of the inputs of all tasks that have not ended."""
+
+    async def add_copies(self, ref: BlobRef, holders: Sequence[str]) -> None:
+        """Record further holders of a blob. Raises ``RaftdError``."""
+
 
 def replicas_for(voter_count: int) -> int:
     """Return how many voters must have a blob so that it survives the loss of any minority of them."""
@@ -236,13 +242,15 @@ class SmallCopies(Protocol):
 class Upkeep:
     """Replaces replicas that are lost because voters leave or stay down. Only the leader does this.
 
+    It also copies the small inputs of unfinished tasks to all voters. One of them, the environment, may belong to
+    thousands of tasks. So these tasks can still run if only one disk is left (``raftd recover``).
+
     Args:
         local_name: the name of this node.
         directory: the replicated list of all blobs and of the nodes that have them.
         small: copies small blobs.
         fetcher: fetches larger blobs to this node.
         replicator: copies larger blobs to other nodes.
-        enter: function that records in ``directory`` which nodes have a blob.
         leads: returns whether this node is the leader.
     """
 
@@ -253,7 +261,6 @@ class Upkeep:
         small: SmallCopies,
         fetcher: Fetcher,
         replicator: Replicator,
-        enter: Callable[[BlobRef, Sequence[str]], Awaitable[None]],
         leads: Callable[[], bool],
         *,
         check_s: float = CHECK_S,
@@ -265,12 +272,13 @@ class Upkeep:
         self._small = small
         self._fetcher = fetcher
         self._replicator = replicator
-        self._enter = enter
         self._leads = leads
         self._check_s = check_s
         self._check_all_s = check_all_s
         self._lost_after_s = lost_after_s
         self._down_since: dict[str, float] = {}
+        self._inputs: set[str] = set()
+        """The inputs at the last check. If one of them could not be copied, the next check of all blobs tries again."""
 
     async def run(self) -> None:
         """Restore missing replicas whenever this node is the leader, until cancelled."""
@@ -282,7 +290,9 @@ class Upkeep:
                 counted = self._counted(loop.time())
                 if counted != seen or loop.time() >= check_all_at:
                     await self._restore(counted)
+                    self._inputs.clear()
                     seen, check_all_at = counted, loop.time() + self._check_all_s
+                await self._spread_inputs([name for name in counted if self._directory.is_up(name)])
             else:
                 seen = ()
                 self._down_since.clear()
@@ -324,6 +334,14 @@ class Upkeep:
                 try_=f"make sure that {name} is up and that the other nodes have free space; --force loses the blob",
             ) from error
         log.warning("blob %s will have too few replicas when %s leaves: %s", digest, name, error)
+
+    async def _spread_inputs(self, voters: Sequence[str]) -> None:
+        """Copy small inputs that are new since the last check to all of these voters."""
+        before, self._inputs = self._inputs, set(self._directory.inputs())
+        for records in small_groups(filter(None, map(self._directory.record, self._inputs - before))):
+            if lacking := [record for record in records if not set(voters).issubset(record.holders)]:
+                await self._copy_small(lacking, len(voters), voters)
+            await asyncio.sleep(0)
 
     async def _restore(self, counted: Sequence[str]) -> None:
         made, failures = 0, []
@@ -368,19 +386,24 @@ class Upkeep:
     ) -> list[tuple[BlobRecord, RaftdError | OSError]]:
         """Create the missing replicas. Return each blob for which this failed, with the error."""
         if records[0].ref.size_bytes <= SMALL_BYTES:
-            added = await self._small.replicate(records, replicas_for(len(counted)), counted)
-            errors = await asyncio.gather(
-                *(self._enter_small(record, added.get(record.ref.digest, ())) for record in records)
-            )
+            errors = await self._copy_small(records, replicas_for(len(counted)), counted)
         else:
             errors = await asyncio.gather(*(self._copy(record, counted) for record in records))
         return [(record, error) for record, error in zip(records, errors, strict=True) if error is not None]
+
+    async def _copy_small(
+        self, records: Sequence[BlobRecord], replicas: int, candidates: Sequence[str]
+    ) -> list[RaftdError | OSError | None]:
+        added = await self._small.replicate(records, replicas, candidates)
+        return await asyncio.gather(
+            *(self._enter_small(record, added.get(record.ref.digest, ())) for record in records)
+        )
 
     async def _enter_small(self, record: BlobRecord, added: Sequence[str]) -> RaftdError | OSError | None:
         if not added:
             return Unavailable("no node can send it, or no other node can store it")
         try:
-            await self._enter(record.ref, added)
+            await self._directory.add_copies(record.ref, added)
         except RaftdError as error:
             return error
         return None
@@ -397,7 +420,7 @@ class Upkeep:
                 timeout_ms=COPY_TIMEOUT_MS,
                 known=record.holders,
             )
-            await self._enter(record.ref, holders)
+            await self._directory.add_copies(record.ref, holders)
         except (RaftdError, OSError) as error:
             return error
         return None

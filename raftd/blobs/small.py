@@ -21,7 +21,7 @@ from raftd.scheduler.model import BlobRecord
 log = logging.getLogger(__name__)
 
 STORE_TIMEOUT_S = 20.0
-"""How long to try to store blobs. ``cleanup`` relies on it: within a minute, the log refers to a new blob or never."""
+"""How long to try to store blobs. It must be much shorter than ``cleanup.SMALL_GRACE_S``."""
 
 READ_TIMEOUT_S = 5.0
 """How long to wait for blobs from another node."""
@@ -54,6 +54,7 @@ class SmallBlobs:
         peers: the blobs of other nodes.
         directory: the replicated list of all blobs and of the nodes that have them.
         hedge_ms: how long to wait for a node before the blobs are also sent to one more node.
+        timeout_s: how long to try to store blobs.
     """
 
     def __init__(
@@ -64,12 +65,14 @@ class SmallBlobs:
         directory: BlobDirectory,
         *,
         hedge_ms: int = HEDGE_MS,
+        timeout_s: float = STORE_TIMEOUT_S,
     ) -> None:
         self._local_name = local_name
         self._local = local
         self._peers = peers
         self._directory = directory
         self._hedge_s = hedge_ms / 1000
+        self._timeout_s = timeout_s
         self._collecting: _Group | None = None
         self._turns = asyncio.Semaphore(GROUPS_AT_ONCE)
         self._group_count = 0
@@ -111,7 +114,7 @@ class SmallBlobs:
             transfers = Round(
                 lambda name: self._push(name, group.blobs), replicas, (), self._in_order(voters)
             )
-            await transfers.run(self._hedge_s, STORE_TIMEOUT_S)
+            await transfers.run(self._hedge_s, self._timeout_s)
             avoided_until_s = asyncio.get_running_loop().time() + AVOIDED_S
             self._avoided_until_s.update(dict.fromkeys(transfers.late, avoided_until_s))
             holders = tuple(sorted(transfers.holders))

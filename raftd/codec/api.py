@@ -85,7 +85,7 @@ _TASK = Mirror(
     Task,
     pb.Task,
     names={"id": "task_id"},
-    only_record=["spec", "attempts", "after", "returns"],
+    only_record=["spec", "attempts", "after", "returns", "stored"],
     only_message=[*_SPEC.paths, "env_names", "attempts", "waiting_for", "title"],
 )
 

@@ -135,8 +135,10 @@ class Clock(Protocol):
 class ResultStore(Protocol):
     """Stores large results."""
 
-    async def put(self, data: bytes) -> tuple[BlobRef, tuple[str, ...]]:
+    async def put(self, data: bytes, task_id: int) -> tuple[BlobRef, tuple[str, ...]]:
         """Store the bytes; return when a majority of the voters has written and fsynced them.
+
+        The cluster keeps them at least until the running attempt of this task has ended.
 
         Returns:
             The reference to the bytes, and the names of the nodes that have them.
@@ -161,8 +163,8 @@ class BlobStore(Protocol):
         """
         ...
 
-    async def put_file(self, path: Path) -> BlobRef:
-        """Store a file as a blob; return when a majority of the voters has it and the cluster has recorded it.
+    async def put_file(self, path: Path, task_id: int) -> BlobRef:
+        """Store a file as a blob, like ``ResultStore.put``.
 
         Raises:
             RaftdError: see ``ResultStore.put``.

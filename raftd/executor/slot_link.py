@@ -273,7 +273,7 @@ class Results:
         self._fetch_timeout_s = fetch_timeout_ms / 1000
         self._transfers: dict[asyncio.Task[None], SlotLink] = {}
 
-    async def store(self, path: bytes) -> Stored | str:
+    async def store(self, path: bytes, task_id: int) -> Stored | str:
         """Store a slot's result file and remove the file; retry until it succeeds or is cancelled.
 
         Returns:
@@ -284,16 +284,18 @@ class Results:
             data = await _retry(lambda: asyncio.to_thread(_read_and_remove, file), "reading a result")
         except OSError as error:
             return f"the result cannot be read: {error}"
-        return await self._put(data)
+        return await self._put(data, task_id)
 
     def remove_file(self, path: bytes) -> None:
         """Remove a result file that is not needed; an empty path means that there is none."""
         if path:
             Path(os.fsdecode(path)).unlink(missing_ok=True)
 
-    async def _put(self, data: bytes) -> Stored | str:
+    async def _put(self, data: bytes, task_id: int) -> Stored | str:
         try:
-            return await _retry(lambda: self._store.put(data), f"storing a result of {len(data)} bytes")
+            return await _retry(
+                lambda: self._store.put(data, task_id), f"storing a result of {len(data)} bytes"
+            )
         except RaftdError as error:
             return f"the result cannot be stored: {error.message}"
         except Exception as error:  # a bug in the result store: log it, and let the attempt fail
@@ -304,12 +306,12 @@ class Results:
         """Fetch a blob for the task on this slot, and send the slot its path; retry for ``fetch_timeout_ms``."""
         self._answer(link, question, lambda: self._fetch(digest))
 
-    def store_blob(self, link: SlotLink, question: str, path: bytes) -> None:
+    def store_blob(self, link: SlotLink, question: str, path: bytes, task_id: int) -> None:
         """Store a file as a blob for the task on this slot, and send the slot the blob's digest.
 
         Retry until this succeeds.
         """
-        self._answer(link, question, lambda: self._keep(Path(os.fsdecode(path))))
+        self._answer(link, question, lambda: self._keep(Path(os.fsdecode(path)), task_id))
 
     def is_waiting(self, link: SlotLink) -> bool:
         """Return whether the task on this slot is waiting for a blob."""
@@ -345,8 +347,8 @@ class Results:
         )
         return BlobAnswer("", path=bytes(path.absolute()))
 
-    async def _keep(self, path: Path) -> BlobAnswer:
-        ref = await _retry(lambda: self._blobs.put_file(path), f"storing blob {path}")
+    async def _keep(self, path: Path, task_id: int) -> BlobAnswer:
+        ref = await _retry(lambda: self._blobs.put_file(path, task_id), f"storing blob {path}")
         return BlobAnswer("", digest=ref.digest)
 
 

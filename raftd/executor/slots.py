@@ -328,7 +328,9 @@ class SlotPool:
         elif isinstance(frame, FetchBlob):
             self._results.fetch_blob(link, frame.question, frame.digest)
         elif isinstance(frame, StoreBlob):
-            self._results.store_blob(link, frame.question, frame.path)
+            attempt = self._core.current(link.slot)
+            task_id = 0 if attempt is None else attempt.assignment.task_id
+            self._results.store_blob(link, frame.question, frame.path, task_id)
         elif isinstance(frame, ProcessEnded):
             self._results.cancel_transfers(link)
             link.drain_output()
@@ -488,7 +490,7 @@ class SlotPool:
         self._storing[attempt] = asyncio.create_task(self._store(attempt, action.path))
 
     async def _store(self, attempt: Attempt, path: bytes) -> None:
-        stored = await self._results.store(path)
+        stored = await self._results.store(path, attempt.assignment.task_id)
         del self._storing[attempt]
         self._carry_out(self._core.on_stored(attempt.assignment.token, stored, self._clock.boottime_ms()))
 

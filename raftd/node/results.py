@@ -1,8 +1,12 @@
 """Blobs of tasks and results: store them on enough nodes, and find them through the replicated blob directory.
 
-The directory is the replicated list of all blobs and of the nodes that have a copy. A result counts as stored only when
-a majority of the voters has it on disk. The command that records the end of the attempt (Vacate) also adds its result
-to the directory.
+The directory is the replicated list of all blobs and of the nodes that have a copy. An attempt stores a blob in three
+steps:
+
+1. The log records that the attempt needs the blob (``Task.stored``). From then on, no node deletes a copy of it until
+   the attempt has ended. No time is involved: the node may be cut off or paused for any time after each step.
+2. A majority of the voters writes the blob to disk.
+3. The log records these holders. From then on, the leader replaces the copies of holders that leave the cluster.
 """
 
 from __future__ import annotations
@@ -11,13 +15,14 @@ import asyncio
 import errno
 import os
 import stat
-from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Iterator, Sequence
+from contextlib import suppress
 from pathlib import Path
 from typing import TYPE_CHECKING, BinaryIO, Protocol, TypeVar
 
 from raftd.blobs.local import Fetcher, LocalBlobs, join_frames
 from raftd.blobs.packs import SMALL_BYTES
-from raftd.blobs.ref import FRAME_BYTES
+from raftd.blobs.ref import FRAME_BYTES, ref_of
 from raftd.blobs.replicate import Replicator
 from raftd.blobs.small import SmallBlobs
 from raftd.errors import BlobNotFound, PeerUnreachable, RaftdError
@@ -25,6 +30,8 @@ from raftd.node.discovery import Discovery
 from raftd.node.members import Members
 from raftd.scheduler import queries
 from raftd.scheduler.blobs import is_unused
+from raftd.scheduler.commands import ForgetBlobs, RecordBlob
+from raftd.scheduler.indexes import blob_key
 from raftd.scheduler.model import BlobRecord, BlobRef, Health
 from raftd.scheduler.state import State
 from raftd.transport.blobs import GrpcPeerBlobs
@@ -44,13 +51,13 @@ class Directory:
     Args:
         state: returns the applied state.
         members: the members.
-        reads: waits until the applied state is up to date.
+        node: proposes commands, and waits until the applied state is up to date.
     """
 
-    def __init__(self, state: Callable[[], State], members: Members, reads: Node) -> None:
+    def __init__(self, state: Callable[[], State], members: Members, node: Node) -> None:
         self._state = state
         self._members = members
-        self._reads = reads
+        self._node = node
 
     def record(self, digest: str) -> BlobRecord | None:
         """Return the nodes that hold this blob, or None."""
@@ -62,7 +69,7 @@ class Directory:
         Raises:
             RaftdError: no leader answered, or this node did not catch up in time.
         """
-        await self._reads.read_barrier(timeout=ASK_TIMEOUT_S)
+        await self._node.read_barrier(timeout=ASK_TIMEOUT_S)
         return self.record(digest)
 
     def unused(self, records: Sequence[BlobRecord]) -> list[str]:
@@ -70,9 +77,27 @@ class Directory:
         state = self._state()
         return [record.ref.digest for record in records if is_unused(state, record, state.cluster_time_ms)]
 
+    def is_needed(self, digest: str, node: str) -> bool:
+        """Return whether a node must keep its copy of a blob: it is a holder, or something refers to the blob."""
+        record = self.record(digest)
+        return blob_key(digest) in self._state().indexes.blob_users or bool(record and node in record.holders)
+
+    def inputs(self) -> Collection[str]:
+        """Return the digests of the inputs of all tasks that have not ended."""
+        return self._state().indexes.inputs.digests
+
+    async def forget(self, digests: Sequence[str]) -> None:
+        """Delete the records of unused blobs. Only the leader can do this. Raises ``RaftdError``."""
+        await self._node.propose([ForgetBlobs(tuple(digests))], timeout=ASK_TIMEOUT_S)
+
+    async def add_copies(self, ref: BlobRef, holders: Sequence[str]) -> None:
+        """Record further holders of a blob. Only the leader can do this. Raises ``RaftdError``."""
+        command = RecordBlob(ref, tuple(holders), is_copy=self._state().format >= 5)
+        await self._node.propose([command], timeout=ASK_TIMEOUT_S, can_wait=True)
+
     async def refresh(self) -> None:
         """Wait until this node has applied everything that is committed now. Raises ``RaftdError``."""
-        await self._reads.read_barrier(timeout=ASK_TIMEOUT_S)
+        await self._node.read_barrier(timeout=ASK_TIMEOUT_S)
 
     def slices(self) -> Iterator[Sequence[BlobRecord]]:
         """Yield all records in parts, so that other tasks can run in between."""
@@ -116,13 +141,9 @@ class RemoteDirectory:
         except BlobNotFound:
             return None
 
-    async def enter(self, ref: BlobRef, holders: Sequence[str]) -> None:
-        """Record in the blob directory which nodes have a copy of a blob.
-
-        Raises:
-            RaftdError: no member could record it, or it is not known whether one has. It is safe to try again.
-        """
-        await self._first_voter(lambda name: self._calls.enter(name, ref, holders, ASK_TIMEOUT_S))
+    async def enter(self, ref: BlobRef, holders: Sequence[str], task_id: int = 0) -> None:
+        """See ``DirectoryWriter``."""
+        await self._first_voter(lambda name: self._calls.enter(name, ref, holders, task_id, ASK_TIMEOUT_S))
 
     async def _first_voter(self, ask: Callable[[str], Awaitable[T]]) -> T:
         """Ask the leader, then the other voters, until one answers."""
@@ -160,8 +181,12 @@ class Voters(Protocol):
 class DirectoryWriter(Protocol):
     """Adds blobs to the blob directory (``raftd.services.blobs.BlobsService``, ``RemoteDirectory``)."""
 
-    async def enter(self, ref: BlobRef, holders: Sequence[str]) -> None:
-        """Record which nodes have a copy of a blob."""
+    async def enter(self, ref: BlobRef, holders: Sequence[str], task_id: int = 0) -> None:
+        """Record which nodes have a copy of a blob, or that the running attempt of a task will store it.
+
+        Raises:
+            RaftdError: this failed, or it is not known whether it succeeded. It is safe to try again.
+        """
 
 
 class ResultBlobs:
@@ -197,26 +222,24 @@ class ResultBlobs:
         self._fetcher = fetcher
         self._directory = directory
 
-    async def put(self, data: bytes) -> tuple[BlobRef, tuple[str, ...]]:
-        """Store a result on a majority of the voters.
+    async def put(self, data: bytes, task_id: int) -> tuple[BlobRef, tuple[str, ...]]:
+        """Store a blob of a task's running attempt on a majority of the voters, and add it to the blob directory.
 
         Returns:
             The blob and the names of the nodes that have it.
 
         Raises:
-            NotEnoughReplicas: too few voters could be reached. It is safe to try again.
+            RaftdError: too few voters could be reached, or there is no leader. It is safe to try again.
         """
-        if len(data) <= SMALL_BYTES:
-            (ref,), holders = await self._small.store([data])
-            return ref, holders
-        ref = await self._local.put_bytes(data, pinned=self._counts)
-        return ref, await self._replicate(ref)
+        if len(data) > SMALL_BYTES:
+            return await self._publish(await self._local.put_bytes(data, pinned=self._counts), task_id)
+        return await self._publish(ref_of(data), task_id, data)
 
-    async def put_file(self, path: Path) -> BlobRef:
-        """Store a file of a task on a majority of the voters, and add it to the blob directory.
+    async def put_file(self, path: Path, task_id: int) -> BlobRef:
+        """Store a file in the same way.
 
         Raises:
-            RaftdError: as for ``put``, or the file could not be added to the blob directory.
+            RaftdError: as for ``put``.
             OSError: the file cannot be read, or is not a regular file.
         """
         # A device or a pipe might never end.
@@ -227,12 +250,19 @@ class ResultBlobs:
             size_bytes = os.fstat(file.fileno()).st_size
             frames = _frames(file, size_bytes)
             if size_bytes <= SMALL_BYTES:
-                (ref,), holders = await self._small.store([await join_frames(frames, size_bytes)])
-            else:
-                ref = await self._local.put(frames, size_bytes=size_bytes, pinned=self._counts)
-                holders = await self._replicate(ref)
+                return (await self.put(await join_frames(frames, size_bytes), task_id))[0]
+            ref = await self._local.put(frames, size_bytes=size_bytes, pinned=self._counts)
+        return (await self._publish(ref, task_id))[0]
+
+    async def _publish(
+        self, ref: BlobRef, task_id: int, small: bytes | None = None
+    ) -> tuple[BlobRef, tuple[str, ...]]:
+        """Take the three steps for a small blob with these bytes, or for a large one that is on this node."""
+        with suppress(BlobNotFound):  # during an upgrade, the leader ignores the task and looks for the blob
+            await self._writer.enter(ref, (), task_id)
+        holders = await self._replicate(ref) if small is None else (await self._small.store([small]))[1]
         await self._writer.enter(ref, holders)
-        return ref
+        return ref, holders
 
     async def _replicate(self, ref: BlobRef) -> tuple[str, ...]:
         voters = list(self._directory.voters())

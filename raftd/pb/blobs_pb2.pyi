@@ -397,6 +397,9 @@ class RecordBlobRequest(_message.Message):
 
     BLOB_FIELD_NUMBER: _builtins.int
     HOLDERS_FIELD_NUMBER: _builtins.int
+    TASK_ID_FIELD_NUMBER: _builtins.int
+    task_id: _builtins.int
+    """without holders: the running attempt of this task will store the blob, and needs it until it ends"""
     @_builtins.property
     def blob(self) -> _scheduler_pb2.BlobRef: ...
     @_builtins.property
@@ -408,10 +411,11 @@ class RecordBlobRequest(_message.Message):
         *,
         blob: _scheduler_pb2.BlobRef | None = ...,
         holders: _abc.Iterable[_builtins.str] | None = ...,
+        task_id: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["blob", b"blob"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["blob", b"blob", "holders", b"holders"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["blob", b"blob", "holders", b"holders", "task_id", b"task_id"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -455,6 +455,7 @@ def _settled_task(
         reason=settlement.reason,
         finished_at_ms=ctx.now_ms if terminal else 0,
         changed_index=ctx.index,
+        stored=(),
     )
 
 

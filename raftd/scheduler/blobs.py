@@ -36,19 +36,21 @@ def is_valid_ref(ref: BlobRef) -> bool:
 
 
 def record_blob(ctx: ApplyContext, command: RecordBlob) -> Reply:
-    """Record that nodes have stored a blob."""
-    ref = command.ref
+    """Record that nodes have stored a blob, or that an attempt will store it."""
+    state, ref = ctx.state, command.ref
     if not is_valid_ref(ref):
         return Refused("invalid_request", f"{ref.digest[:80]!r} is not a valid reference to a blob")
-    known = ctx.state.blob(ref.digest)
-    if known is None and not command.holders:
-        return _unknown(ref.digest)
+    known = state.blob(ref.digest)
     if known is not None and known.ref != ref:
         return Refused(
             "invalid_request",
             f"blob {ref.digest[:12]} is recorded with {known.ref.size_bytes} bytes, not {ref.size_bytes}",
         )
-    return Recorded(ref.digest, record_holders(ctx.state, ref, command.holders))
+    if (task := state.tasks.get(command.task_id)) is not None and task.current is not None:
+        state.add_stored(task, ref.digest)
+    if known is None and (command.is_copy or not command.holders):
+        return Recorded(ref.digest, ()) if command.is_copy or command.task_id else _unknown(ref.digest)
+    return Recorded(ref.digest, record_holders(state, ref, command.holders, is_payload=command.is_copy))
 
 
 def record_holders(

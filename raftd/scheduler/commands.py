@@ -306,10 +306,18 @@ class DeclareDead(Record, tag=23):
 
 
 class RecordBlob(Record, tag=8):
-    """Record that these nodes have stored a blob durably."""
+    """Record that these nodes have stored a blob durably.
+
+    Attributes:
+        task_id: keep the blob until the current attempt of this task has ended (``Task.stored``); 0 for none. The
+            attempt says this before it stores the blob, without holders.
+        is_copy: the leader has made further copies. If the blob was deleted in the meantime, it stays deleted.
+    """
 
     ref: BlobRef
     holders: tuple[str, ...]
+    task_id: int = 0
+    is_copy: bool = False
 
 
 class ForgetBlobs(Record, tag=19):

@@ -93,18 +93,21 @@ class InputSizes:
     Attributes:
         memory_bytes: the inputs that every node keeps in memory.
         blob_bytes: the payloads that are blobs.
+        digests: for each blob that is an input, how often these tasks refer to it.
     """
 
-    __slots__ = ("_arrays", "blob_bytes", "memory_bytes")
+    __slots__ = ("_arrays", "blob_bytes", "digests", "memory_bytes")
 
     def __init__(self) -> None:
         self.memory_bytes = self.blob_bytes = 0
+        self.digests: dict[str, int] = {}
         self._arrays: dict[int, int] = {}
         """How many tasks of each array have not ended, by job id."""
 
     def add(self, task: Task) -> None:
         """Add the inputs of a new task."""
         self.memory_bytes += _own_bytes(task)
+        self._count_digests(task.spec, +1)
         if task.job_id is not None and task.array_index is not None:
             count = self._arrays[task.job_id] = self._arrays.get(task.job_id, 0) + 1
             if count > 1:
@@ -116,6 +119,7 @@ class InputSizes:
     def remove(self, task: Task) -> None:
         """Remove the inputs of a task that has ended."""
         self.memory_bytes -= _own_bytes(task)
+        self._count_digests(task.spec, -1)
         if task.job_id is not None and task.array_index is not None:
             self._arrays[task.job_id] -= 1
             if self._arrays[task.job_id]:
@@ -124,6 +128,13 @@ class InputSizes:
         memory_bytes, blob_bytes = input_sizes(task.spec)
         self.memory_bytes -= memory_bytes
         self.blob_bytes -= blob_bytes
+
+    def _count_digests(self, spec: TaskSpec, by: int) -> None:
+        if spec.files or spec.received or spec.payload_ref:
+            digests = [digest for _, digest in spec.files] + [one.digest for one in spec.received]
+            for digest in digests if spec.payload_ref is None else [*digests, spec.payload_ref.digest]:
+                if count := self.digests.pop(digest, 0) + by:
+                    self.digests[digest] = count
 
 
 def _own_bytes(task: Task) -> int:
@@ -419,6 +430,7 @@ def has_blobs(task: Task) -> bool:
         or spec.received
         or isinstance(task.result, BlobRef)
         or task.output_files
+        or task.stored
     )
 
 
@@ -433,9 +445,10 @@ def results_of(task: Task) -> list[int]:
 def blobs_of(task: Task) -> list[int]:
     """Return the keys of the blobs that a task needs: result, output files and, until it has ended, input files.
 
-    The payload is needed until the task has succeeded, because a failed task can be submitted again.
+    The payload is needed until the task has succeeded, because a failed task can be submitted again. A running task
+    also needs the blobs that its attempt has stored.
     """
-    keys = results_of(task)
+    keys = [*results_of(task), *map(blob_key, task.stored)]
     keys += [
         blob_key(digest)
         for name, digest in task.spec.files

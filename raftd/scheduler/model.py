@@ -447,6 +447,8 @@ class Task(Record):
         after: dependencies that have not ended yet. A task with such dependencies is not in the queue.
         output_files: blobs with the files that it has returned, by name. They are kept as long as this record.
         values: its values for the parameters of its array (``ArraySpec.parameters``).
+        stored: the digests of the blobs that the current attempt stores or has stored. No node deletes them, because
+            the end of the attempt may refer to them, however late it is reported.
     """
 
     id: TaskId
@@ -468,6 +470,7 @@ class Task(Record):
     after: tuple[Dependency, ...] = ()
     output_files: tuple[tuple[str, BlobRef], ...] = ()
     values: tuple[Value, ...] = ()
+    stored: tuple[str, ...] = ()
 
     @property
     def current(self) -> Attempt | None:

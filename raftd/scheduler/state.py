@@ -221,6 +221,13 @@ class State:
         self.tasks.put(new.id, new)
         self.indexes.remove_dependency(new, target, job)
 
+    def add_stored(self, task: Task, digest: str) -> None:
+        """Keep a blob until the current attempt of a task has ended. Idempotent."""
+        if digest not in task.stored:
+            # ``replace_task`` would count all of the task's blobs again, and an attempt can store thousands.
+            self.tasks.put(task.id, replace(task, stored=(*task.stored, digest)))
+            self.indexes.use_blob(blob_key(digest))
+
     def forget_task(self, task: Task) -> None:
         """Delete the record of an ended task."""
         self.indexes.remove_task(task)

@@ -25,6 +25,7 @@ from raftd.errors import (
     PayloadTooLarge,
     RaftdError,
     Rejected,
+    Unavailable,
     from_code,
 )
 from raftd.pb import blobs_pb2 as pb
@@ -129,7 +130,10 @@ class BlobsService(BlobsServicer):
                 candidates=voters,
                 timeout_ms=int(1000 * remaining_s(context, PUT_DEADLINE_S)),
             )
-        record = await self._record(pb.RecordBlobRequest(blob=_encode_ref(ref), holders=holders), context)
+        # The holders keep a new blob only for a while (``raftd.blobs.cleanup``), so do not wait for a leader as long as
+        # the client would.
+        request = pb.RecordBlobRequest(blob=_encode_ref(ref), holders=holders)
+        record = await self._record(request, cast("Context", OwnCall(DEFAULT_DEADLINE_S)))
         return pb.PutResponse(blob=_encode_ref(ref), holders=record.holders)
 
     async def _receive(
@@ -187,11 +191,13 @@ class BlobsService(BlobsServicer):
 
     async def _record(self, request: pb.RecordBlobRequest, context: Context) -> pb.RecordBlobResponse:
         ref = BlobRef(check_digest(request.blob.digest), request.blob.size_bytes)
-        command = RecordBlob(ref, tuple(request.holders))
 
         async def local() -> pb.RecordBlobResponse:
-            reply = await self._propose(command, context)
+            task_id = request.task_id if self._state().format >= 5 else 0
+            reply = await self._propose(RecordBlob(ref, tuple(request.holders), task_id), context)
             assert isinstance(reply, Recorded), f"unexpected reply to RecordBlob: {reply!r}"
+            if request.holders and not reply.holders:
+                raise Unavailable(f"the nodes that have stored blob {ref.digest[:12]} have left the cluster")
             return pb.RecordBlobResponse(holders=reply.holders)
 
         # Idempotent: a Record only adds holders.
@@ -199,13 +205,9 @@ class BlobsService(BlobsServicer):
             SERVICE + "Record", request, context, local, repeatable=True
         )
 
-    async def enter(self, ref: BlobRef, holders: Sequence[str]) -> None:
-        """Record the holders of a blob that a task on this node has stored.
-
-        Raises:
-            RaftdError: this failed, or it is not known whether it succeeded. The call may be repeated.
-        """
-        request = pb.RecordBlobRequest(blob=_encode_ref(ref), holders=holders)
+    async def enter(self, ref: BlobRef, holders: Sequence[str], task_id: int = 0) -> None:
+        """See ``raftd.node.results.DirectoryWriter``."""
+        request = pb.RecordBlobRequest(blob=_encode_ref(ref), holders=holders, task_id=task_id)
         await self._record(request, cast("Context", OwnCall(DEFAULT_DEADLINE_S)))
 
     # --- read ---------------------------------------------------------------------------------------------------
@@ -353,6 +355,9 @@ class BlobsService(BlobsServicer):
     @served
     async def Remove(self, request: pb.RemoveBlobsRequest, context: Context) -> pb.RemoveBlobsResponse:
         """Remove the given names, and the given blobs that nothing uses; see blobs.proto."""
+        return await self._remove(request, context)
+
+    async def _remove(self, request: pb.RemoveBlobsRequest, context: Context) -> pb.RemoveBlobsResponse:
         digests = tuple(map(check_digest, request.digests))
 
         async def local() -> pb.RemoveBlobsResponse:
@@ -371,13 +376,14 @@ class BlobsService(BlobsServicer):
 
         return await self._forwarder.leader_or_forward(SERVICE + "Remove", request, context, local)
 
-    async def forget(self, digests: Sequence[str]) -> None:
-        """Delete the records of unused blobs in the replicated state. Only the leader calls this.
+    async def write_barrier(self) -> None:
+        """Wait until all commands that were proposed before are applied on this node, or will never be committed.
 
         Raises:
-            RaftdError: this node does not lead any more, or there is no quorum.
+            RaftdError: there is no leader, or no quorum.
         """
-        await self._node.propose([ForgetBlobs(tuple(digests))], timeout=DEFAULT_DEADLINE_S)
+        await self._remove(pb.RemoveBlobsRequest(), cast("Context", OwnCall(DEFAULT_DEADLINE_S)))
+        await self._node.read_barrier(timeout=DEFAULT_DEADLINE_S)
 
     async def _propose(self, command: Command, context: Context) -> Reply:
         (reply,) = await self._node.propose([command], timeout=remaining_s(context))

@@ -101,7 +101,7 @@ class Blobs:
     def put(self, source: bytes | Path, /) -> str:
         """Store bytes, or the content of a file. Return the digest when a majority of the voters has a copy.
 
-        Idempotent.
+        Idempotent. The cluster keeps the blob while this attempt runs, and for ``blob_retention_ms`` after that.
 
         Raises:
             OSError: the file cannot be read, or storing it has failed with an error that a retry cannot solve.

@@ -199,8 +199,10 @@ class GrpcPeerBlobs:
         found = pb.StatBlobResponse.FromString(answer)
         return BlobRecord(BlobRef(found.blob.digest, found.blob.size_bytes), tuple(found.holders))
 
-    async def enter(self, node: str, ref: BlobRef, holders: Sequence[str], timeout_s: float) -> None:
-        """Record in the cluster's state which nodes hold a blob. Idempotent.
+    async def enter(
+        self, node: str, ref: BlobRef, holders: Sequence[str], task_id: int, timeout_s: float
+    ) -> None:
+        """Record in the cluster's state which nodes hold a blob, or which task will store it. Idempotent.
 
         ``node`` receives the request, and forwards it if it is not the leader.
 
@@ -208,7 +210,7 @@ class GrpcPeerBlobs:
             RaftdError: the node cannot be reached, or could not record it.
         """
         blob = scheduler_pb2.BlobRef(digest=ref.digest, size_bytes=ref.size_bytes)
-        request = pb.RecordBlobRequest(blob=blob, holders=holders).SerializeToString()
+        request = pb.RecordBlobRequest(blob=blob, holders=holders, task_id=task_id).SerializeToString()
         try:
             await self._caller.unary(self._known(node), RECORD, request, timeout_s)
         except CallFailed as failed:

@@ -218,7 +218,6 @@ class Server:
             self._small_blobs,
             self._fetcher,
             self._replicator,
-            self._blobs_service.enter,
             lambda: self.node.leads,
         )
         self._cleanup = Cleanup(
@@ -227,7 +226,7 @@ class Server:
             self._blob_directory,
             self._small_blobs,
             self._fetcher,
-            self._blobs_service.forget,
+            self._blobs_service.write_barrier,
             lambda: self.node.leads,
         )
 

@@ -140,6 +140,7 @@ class FakeDirectory:
         """By digest: the outdated record that a follower still has, or None if it has no record yet."""
         self.down: set[str] = set()
         self.unused_digests: set[str] = set()
+        self.input_digests: set[str] = set()
         self._voters = tuple(voters)
 
     async def forget(self, digests: Sequence[str]) -> None:
@@ -164,10 +165,17 @@ class FakeDirectory:
     async def refresh(self) -> None:
         self.older.clear()
 
+    def is_needed(self, digest: str, node: str) -> bool:
+        record = self.record(digest)
+        return record is not None and node in record.holders
+
+    def inputs(self) -> Collection[str]:
+        return self.input_digests
+
     def slices(self) -> Iterator[tuple[BlobRecord, ...]]:
         return iter([tuple(self.records.values())])
 
-    async def enter(self, ref: BlobRef, holders: Sequence[str]) -> None:
+    async def add_copies(self, ref: BlobRef, holders: Sequence[str]) -> None:
         known = self.records.get(ref.digest, BlobRecord(ref, ()))
         self.note(ref, *sorted({*known.holders, *holders}))
 

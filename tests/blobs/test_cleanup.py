@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Awaitable, Callable
 from functools import partial
 from pathlib import Path
 
@@ -27,6 +28,7 @@ class Scene:
         self.now_ms = 0
         self.network = FakeNetwork(path, NAMES, clock_ms=lambda: self.now_ms)
         self.directory = FakeDirectory(NAMES)
+        self.during_barrier: Callable[[], Awaitable[object]] = self.directory.refresh
         self.cleanups = {
             name: Cleanup(
                 name,
@@ -34,12 +36,15 @@ class Scene:
                 self.directory,
                 SmallBlobs(name, self.network.nodes[name], self.network.peers(name), self.directory),
                 Fetcher(name, self.network.nodes[name], self.network.peers(name), self.directory),
-                self.directory.forget,
+                self._barrier,
                 partial("n1".__eq__, name),
                 grace_ms=grace_ms,
             )
             for name in NAMES
         }
+
+    async def _barrier(self) -> None:
+        await self.during_barrier()
 
     async def put(self, *holders: str) -> None:
         for name in holders:
@@ -107,6 +112,25 @@ def test_a_copy_that_the_leader_has_just_recorded_is_not_deleted(tmp_path: Path)
     asyncio.run(scenario())
 
 
+def test_a_copy_that_is_stored_again_during_a_cleanup_is_not_deleted(tmp_path: Path) -> None:
+    """The node is paused for a long time after it has decided to delete the old copy."""
+
+    async def scenario() -> None:
+        scene = Scene(tmp_path, grace_ms=GRACE_MS)
+        await scene.network.nodes["n2"].put_bytes(DATA)
+        scene.now_ms += GRACE_MS
+
+        async def store_again() -> None:
+            await scene.network.nodes["n2"].put_bytes(DATA)
+            scene.now_ms += 2 * GRACE_MS
+
+        scene.during_barrier = store_again
+        await scene.cleanups["n2"].clean()
+        assert scene.have() == ["n2"]
+
+    asyncio.run(scenario())
+
+
 def test_damaged_and_missing_copies_are_replaced(tmp_path: Path) -> None:
     async def scenario() -> None:
         scene = Scene(tmp_path)
@@ -114,7 +138,7 @@ def test_damaged_and_missing_copies_are_replaced(tmp_path: Path) -> None:
         scene.file("n2").write_bytes(b"same" + DATA[4:])
         await scene.cleanups["n2"].clean()
         assert scene.file("n2").read_bytes() == DATA
-        await scene.network.nodes["n1"].delete(REF.digest)
+        scene.network.nodes["n1"].disk.delete(REF.digest)
         await scene.cleanups["n1"].clean()
         assert scene.file("n1").read_bytes() == DATA
 

@@ -37,7 +37,7 @@ def test_frames_can_be_stored_and_read(tmp_path: Path) -> None:
         await local.unpin(ref.digest)
         assert [stat.pinned for stat in local.list()] == [False]
         assert await local.pin(ref.digest) == ref
-        assert await local.delete(ref.digest)
+        assert local.disk.delete(ref.digest)
         with pytest.raises(BlobNotFound):
             await local.open(ref.digest)
 

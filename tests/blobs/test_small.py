@@ -55,7 +55,7 @@ class Scene:
             self.directory,
             self.small[name],
             Fetcher(name, local, self.network.peers(name), self.directory),
-            self.directory.forget,
+            self.directory.refresh,
             lambda: name == "n1",
             small_grace_s=0,
         )
@@ -78,6 +78,18 @@ def test_the_loss_of_any_minority_loses_no_stored_blob(tmp_path: Path) -> None:
             for reader in set(NAMES) - set(lost):
                 found = await scene.small[reader].read([ref_of(blob).digest for blob in BLOBS[:15]])
                 assert sorted(found.values()) == sorted(BLOBS[:15])
+
+    run(Scene(tmp_path), scenario)
+
+
+@pytest.mark.parametrize(("voter_count", "majority"), [(2, 2), (4, 3)])
+def test_half_of_the_voters_are_not_enough(tmp_path: Path, voter_count: int, majority: int) -> None:
+    async def scenario(scene: Scene) -> None:
+        scene.directory.elect(*NAMES[:voter_count])
+        assert len(await scene.store(b"one")) == majority
+        scene.network.cut = set(NAMES[voter_count // 2 :])
+        with pytest.raises(NotEnoughReplicas):
+            await scene.store(b"two")
 
     run(Scene(tmp_path), scenario)
 

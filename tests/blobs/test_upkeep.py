@@ -41,7 +41,6 @@ class Scene:
             SmallBlobs("n1", local, peers, self.directory),
             Fetcher("n1", local, peers, self.directory),
             Replicator("n1", local, peers, self.directory.is_up, hedge_ms=60_000),
-            self.directory.enter,
             lambda: self.leads,
             check_s=1e-9,
             check_all_s=3600,
@@ -176,5 +175,20 @@ def test_a_timeout_reports_how_many_blobs_were_copied(tmp_path: Path) -> None:
         scene.network.pull_gate.clear()
         with pytest.raises(DeadlinePassed, match="0 blobs were copied"):
             await scene.upkeep.copy_data_elsewhere("n2", 0.05)
+
+    run(tmp_path, scenario)
+
+
+def test_small_inputs_of_unfinished_tasks_are_copied_to_all_voters(tmp_path: Path) -> None:
+    async def scenario(scene: Scene) -> None:
+        result, large = (
+            await scene.put(b"result", *NAMES[:3]),
+            await scene.put(bytes(SMALL_BYTES + 1), *NAMES[:3]),
+        )
+        scene.padding_bytes = 0
+        environment = await scene.put(b"environment", *NAMES[2:])
+        scene.directory.input_digests = {environment.digest, large.digest}
+        await eventually(lambda: scene.holders(environment) == set(NAMES), 10, "a copy on each voter")
+        assert scene.holders(result) == scene.holders(large) == set(NAMES[:3])
 
     run(tmp_path, scenario)

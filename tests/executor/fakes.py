@@ -200,7 +200,7 @@ class FakeStore:
         self.refusals: list[RaftdError] = []
         self.puts = 0
 
-    async def put(self, data: bytes) -> tuple[BlobRef, tuple[str, ...]]:
+    async def put(self, data: bytes, task_id: int = 0) -> tuple[BlobRef, tuple[str, ...]]:
         self.puts += 1
         if self.refusals:
             raise self.refusals.pop(0)
@@ -208,8 +208,8 @@ class FakeStore:
         self.kept[digest] = data
         return BlobRef(digest, len(data)), ("n1", "n2")
 
-    async def put_file(self, path: Path) -> BlobRef:
-        ref, _ = await self.put(await asyncio.to_thread(path.read_bytes))
+    async def put_file(self, path: Path, task_id: int) -> BlobRef:
+        ref, _ = await self.put(await asyncio.to_thread(path.read_bytes), task_id)
         return ref
 
     async def fetch(self, digest: str) -> Path:

@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
-from tests.mutants import disk, elections, host, members, orders, replication, scheduling
+from tests.mutants import blobs, disk, elections, host, members, orders, replication, scheduling
 
 MUTANTS = (
     *elections.MUTANTS,
     *replication.MUTANTS,
     *members.MUTANTS,
     *disk.MUTANTS,
+    *blobs.MUTANTS,
     *host.MUTANTS,
     *scheduling.MUTANTS,
     *orders.MUTANTS,

@@ -88,7 +88,7 @@ def test_it_does_not_fail_if_the_cluster_deletes_a_blob_meanwhile(tmp_path: Path
         written = await anext(pieces)  # this is the state, and the beginning of one of the blobs
         [deleted] = [one for one in digests if f"{backup_file.BLOBS}/{one}".encode() not in written]
         source.world.do(ForgetBlobs((deleted,), at_once=True))
-        await source.network.nodes["n2"].delete(deleted)
+        source.network.nodes["n2"].disk.delete(deleted)
         path.write_bytes(written + b"".join([piece async for piece in pieces]))
         found = check_backup(path)
         assert (found.blob_count, found.missing_count) == (1, 1)

@@ -499,7 +499,9 @@ class Historian:
     def _record(self, state: State) -> Command:
         digest = self._random.choice(("ab" * 32, "cd" * 32, "", "xy" * 32))
         holders = self._random.choice(((), ("n1", "n3"), ("nobody",)))
-        return RecordBlob(BlobRef(digest, self._random.choice((7, 8, _U64))), holders)
+        ref = BlobRef(digest, self._random.choice((7, 8, _U64)))
+        running = [task_id for node in state.nodes.values() for task_id in node.occupants]
+        return RecordBlob(ref, holders, self._random.choice((0, 1, *running)), self._random.random() < 0.2)
 
     def _wait(self, state: State) -> Command:
         name = self._name(state)

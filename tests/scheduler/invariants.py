@@ -358,7 +358,7 @@ def indexes_derived(state: State, tasks: Tasks) -> None:
     _require(sorted(kept.free) == sorted(fresh.free), "IndexesDerived", "free: {}", sorted(kept.free))
     for kinds, ranked in kept.free.items():
         _same(f"free {kinds}", ranked, fresh.free[kinds])
-    sizes = [(one.inputs.memory_bytes, one.inputs.blob_bytes) for one in (kept, fresh)]
+    sizes = [(one.inputs.memory_bytes, one.inputs.blob_bytes, one.inputs.digests) for one in (kept, fresh)]
     _require(sizes[0] == sizes[1], "IndexesDerived", "inputs: {}", sizes)
     for named in state.blob_names.values():
         if not named.removed:

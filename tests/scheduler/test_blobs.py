@@ -1,12 +1,13 @@
 """Tests of the blob directory (which nodes have which blob): names, references, and when a blob can be deleted."""
 
 import pytest
+from msgspec.structs import replace
 
 from raftd.codec.api import encode_task
 from raftd.scheduler.blobs import is_unused
 from raftd.scheduler.commands import ForgetBlobs, NameBlob, Purge, RecordBlob, RemoveBlobName
 from raftd.scheduler.files import SURROUNDINGS, name_for_index
-from raftd.scheduler.model import ArraySpec, BlobRef, Settings, TaskSpec, TaskState
+from raftd.scheduler.model import ArraySpec, AttemptOutcome, BlobRef, Settings, TaskSpec, TaskState
 from raftd.scheduler.queries import assignment, blob_page
 from raftd.scheduler.replies import Accepted, Affected, Named
 from tests.scheduler.world import World, resubmission, submission
@@ -152,3 +153,31 @@ def test_blobs_are_listed_in_pages_each_once() -> None:
     assert (named.record.ref.digest, named.names, named.user_count) == (digests[3], ("frames/1",), 1)
     only_unused = blob_page(world.state, after="", limit=100, unused=True).blobs
     assert digests[3] not in [row.record.ref.digest for row in only_unused]
+
+
+@pytest.mark.parametrize("outcome", [AttemptOutcome.SUCCEEDED, AttemptOutcome.LOST])
+def test_what_an_attempt_stores_is_kept_until_the_attempt_has_ended(outcome: AttemptOutcome) -> None:
+    world, ref = World(["n1"]), BlobRef(DIGEST, 7)
+    task_id = world.submit()
+    world.occupy(task_id)
+    world.do(RecordBlob(ref, (), task_id))
+    assert world.state.blob(DIGEST) is None, "no node has it yet, so no other task may rely on it"
+    world.do(RecordBlob(ref, ("n1",)))
+    world.later(10 * RETENTION_MS)
+    assert world.do(ForgetBlobs((DIGEST,), at_once=True)) == Affected(0, None)
+    world.end(task_id, outcome, output_files=(("plot.png", ref),))
+    world.later(RETENTION_MS)
+    assert unused(world) == ([] if outcome is AttemptOutcome.SUCCEEDED else [DIGEST])
+
+
+def test_a_further_copy_does_not_keep_a_payload_after_its_task() -> None:
+    world, ref = World(["n1", "n2"]), BlobRef(DIGEST, 5_000)
+    submit = submission("r", TaskSpec("noop", payload_ref=ref))
+    task_id = world.accept(replace(submit, payload_holders=("n1",))).first_task_id
+    assert list(world.state.indexes.inputs.digests) == [DIGEST]
+    world.do(RecordBlob(ref, ("n2",), is_copy=True))
+    assert [one.holders for one in world.state.blobs.values()] == [("n1", "n2")]
+    world.run(task_id)
+    world.do(RecordBlob(ref, ("n2",), is_copy=True))
+    assert world.state.blob(DIGEST) is None
+    assert not world.state.indexes.inputs.digests

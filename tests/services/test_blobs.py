@@ -219,13 +219,15 @@ def test_a_blob_of_a_task_is_on_a_majority_and_in_the_directory(
         file = tmp_path / "made"
         file.write_bytes(data)
         async with three(tmp_path) as nodes:
-            ref = await nodes[asked].results().put_file(file)
+            ref = await nodes[asked].results().put_file(file, 1)
             assert (ref.digest, ref.size_bytes) == (hashlib.sha256(data).hexdigest(), len(data))
             holders = nodes[0].log.committed[ref.digest].holders
             assert len(holders) == 2
             for node in nodes:
                 assert (node.blobs.stat(ref.digest) is not None) == (node.host.local.name in holders)
-            assert await nodes[asked].results().put_file(file) == ref, "repeating the request changes nothing"
+            assert await nodes[asked].results().put_file(file, 1) == ref, (
+                "repeating the request changes nothing"
+            )
 
     run(scenario())
 
@@ -235,9 +237,9 @@ def test_a_task_can_store_only_regular_files(tmp_path: Path) -> None:
         async with three(tmp_path) as (n1, *_):
             for path in (tmp_path, Path("/dev/zero")):
                 with pytest.raises(OSError, match="not a regular file"):
-                    await n1.results().put_file(path)
+                    await n1.results().put_file(path, 1)
             with pytest.raises(FileNotFoundError):
-                await n1.results().put_file(tmp_path / "nothing")
+                await n1.results().put_file(tmp_path / "nothing", 1)
 
     run(scenario())
 

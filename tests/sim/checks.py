@@ -408,6 +408,7 @@ class Checks:
                 "TimeElapses",
                 f"the cluster time advanced by {host.state.cluster_time_ms - START_MS} ms in {passed_ms:.0f} ms",
             )
+        host.world.blobs_kept.applied(host.state)
         try:
             self.ledger.applied(entry, replies, effects, host.state)
             if entry.index % STATE_CHECK_EVERY == 0:

@@ -16,7 +16,15 @@ from msgspec.structs import replace
 from raftd.errors import NoLeader, NotLeader, OutcomeUnknown, RaftdError, TooManyUncommitted
 from raftd.node.clock import START_MS
 from raftd.scheduler.commands import Cancel, Command, GraphEdge, GraphTask, Purge, Retry, Submit, SubmitGraph
-from raftd.scheduler.model import ArraySpec, Backoff, Condition, Dependency, TaskSpec, TaskState
+from raftd.scheduler.model import (
+    INLINE_PAYLOAD_BYTES,
+    ArraySpec,
+    Backoff,
+    Condition,
+    Dependency,
+    TaskSpec,
+    TaskState,
+)
 from raftd.scheduler.replies import Accepted, Refused, Reply
 from raftd.scheduler.requests import created_ms, graph_digest, request_digest, retry_digest
 from tests.sim.books import Broken
@@ -259,6 +267,8 @@ class Client:
             request = (
                 self._aged(command, host) if isinstance(command, Submit | SubmitGraph | Retry) else command
             )
+            if isinstance(request, Submit) and len(request.spec.payload) > INLINE_PAYLOAD_BYTES:
+                request = await self._with_stored_payload(request, host)
             (reply,) = await host.node.propose((request,), timeout=CALL_TIMEOUT_S)
             return reply
 
@@ -269,6 +279,18 @@ class Client:
             await sleep(0.3 + self._random.random() * longest_s)
             longest_s = min(2 * longest_s, LONGEST_PAUSE_S)
         return None
+
+    async def _with_stored_payload(self, request: Submit, host: SimulatedNode) -> Submit:
+        """Let the leader store some large payloads as blobs, as ``raftd.services.submissions`` does with all of them.
+
+        The others stay in the log, because only large entries fill segments and span sectors.
+        """
+        if not host.node.leads or request.digest[0] >= 256 * self._world.plan.blobs:
+            return request
+        (ref,), holders = await host.blobs.small.store([request.spec.payload + request.digest[1:2]])
+        return replace(
+            request, spec=replace(request.spec, payload=b"", payload_ref=ref), payload_holders=holders
+        )
 
     def _aged(
         self, command: Submit | SubmitGraph | Retry, host: SimulatedNode

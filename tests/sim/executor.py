@@ -1,7 +1,7 @@
 """Simulated slot processes, and the supervisor that starts and kills them.
 
 They belong to a machine and outlive ``raftd``. ``tests.sim.slots`` connects them to the real ``SlotPool``. An attempt
-only takes time.
+only takes time, and returns blobs.
 """
 
 from __future__ import annotations
@@ -12,9 +12,19 @@ from functools import partial
 from random import Random
 from typing import TYPE_CHECKING, TypeVarTuple
 
-from raftd.executor.frames import EndReport, Frame, Outcome, Ready, RunRequest, StopRequest
+from raftd.executor.frames import (
+    BlobAnswer,
+    EndReport,
+    Frame,
+    Outcome,
+    Ready,
+    RunRequest,
+    StopRequest,
+    StoreBlob,
+)
 from raftd.executor.supervisor import Cause
 from tests.executor.slot_world import FakeProcess
+from tests.sim.blobs import content_of
 from tests.sim.clock import MachineClock
 from tests.sim.loop import NO_PROCESS, SimulatedLoop, sleep
 from tests.sim.trace import Trace
@@ -82,6 +92,7 @@ class SlotProcess(FakeProcess):
         self._random = supervisor.random
         self._began_ms = 0
         self._stops: set[str] = set()
+        self._output_files: dict[str, tuple[str, int]] = {}
 
     # --- called by raftd --------------------------------------------------------------------------------------------
 
@@ -100,6 +111,10 @@ class SlotProcess(FakeProcess):
         """Receive a frame. A stop has an effect when the signal arrives (``terminate``)."""
         if isinstance(frame, StopRequest):
             self._stops.add(frame.token)
+        elif isinstance(frame, BlobAnswer):
+            token, name = frame.question.split()
+            if self.running is not None and self.running.token == token and not frame.error:
+                self._output_files[name] = (frame.digest, len(content_of(name.encode())))
         else:
             self.proceed()
             self._wake()
@@ -161,6 +176,11 @@ class SlotProcess(FakeProcess):
         elif request.kind == "sleep":
             takes_s = int(request.args[0]) / 1000
         self._supervisor.later(takes_s, self._finish, request)
+        self._output_files = {}
+        if request.kind != "noop" and self._random.random() < self._supervisor.blobs:
+            name = self._file_name(request)
+            self.frames.append(StoreBlob(f"{request.token} {name}", name.encode()))
+            self.on_sent()
         self.on_begin(request, takes_s)
         self._meet_doom("begin")
 
@@ -175,8 +195,14 @@ class SlotProcess(FakeProcess):
         report.started_at_ms, report.ended_at_ms = self._began_ms, self._supervisor.clock.boottime_ms()
         if outcome == "succeeded":
             report.result, report.data = "inline", request.token.encode()
-            if request.kind != "noop" and random.random() < 0.1:
-                report.result, report.path = "file", b"result"
+            report.output_files = self._output_files
+            if self._output_files:
+                self._supervisor.trace.count("output file returned")
+            if request.kind != "noop" and random.random() < self._supervisor.blobs:
+                if random.random() < 0.3:
+                    report.data += bytes(5_000)  # too large for the log, so the leader stores it
+                else:
+                    report.result, report.path = "file", self._file_name(request).encode()
         if not report.has_output:
             self.written = 0
         self._record_end()
@@ -184,6 +210,12 @@ class SlotProcess(FakeProcess):
         self.on_sent()
         self._meet_doom("end")
         self._begin_next()
+
+    def _file_name(self, request: RunRequest) -> str:
+        """Choose a file for ``content_of``. Some attempts store the same bytes as earlier ones."""
+        return self._random.choice(("small", "small", "large")) + self._random.choice(
+            ("", request.token, request.token)
+        )
 
     def _record_end(self) -> None:
         if self.running is not None:
@@ -203,12 +235,14 @@ class Supervisor:
 
     Attributes:
         late_s: how late it kills slots; less than the safety margin of leases.
+        blobs: see ``Plan``.
     """
 
     def __init__(
         self, loop: SimulatedLoop, clock: MachineClock, random: Random, running: Running, trace: Trace
     ) -> None:
         self.late_s = 0.0
+        self.blobs = 0.0
         self.clock = clock
         self.random = random
         self.running = running

@@ -40,6 +40,7 @@ class Faults:
             "blackout": self._blackout,
             "clock rate": self._clock_rate,
             "cut": self._cut,
+            "cut from leader": self._cut_from_leader,
             "damage": self._damage,
             "disk full": lambda: self._refuse({"write": errno.ENOSPC, "create": errno.ENOSPC}),
             "fsync": lambda: self._refuse({"sync": errno.EIO, "fsync_dir": errno.EIO}),
@@ -189,6 +190,15 @@ class Faults:
             return
         self._isolate(self._random.choice(leaders), outgoing_only=self._random.random() < 0.3)
         self._heal_later()
+
+    def _cut_from_leader(self) -> None:
+        """Cut one node off from the leader for up to 12 s. It still reaches the others, and can store blobs there."""
+        network, one = self._world.network, self._machine().store_id
+        for leader in [machine.store_id for machine in self._world.machines if self._leads(machine)]:
+            if leader != one:
+                network.cut(one, leader)
+                network.cut(leader, one)
+        self._world.later(self._random.uniform(4, 12), lambda: network.heal_one(one))
 
     def _long_cut(self) -> None:
         """Cut one node off for 1 to 60 s, often the leader."""

@@ -334,5 +334,6 @@ def _plain(answer: Accepted) -> tuple[int, int, int | None]:
 
 
 def _content(command: Submission) -> Submission:
-    """Return the submission without the fields that only identify the request."""
-    return replace(command, digest=b"", created_ms=0)
+    """Return the submission without the fields that only identify the request, or say where its payload is."""
+    content = replace(command, digest=b"", created_ms=0)
+    return replace(content, payload_holders=()) if isinstance(content, Submit) else content

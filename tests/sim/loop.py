@@ -13,7 +13,10 @@ import contextvars
 import heapq
 from collections import deque
 from collections.abc import Callable, Coroutine
+from functools import partial
 from typing import Any, TypeVar, TypeVarTuple
+
+from raftd.errors import RaftdError
 
 T = TypeVar("T")
 Ts = TypeVarTuple("Ts")
@@ -31,6 +34,7 @@ STORM_EVENTS = 60_000
 """This many callbacks in one simulated second count as a message storm; a busy cluster needs a tenth of it."""
 
 _DEATH_DELAY_S = 1e-6
+_THREAD_S = 0.001
 _PRUNE_COUNT = 64
 
 
@@ -119,6 +123,7 @@ class SimulatedLoop(asyncio.BaseEventLoop):
     Attributes:
         event_count: number of callbacks that have run.
         after_event: called after each callback, with the simulated process to which the callback belongs, or None.
+        after_thread: called after each function that would run in a thread.
         callback_failed: called with an exception that a callback raised.
     """
 
@@ -126,6 +131,7 @@ class SimulatedLoop(asyncio.BaseEventLoop):
         super().__init__()
         self.event_count = 0
         self.after_event: Callable[[Process | None], None] = lambda _: None
+        self.after_thread: Callable[[], None] = lambda: None
         self.callback_failed: Callable[[BaseException], None] = lambda _: None
         self._now_s = 0.0
         self._callbacks: deque[asyncio.Handle] = deque()
@@ -169,6 +175,26 @@ class SimulatedLoop(asyncio.BaseEventLoop):
         if owner is not None:
             owner.own(task)
         return task
+
+    def run_in_executor(self, executor: Any, func: Callable[[*Ts], T], *args: *Ts) -> asyncio.Future[T]:
+        """Call a blocking function a moment later, as a thread of the same process would."""
+        done: asyncio.Future[T] = self.create_future()
+        owner = OWNER.get()
+
+        def work() -> None:
+            if owner is not None and owner.fenced:
+                done.cancel()
+                return
+            try:
+                settle = partial(done.set_result, func(*args))
+            except (RaftdError, OSError) as error:
+                settle = partial(done.set_exception, error)
+            self.after_thread()
+            if not done.cancelled():
+                settle()
+
+        self.call_later(_THREAD_S, work)
+        return done
 
     def _timer_handle_cancelled(self, _handle: asyncio.TimerHandle) -> None:
         self._cancelled_count += 1

@@ -43,6 +43,7 @@ from raftd.storage.segment import parse_segment_name
 from raftd.storage.snapshots import SnapshotReader, SnapshotWriter
 from raftd.storage.snapshots import SnapshotStore as Store
 from raftd.storage.thread import Installable, LogStore
+from tests.sim.blobs import BlobDisk, NodeBlobs
 from tests.sim.clock import MachineClock
 from tests.sim.disk import SimulatedDisk
 from tests.sim.executor import KINDS, Supervisor
@@ -240,7 +241,7 @@ class SimulatedNode:
         if begin.snapshot is None:
             begin = replace(begin, state=State(plan.settings))
         self.state_machine = StateMachine(begin.state)
-        self.members = Members(lambda: self.state)
+        self.members: Members = Members(lambda: self.state)
         self.applier = WatchedApplier(self, self.state_machine, cluster_clock, begin.applied)
         view = LogStore(recovered.entries, base_index=recovered.base_index, base_term=recovered.base_term)
         log = WatchedLog(directory.log, machine.disk, machine.durable)
@@ -262,7 +263,7 @@ class SimulatedNode:
             on_transition=self._transition,
             snapshot=begin.snapshot,
         )
-        self.node = Node(
+        self.node: Node = Node(
             raw=self.raw,
             storage=self.storage,
             view=view,
@@ -275,6 +276,7 @@ class SimulatedNode:
             random_u64=lambda: machine.random.getrandbits(64),
             leader_reads=Reads(self),
         )
+        self.blobs = NodeBlobs(self)
         self._make_membership(plan)
         self.leadership = Leadership(self.applier, machine.clock, cluster_clock)
         self.sessions = Sessions(
@@ -285,7 +287,7 @@ class SimulatedNode:
             lambda: self.state,
             machine.clock,
             cluster_clock,
-            machine.world.small_blobs,
+            self.blobs.small,
         )
         self.leadership.bind(self.sessions)
         self.history = History(plan.changes_kept)
@@ -307,7 +309,7 @@ class SimulatedNode:
         self.comparison = Comparison(
             machine.store_id, self.applier, self.node, States(self), plan.comparison_s, self._fatal
         )
-        self.membership = Membership(self.node, self.members)
+        self.membership = Membership(self.node, self.members, stored_data=self.blobs.upkeep)
         self.own_membership = OwnMembership(
             machine.name,
             machine.store_id,
@@ -335,7 +337,9 @@ class SimulatedNode:
             heartbeat_ms=plan.settings.lease_ms // 3,
             stop_grace_ms=GRACE_MS,
         )
-        self.pool = SimulatedPool(config, self.process, machine.supervisor, self.world.checks.fail)
+        self.pool = SimulatedPool(
+            config, self.process, machine.supervisor, self.blobs, self.world.checks.fail
+        )
         self.attach = self.pool.attach = AttachLoop(
             config,
             self.directory.incarnation,
@@ -371,6 +375,9 @@ class SimulatedNode:
         self.process.start(self.membership.run)
         self.process.start(self.comparison.run)
         self.process.start(self.comparison.propose)
+        if self.world.plan.blobs:
+            self.process.start(self.blobs.upkeep.run)
+            self.process.start(self.blobs.cleanup.run)
 
     async def stop(self) -> None:
         """Stop the node gracefully."""
@@ -487,9 +494,11 @@ class Machine:
         self.clock = MachineClock(
             world.loop.time, self.random.randrange(1, 10**9), self.random.randrange(-300, 300)
         )
+        self.blob_disk = BlobDisk(Path(world.files.name, self.name), self.clock.monotonic_ms)
         self.supervisor = Supervisor(
             world.loop, self.clock, Random(f"{world.plan.seed}/slots/{store_id}"), world.running, world.trace
         )
+        self.supervisor.blobs = world.plan.blobs
         self.host: SimulatedNode | None = None
         self.start_count = 0
         self.damaged = False
@@ -627,6 +636,7 @@ class Machine:
         self.world.later(self.random.random() * 0.02, lambda: self.supervisor.disconnect(host.pool))
 
     def _power_off(self) -> None:
+        self.blob_disk.power_off()
         kept = self.random.choice((0, 500, 900, 1000))
         pending = self.disk.pending_sectors()
         survived = 0

@@ -48,7 +48,7 @@ FAULTS = (
     "wall jump",
 )
 """All kinds of faults that a seed can draw. It draws only some of them, because many kinds at once hide bugs that need
-only a few. The kind "long cut" occurs only together with long attempts."""
+only a few. The kinds "long cut" and "cut from leader" occur only in runs that concentrate on them."""
 
 FOCUSES = (
     "",
@@ -60,8 +60,9 @@ FOCUSES = (
     "interrupted writes",
     "changing members",
     "long attempts",
+    "late reports",
 )
-"""Half of the seeds concentrate on one kind of problem and have few other faults.
+"""Most seeds concentrate on one kind of problem and have few other faults.
 
 Some bugs need many events of one kind in a row. Plans that mix all kinds of faults almost never have them.
 """
@@ -78,6 +79,8 @@ class Plan:
         outstanding: concurrent requests of one client.
         payload_bytes: payload size of a large task.
         longest_ms: the longest duration of a task.
+        blobs: the probability that an attempt returns a blob, and that it returns a file. With 0, no node copies or
+            deletes blobs.
         orders: whether clients use dependencies, delays, required labels and several slots, and resubmit or purge ended
             tasks.
         setting_change_every_s: the mean time between two changes of settings by the steward; 0 for no changes.
@@ -93,6 +96,7 @@ class Plan:
     outstanding: int = 2
     payload_bytes: int = 0
     longest_ms: int = 1_000
+    blobs: float = 0.0
     orders: bool = False
     setting_change_every_s: float = 0.0
     tick_ms: int = 50
@@ -215,8 +219,25 @@ def _focused(plan: Plan, focus: str) -> Plan:
                 longest_ms=40_000,
                 settings=structs.replace(plan.settings, lease_ms=750),
             )
+        case "late reports":
+            return _with_late_reports(plan, little)
         case _:
             return plan
+
+
+def _with_late_reports(plan: Plan, little: tuple[str, ...]) -> Plan:
+    """Make the lease longer than the time for which nodes keep blobs that nothing refers to."""
+    return replace(
+        plan,
+        faults=tuple(sorted({"cut from leader", "long cut", "pause", *little})),
+        fault_s=25.0,
+        every_s=3.0,
+        nodes=3,
+        clients=1,
+        longest_ms=7_000,
+        blobs=0.7,
+        settings=structs.replace(plan.settings, lease_ms=12_000),
+    )
 
 
 def _with_orders(plan: Plan) -> Plan:
@@ -247,6 +268,7 @@ def _drawn(seed: int) -> Plan:
         outstanding=random.choice((1, 2, 5)),
         payload_bytes=random.choice((0, 1_500, 6_000)),
         longest_ms=random.choice((300, 1_000, 3_000, 7_000)),
+        blobs=0.2,
         election_ticks=random.choice((8, 8, 8, 5)),
         heartbeat_ticks=random.choice((2, 2, 1)),
         pre_vote=random.random() < 0.85,
@@ -263,6 +285,7 @@ def _drawn(seed: int) -> Plan:
             lease_ms=random.choice((1_500, 3_000, 6_000)),
             max_queue=random.choice((6, 40, 1_000_000)),
             crash_limit=random.choice((2, 5, 100)),
+            blob_retention_ms=1_000,
         ),
     )
 

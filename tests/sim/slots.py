@@ -1,11 +1,10 @@
-"""The real ``SlotPool`` with simulated slot processes and a simulated result store.
+"""The real ``SlotPool`` with simulated slot processes and the blob store of the node.
 
 After each event, ``SimulatedPool`` checks that the node has forgotten no attempt, and knows where each one is.
 """
 
 from __future__ import annotations
 
-import hashlib
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from pathlib import Path
@@ -22,9 +21,9 @@ from raftd.executor.slot_actions import Action
 from raftd.executor.slot_link import Results, SlotLink, Stored
 from raftd.executor.slots import SlotPool
 from raftd.scheduler.attach import Assignment, AttemptEnded
-from raftd.scheduler.model import AttemptOutcome, BlobRef, FencingToken
-from tests.executor.fakes import FakeStore
+from raftd.scheduler.model import AttemptOutcome, FencingToken
 from tests.executor.slot_world import check_agreement
+from tests.sim.blobs import NodeBlobs, content_of
 from tests.sim.executor import SlotProcess, Supervisor
 from tests.sim.loop import Process, sleep
 
@@ -98,18 +97,17 @@ class SimulatedLink:
 
 
 class SimulatedResults(Results):
-    """Stores results after a random time. Some cannot be stored."""
+    """Stores results after a random time. Some cannot be read."""
 
-    def __init__(self, name: str, random: Random) -> None:
-        super().__init__(FakeStore(), FakeStore(), 0)
-        self._name = name
+    def __init__(self, blobs: NodeBlobs, random: Random) -> None:
+        super().__init__(blobs, blobs, 0)
         self._random = random
 
-    async def store(self, path: bytes) -> Stored | str:
+    async def store(self, path: bytes, task_id: int) -> Stored | str:
         await sleep(3 * self._random.random() ** 4)
         if self._random.random() < 0.1:
             return "the disk is damaged"
-        return BlobRef(hashlib.sha256(path).hexdigest(), 100_000), (self._name,)
+        return await self._put(content_of(path), task_id)
 
     def remove_file(self, path: bytes) -> None:
         """Do nothing: there is no file."""
@@ -132,6 +130,7 @@ class SimulatedPool(SlotPool):
         config: the executor's settings.
         process: the process of the node.
         supervisor: the machine's supervisor.
+        blobs: stores results and output files.
         on_violation: called with a broken invariant and a description.
 
     Attributes:
@@ -143,12 +142,13 @@ class SimulatedPool(SlotPool):
         config: ExecutorConfig,
         process: Process,
         supervisor: Supervisor,
+        blobs: NodeBlobs,
         on_violation: Callable[[str, str], None],
     ) -> None:
         super().__init__(
             config,
             supervisor.clock,
-            SimulatedResults(config.name, supervisor.random),
+            SimulatedResults(blobs, supervisor.random),
             LogStore(config.data_dir, 0),
             EnoughMemory(),
             on_ended=self._check_end,

@@ -5,16 +5,18 @@ from __future__ import annotations
 import asyncio
 import gc
 import logging
+import os
 import random
 from collections import Counter
 from collections.abc import Callable
 from dataclasses import dataclass
 from functools import partial
 from random import Random
+from tempfile import TemporaryDirectory
 
 from raftd.scheduler.model import TaskState
-from tests.blobs.fakes import FakeSmallBlobs
 from tests.scheduler import invariants as state_invariants
+from tests.sim.blobs import BlobsKept
 from tests.sim.books import Broken
 from tests.sim.checks import Checks, Violation
 from tests.sim.clients import Client
@@ -34,6 +36,7 @@ STUCK_S = 45.0
 """A run fails if no task ends for this long: several times the sum of a lease, a backoff and the longest task."""
 BURIAL_S = 1.0
 _LOOK_S = 0.05
+_IN_MEMORY = "/dev/shm"  # the store for large blobs syncs its directories, which would be slow on a disk
 
 
 @dataclass(frozen=True)
@@ -70,7 +73,10 @@ class World:
         self.checks = Checks(plan, self.trace)
         self.network = Network(self.loop, Random(f"{plan.seed}/network"), self.trace)
         self.running = Running(self._one_at_a_time)
-        self.small_blobs = FakeSmallBlobs()
+        self.blobs_kept = BlobsKept(self)
+        self.files = TemporaryDirectory(
+            prefix="raftd-sim-", dir=_IN_MEMORY if os.access(_IN_MEMORY, os.W_OK) else None
+        )
         self.machines = [Machine(self, store_id) for store_id in plan.voters]
         self.operator = Operator(self)
         self.steward = Steward(self)
@@ -118,6 +124,7 @@ class World:
         """Run all phases and return the result."""
         checks = self.checks
         self.loop.after_event = checks.after_event
+        self.loop.after_thread = self.blobs_kept.check_copies
         self.loop.callback_failed = lambda error: checks.fail("NodeKeepsRunning", repr(error), error)
         try:
             self.loop.run_until_complete(self._phases())
@@ -264,6 +271,7 @@ class World:
         if tasks:
             self.loop.run_until_complete(asyncio.wait(tasks, timeout=BURIAL_S))
         self.loop.close()
+        self.files.cleanup()
 
 
 def run(plan: Plan, tell: Callable[[str], None] | None = None) -> Outcome:

@@ -1,0 +1,45 @@
+"""Mutants that store blobs on too few nodes, or delete them too early."""
+
+from __future__ import annotations
+
+from tests.mutants.mutant import SIMULATOR, TESTS, Edit, Mutant
+
+CLEANUP = "raftd/blobs/cleanup.py"
+WHERE = (SIMULATOR, TESTS)
+
+MUTANTS = (
+    Mutant(
+        "delete blobs of an attempt whose end is reported late",
+        "what an attempt stores is kept until the attempt has ended",
+        (Edit("raftd/node/results.py", "await self._writer.enter(ref, (), task_id)", "pass"),),
+        checks=WHERE,
+        tests=("tests/sim/test_late_reports.py",),
+        focus="late reports",
+    ),
+    Mutant(
+        "delete blobs without a write barrier",
+        "a node deletes a copy only if no command that was proposed can list it",
+        (Edit(CLEANUP, "            await self._write_barrier()\n", ""),),
+        checks=WHERE,
+        tests=("tests/blobs/test_cleanup.py",),
+        focus="late reports",
+    ),
+    Mutant(
+        "delete a file that was stored again during the cleanup",
+        "a node deletes only the copy that it has checked",
+        (Edit("raftd/blobs/disk.py", " is not None and held.used_ms == used_ms:", " is not None:"),),
+        checks=(TESTS,),
+        tests=("tests/blobs/test_cleanup.py",),
+    ),
+    Mutant(
+        "store small blobs on half of the voters",
+        "a blob is acknowledged when a majority of the voters has it",
+        (
+            Edit(
+                "raftd/blobs/small.py", "replicas = len(voters) // 2 + 1", "replicas = (len(voters) + 1) // 2"
+            ),
+        ),
+        checks=(TESTS,),
+        tests=("tests/blobs/test_small.py",),
+    ),
+)
