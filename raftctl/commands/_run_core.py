@@ -42,9 +42,9 @@ class RunCore:
             return 0, False
         last = task.last_attempt
         status = None if last is None else last.exit_status
-        if self._interrupts and (task.state is TaskState.CANCELLED or status == ExitCode.INTERRUPTED):
+        if self._interrupts and (task.state is TaskState.CANCELLED or status in (0, ExitCode.INTERRUPTED)):
             return ExitCode.INTERRUPTED, False
         if last is None or status is None:
             return ExitCode.NOT_RUN, True
-        is_plain = last.outcome is AttemptOutcome.FAILED and status < FIRST_SPECIAL_STATUS
+        is_plain = last.outcome is AttemptOutcome.FAILED and 0 < status < FIRST_SPECIAL_STATUS
         return status or ExitCode.NOT_RUN, not is_plain

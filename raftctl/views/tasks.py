@@ -93,6 +93,8 @@ def below_each_other(parts: Sequence[RenderableType]) -> Group:
 
 def detail(task: Task, now: int) -> Group:
     """Return all details of a task."""
+    # The table of attempts shortens reasons. This one can name killed processes, also if the task has succeeded.
+    note = task.attempts[-1].reason if task.attempts and task.state.terminal else ""
     fields: list[tuple[str, RenderableType | None]] = [
         ("task", Text(task.task_id, style="bold")),
         ("name", task.name or None),
@@ -101,6 +103,7 @@ def detail(task: Task, now: int) -> Group:
         ("env", " ".join(task.env_names) or None),
         ("state", style.state(str(task.state))),
         ("reason", Text(printable(task.reason), style="red") if task.reason else None),
+        ("note", None if note in task.reason else note),
         ("priority", str(task.priority) if task.priority else None),
         ("retries", str(task.retries) if task.retries else None),
         ("run timeout", format_duration(task.run_timeout_ms) if task.run_timeout_ms else None),

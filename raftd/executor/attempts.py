@@ -84,6 +84,7 @@ class Report(Protocol):
     has_output: bool
     output_files: dict[str, tuple[str, int]]
     exit_status: int | None
+    killed: str
 
 
 class Attempt(Struct, eq=False):
@@ -139,6 +140,8 @@ class Attempt(Struct, eq=False):
                 # raftd may start the timer for the timeout before the process begins the attempt. Report the earlier
                 # time. Otherwise an attempt that timed out would seem to have run for less than its timeout.
                 started_ms = min(started_ms, self.started_at_ms)
+            if report.killed:
+                reason = f"{reason}; {report.killed}" if reason else report.killed
             if report.output_files:
                 output_files = tuple(
                     [(name, BlobRef(*found)) for name, found in sorted(report.output_files.items())]

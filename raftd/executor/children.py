@@ -39,6 +39,7 @@ class Children:
         self._supervisor = supervisor
         self._pid = os.getpid()
         self._statuses: dict[int, int] = {}  # of children in ``kept`` and awaited ones that have ended
+        self._refused: set[int] = set()  # the processes of other users that ``kill_others`` could not kill
         self._wake, self._writer = os.pipe()
         for fd in (self._wake, self._writer):
             os.set_blocking(fd, False)
@@ -127,17 +128,28 @@ class Children:
         """Return the children that are not in ``kept``. The argument is the process table."""
         return kernel.children(os.getpid(), table) - self.kept
 
-    def kill_others(self) -> None:
+    def has_others(self) -> bool:
+        """Return whether there is a child that ``kill_others`` can kill. It counts until ``has_ended`` reaps it."""
+        return bool(kernel.children_of_this_process() - self.kept - self._refused)
+
+    def kill_others(self) -> dict[int, str]:
         """Kill everything below this process except the children in ``kept``, and wait until it is gone.
 
         Orphans become children of this process. So the caller finds daemons, too.
+
+        Returns:
+            The names of the killed processes, by id.
         """
-        refused: set[int] = set()
+        names: dict[int, str] = {}
+        refused = self._refused = set()
         while to_kill := kernel.children_of_this_process() - self.kept - refused:
             table = kernel.process_table()
-            refused |= kernel.send_signal(to_kill | kernel.descendants(to_kill, table), signal.SIGKILL)
+            tree = to_kill | kernel.descendants(to_kill, table)
+            names |= {pid: name for pid in tree if pid in table and (name := kernel.name_of(pid))}
+            refused |= kernel.send_signal(tree, signal.SIGKILL)
             for pid in to_kill - refused:
                 _reap(pid)
+        return {pid: name for pid, name in names.items() if pid not in refused}
 
 
 def _is_child(pid: int) -> bool:

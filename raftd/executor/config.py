@@ -35,6 +35,7 @@ class ExecutorConfig:
         start: a random number that this process has chosen when it started. If the leader gets two different numbers
             for the same store id and incarnation, two processes run with copies of one data directory.
         stop_grace_ms: the time between SIGTERM and SIGKILL.
+        leftover_wait_ms: after a program has ended, the processes that it has started may run for this long.
         nice: is added to the niceness of the slots, so that tasks do not slow down the node; 0 changes nothing.
         output_limit_bytes: how much of stdout, and of stderr, is kept for one attempt; a longer stream loses its
             middle.
@@ -68,6 +69,7 @@ class ExecutorConfig:
     labels: Mapping[str, str] = field(default_factory=dict)
     start: int = 0
     stop_grace_ms: int = 5_000
+    leftover_wait_ms: int = 10_000
     nice: int = 0
     output_limit_bytes: int = 1024 * 1024
     unread_output_bytes: int = 256 * 1024 * 1024

@@ -47,6 +47,7 @@ class RunRequest(Frame, tag=1):
         program: as in ``raftd.scheduler.model.TaskSpec``.
         slots: how many slots of this node the attempt occupies.
         reported_bytes: larger results are passed in a file.
+        leftover_wait_ms: see ``config.ExecutorConfig``.
     """
 
     task_id: int
@@ -68,6 +69,7 @@ class RunRequest(Frame, tag=1):
     program: str = ""
     slots: int = 1
     reported_bytes: int = 256 * 1024
+    leftover_wait_ms: int = 0
 
     def environment(self, submitted: Mapping[bytes, bytes]) -> dict[str, str]:
         """Return the environment variables that the attempt gets in addition to those that its submitter has sent.
@@ -201,6 +203,8 @@ class EndReport(Frame, tag=21):
         output_files: the digest and the size of each file that the task returns, by name. They are stored already.
         exit_status: as in ``raftd.scheduler.model.Attempt``.
         traceback_bytes: as in ``raftd.tasks.context.TaskFailed``.
+        killed: one line that names the processes that a program had left running, and that the slot has killed. raftd
+            adds it to stderr and to the reason, whatever the outcome is.
     """
 
     token: str
@@ -217,6 +221,7 @@ class EndReport(Frame, tag=21):
     output_files: dict[str, tuple[str, int]] = {}
     exit_status: int | None = None
     traceback_bytes: int | None = None
+    killed: str = ""
 
     @property
     def times(self) -> tuple[int, int]:

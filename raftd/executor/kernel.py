@@ -150,6 +150,15 @@ def name_process(name: str) -> None:
         _libc().prctl(_PR_SET_NAME, name.encode(), 0, 0, 0)
 
 
+def name_of(pid: int) -> str:
+    """Return the short name of a process, as top shows it (Linux); an empty string if the process is gone."""
+    try:
+        with open(f"/proc/{pid}/comm", errors="replace") as file:
+            return file.read().strip()
+    except OSError:
+        return ""
+
+
 def count_slots() -> int:
     """Return how many slots all nodes on this machine have, of all clusters and users."""
     if not LINUX:

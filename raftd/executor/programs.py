@@ -1,4 +1,4 @@
-"""Programs that run as attempts: a slot starts each one as a child process, and kills everything that it leaves."""
+"""Programs that run as attempts: a slot starts each one as a child process, and ends everything that it leaves."""
 
 from __future__ import annotations
 
@@ -7,6 +7,7 @@ import os
 import resource
 import signal
 import subprocess
+import sys
 import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager
@@ -26,6 +27,9 @@ from raftd.scheduler.files import PROJECT, from_utf8
 
 USAGE_CHECK_MS = 200
 """How often the slot checks what an attempt uses, if the node sets limits."""
+
+_INTERRUPTED_WAIT_MS = 500
+"""If a program was stopped or interrupted, its other processes have got the signal, too. Wait only this long for them."""
 
 
 class Programs:
@@ -68,8 +72,10 @@ class Programs:
                 context.files.note_old(request.outputs, workdir)
             report = self.execute(argv, launch, directory or workdir, variables)
         if report.outcome == "succeeded" and request.outputs:
-            self._children.kill_others()  # a process that is left could still change the output files
-            context.files.add_matching(request.outputs, workdir)
+            try:
+                context.files.add_matching(request.outputs, workdir)
+            except self._link.tasks.TaskFailed as error:  # a killed process may be the reason
+                return EndReport(request.token, "failed", shorten(str(error)), killed=report.killed)
             report.output_files = context.output_files
         return report
 
@@ -99,6 +105,8 @@ class Programs:
             report = self.execute(command, launch, directory, variables)
             if report.outcome != "succeeded":
                 raise BuildFailed(report)
+            if report.killed:
+                print(f"raftd: {report.killed}", file=sys.stderr)
 
         cache = self._link.run_dir.parent.parent / "environments"
         variables = until.enter_context(projects.environment(cache, directory, uv, build))
@@ -113,6 +121,8 @@ class Programs:
         variables: Mapping[str, str] = MappingProxyType({}),
     ) -> EndReport:
         """Run a program; its result is the last part of its stdout.
+
+        When this method returns, no process of the program is left.
 
         Args:
             variables: environment variables in addition to those of the attempt.
@@ -142,9 +152,18 @@ class Programs:
                     request.token, "failed", reason=shorten(reason), exit_status=refusal_status(error)
                 )
             kernel.kill_group_on_hangup(pipe, child.pid)
-            over = self._wait_for(child.pid, usage_monitor(limits, children.others, lambda: children.cpu_ms))
-            status = children.status_of(child.pid)
-            child.returncode = 0  # `children` has reaped the process, so Popen must not wait for it
+            child.returncode = 0  # `children` reaps the process, so Popen must not wait for it
+            try:
+                usage = usage_monitor(limits, children.others, lambda: children.cpu_ms)
+                over = self._wait_for(child.pid, usage)
+                status = children.status_of(child.pid)
+                if over:  # the limit kills all processes, so do not name those that happen to die last
+                    children.kill_others()
+                is_interrupted = self._link.stopped or shell_status(status) == 128 + signal.SIGINT
+                wait_ms = _INTERRUPTED_WAIT_MS if is_interrupted else request.leftover_wait_ms
+                over = self._wait_for_leftovers(child.pid, usage, wait_ms) or over
+            finally:
+                killed = children.kill_others()  # before the pipe is closed, which would kill them unnamed
         reason = over or describe_status(status, limits)
         report = EndReport(
             request.token,
@@ -152,6 +171,7 @@ class Programs:
             result="stdout",
             sigterm=children.was_terminated or status == signal.SIGTERM,
             exit_status=shell_status(status),
+            killed=_describe_killed(killed),
         )
         if reason:
             only_status = reason == describe_status(status)
@@ -179,8 +199,7 @@ class Programs:
 
     def _wait_for(self, pid: int, usage: UsageMonitor | None) -> str:
         """Wait until a program has ended, and pass on stops. Return the error text if it has exceeded a limit."""
-        channel, over = self._link.channel, ""
-        next_check_s = 0.0
+        over, next_check_s = "", 0.0
         self._pass_on_requests(pid)  # a stop may have arrived together with the attempt
         while not self._children.has_ended(pid):
             if usage is not None and time.monotonic() >= next_check_s:
@@ -188,11 +207,31 @@ class Programs:
                 over = over or usage.exceeded()
                 if over:  # kill at every check until no process is left, because processes may fork
                     self._signal_all(signal.SIGKILL)
-            if self._children.wait([channel.fileno()], None if usage is None else USAGE_CHECK_MS):
-                if not channel.receive():
-                    self._children.exit()  # raftd has ended
-                self._pass_on_requests(pid)
+            self._receive(None if usage is None else USAGE_CHECK_MS)
+            self._pass_on_requests(pid)
         return over
+
+    def _wait_for_leftovers(self, pid: int, usage: UsageMonitor | None, wait_ms: int) -> str:
+        """Wait for the processes that an ended program has left, such as the gzip of ``tee >(gzip > all.gz)``.
+
+        Returns:
+            The error text if a stop, a signal or a limit has ended the wait. The attempt must not succeed then, because
+            these processes may not have written everything.
+        """
+        end_ms = kernel.boottime_ms() + wait_ms
+        while self._children.has_others() and kernel.boottime_ms() < end_ms:
+            self._receive(USAGE_CHECK_MS)
+            self._children.has_ended(pid)  # this reaps all children that have ended
+            if self._link.take_stop() or self._link.take_signals():
+                return "interrupted after the program had ended"
+            if usage is not None and (over := usage.exceeded()):
+                return over
+        return ""
+
+    def _receive(self, timeout_ms: int | None) -> None:
+        """Wait until raftd sends a request, a child ends, or the time is over."""
+        if self._children.wait([self._link.channel.fileno()], timeout_ms) and not self._link.channel.receive():
+            self._children.exit()  # raftd has ended
 
     def _pass_on_requests(self, pid: int) -> None:
         """Pass on signals to the process group of a program, as a terminal does, and stops to all processes."""
@@ -214,6 +253,12 @@ class BuildFailed(Exception):
     def __init__(self, report: EndReport) -> None:
         super().__init__(report.reason)
         self.report = report
+
+
+def _describe_killed(names: Mapping[int, str]) -> str:
+    """Name killed processes in one line. Their arguments are left out, because they may contain passwords."""
+    listed = ", ".join(f"{name} (pid {pid})" for pid, name in sorted(names.items()))
+    return listed and shorten(f"killed what the program had left running: {listed}")
 
 
 def search_path(env: Mapping[bytes, bytes]) -> str:

@@ -175,10 +175,9 @@ class Slot:
         # pipes, and would lose a part of its output.
         for fd in (1, 2):
             os.set_blocking(fd, True)
-        self._children.kill_others()
         self._link.clean_workdir()
         if self._link.stopped:
-            report = EndReport(request.token, "stopped", reason=report.reason, exit_status=report.exit_status)
+            report.outcome, report.result, report.only_status = "stopped", "none", False
         report.started_at_ms, report.ended_at_ms = started_at_ms, kernel.boottime_ms()
         return report
 

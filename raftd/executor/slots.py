@@ -366,6 +366,9 @@ class SlotPool:
             report.reason = self._with_last_line(link, report.reason)
         if report.outcome == "failed":
             report.reason = self._memory.explain(report.reason)
+        # Do this last: the reason must contain the program's own last line, and not this one.
+        if report.killed and (output := self.output_of(link)) is not None:
+            output.write(STDERR, f"raftd: {report.killed}\n".encode())
 
     def _with_last_line(self, link: SlotLink, reason: str) -> str:
         """Append the last line of the attempt's stderr to the reason, because it usually explains a failure."""
@@ -442,6 +445,7 @@ class SlotPool:
             surroundings=assignment.files.get(SURROUNDINGS, ""),
             program=assignment.program,
             slots=attempt.slot_count,
+            leftover_wait_ms=config.leftover_wait_ms,
         )
 
     def _send(self, action: Send) -> list[Action] | None:
