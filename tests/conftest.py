@@ -73,6 +73,8 @@ def _no_user_state(tmp_path_factory: pytest.TempPathFactory) -> Iterator[None]:
         # Tests must not depend on the width and the colours of the terminal in which they run.
         for name in ("COLUMNS", "LINES", "NO_COLOR", "FORCE_COLOR"):
             patch.delenv(name, raising=False)
+        # Many containers set this variable. It would hide output that stays in a buffer on the machines of users.
+        patch.delenv("PYTHONUNBUFFERED", raising=False)
         for name in ("XDG_STATE_HOME", "XDG_CONFIG_HOME", "XDG_CACHE_HOME"):
             patch.setenv(name, str(home))
         yield

@@ -87,9 +87,6 @@ def run(
         from raftctl.commands._shell_values import shell_words
 
         submission = replace(submission, args=shell_words(program, submission.array))
-    if sys.stdout.isatty():
-        # The program writes to a pipe. Python would keep its output until it has 8 KiB, and a user would see nothing.
-        submission = replace(submission, env={"PYTHONUNBUFFERED": "1", **submission.env})
     if submission.array is not None:
         from raftctl.commands._submit_wait import submit_and_wait
 

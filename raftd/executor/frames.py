@@ -41,7 +41,7 @@ class RunRequest(Frame, tag=1):
         deadline_ms: when the lease ends (``kernel.boottime_ms``). After this time, the slot does not start the attempt.
         inline_bytes: an attempt of a kind with the setting ``result="inline"`` fails if its result is larger.
         result_limit_bytes: an attempt with a larger result fails.
-        credentials: the environment variables with which clients in the task reach the cluster.
+        credentials: environment variables from the node: where the task runs, and how its clients reach the cluster.
         files, outputs: as in the record of the task (``raftd.scheduler.model.TaskSpec``).
         surroundings: digest of the blob with the environment of the submitter; empty if there is none.
         program: as in ``raftd.scheduler.model.TaskSpec``.

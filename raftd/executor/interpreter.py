@@ -255,7 +255,6 @@ class Interpreter:
 
     def _enter_surroundings(self, kind: Any, launch: Launch) -> None:
         """Set what the attempt gets from its submitter: environment, directory, limits and Python modules."""
-        self._environment.set(launch.env)
         if launch.umask is not None:
             os.umask(launch.umask)
         if launch.found is not None and launch.found.limits is not self._limits_entered:
@@ -269,6 +268,7 @@ class Interpreter:
         directory = None if is_private else launch.directory()
         if directory is not None or kind.workdir or is_private:
             os.chdir(directory or self._link.make_workdir())
+        self._environment.set(launch.env_in(os.getcwd()))
         if launch.found is not None:
             surroundings = importlib.import_module("raftd.tasks.surroundings")
             surroundings.enter(

@@ -7,8 +7,10 @@ from __future__ import annotations
 
 import importlib
 import os
+import re
 import resource
 from collections.abc import Mapping
+from contextlib import suppress
 from functools import cache
 from typing import Any
 
@@ -32,6 +34,21 @@ _RELATIVES = (
     "RAYON_NUM_THREADS",
 )
 """If the user or the node has set one of these variables, the slot sets none of ``THREADS``."""
+
+_OF_OTHER_PROCESS = frozenset(
+    b"""OLDPWD SHLVL _ GPG_TTY SSH_TTY SSH_CLIENT SSH_CONNECTION BASH_XTRACEFD NODE_CHANNEL_FD
+    INVOCATION_ID JOURNAL_STREAM LISTEN_FDNAMES LISTEN_FDS LISTEN_PID NOTIFY_SOCKET SYSTEMD_EXEC_PID
+    WATCHDOG_PID WATCHDOG_USEC""".split()
+)
+"""Attempts do not inherit these variables, because they describe the process of the submitter or of the node: its shell,
+its terminal, its descriptors, and its service of systemd.
+
+``SSH_CLIENT`` must go together with ``SHLVL``: if bash finds only the first one, it reads ``~/.bashrc``.
+"""
+
+_MAKE_FLAGS = frozenset((b"MAKEFLAGS", b"MFLAGS", b"CARGO_MAKEFLAGS"))
+_JOBSERVER = rb"(-j\d* (-\S+ )*)?--jobserver-\S+"
+"""The options with which make shares its limit of jobs with its children, through a pipe that attempts do not have."""
 
 _COUNT_EVERY_MS = 10_000
 
@@ -74,7 +91,7 @@ class Launch:
 
     Attributes:
         found: what the submitter has sent (``raftd.tasks.surroundings.Surroundings``); None if that is nothing.
-        env: all environment variables of the attempt.
+        env: the environment variables of the attempt. Processes get them from ``env_in``, which corrects ``PWD``.
 
     Raises:
         OSError, ValueError: what the submitter has sent cannot be read.
@@ -88,10 +105,31 @@ class Launch:
         self.found = found = _surroundings().read(request.env, request.surroundings, context.input)
         sent = found.env if found is not None else {}
         self.env: dict[bytes, bytes] = dict(node_env if found is None else found.environment(node_env))
+        for stale in self.env.keys() & _OF_OTHER_PROCESS:
+            if stale.decode() not in request.env:  # these are the names that the user has set with --env
+                del self.env[stale]
+        for flags in self.env.keys() & _MAKE_FLAGS:
+            self.env[flags] = re.sub(_JOBSERVER, b"", self.env[flags])
+        # Output goes to a pipe. Python would keep it until it has 8 KiB, and `raftctl logs -f` would show nothing.
+        self.env.setdefault(b"PYTHONUNBUFFERED", b"1")
         for name, value in request.environment(sent).items():
             self.env[os.fsencode(name)] = os.fsencode(value)
         if self.env.keys().isdisjoint(_encoded_relatives()):
             self.env.update(dict.fromkeys(map(str.encode, THREADS), b"%d" % threads))
+
+    def env_in(self, directory: str) -> dict[bytes, bytes]:
+        """Return the environment variables for a process in this directory, which must be an absolute path.
+
+        Some programs trust ``PWD``, for example Blender. The inherited value stays if it names this directory, perhaps
+        through a symbolic link, or if the user has set it.
+        """
+        path, inherited = os.fsencode(directory), self.env.get(b"PWD", b"")
+        if inherited == path or "PWD" in self.request.env:
+            return self.env
+        with suppress(OSError):  # this machine does not have the inherited directory
+            if os.path.isabs(inherited) and os.path.samefile(inherited, path):
+                return self.env
+        return self.env | {b"PWD": os.path.realpath(path) if b"/.." in path else path}
 
     def directory(self) -> str | None:
         """Return the working directory of the submitter, or None for a private one.

@@ -129,7 +129,8 @@ class Programs:
         """
         request, children = launch.request, self._children
         limits = request.limits
-        env = launch.env | {os.fsencode(name): os.fsencode(value) for name, value in variables.items()}
+        further = {os.fsencode(name): os.fsencode(value) for name, value in variables.items()}
+        env = launch.env_in(str(directory)) | further
         path = search_path(env)
         children.was_terminated = False
         with hangup_pipe() as pipe, open_payload(request.payload, launch.context.payload_file) as stdin:

@@ -437,7 +437,9 @@ class SlotPool:
             credentials={
                 "RAFTCTL_ADDRESS": config.address,
                 "RAFTCTL_TOKEN": config.attempt_token(assignment.task_id, assignment.token),
+                "RAFTD_NODE": config.name,
                 "RAFTD_PRIORITY": str(assignment.priority),
+                "RAFTD_SLOT": str(assignment.slot),
                 **config.client_variables,
             },
             files=dict(assignment.files),
