@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import re
 import stat
 import sys
 from collections.abc import Sequence
@@ -25,9 +26,12 @@ _KNOW_VALUES = ("find", "fd", "xargs", "parallel")
 _READ_COMMANDS = ("bash", "sh", "zsh", "python", "python3", "ipython")
 """Programs that read commands from the terminal if they have no arguments."""
 
+_DESCRIPTOR = r"(?:^|=)(/(?:dev|proc/self)/fd/[1-9][0-9]+)$"
+"""What a shell writes in place of ``<(...)``. bash and zsh choose numbers from 10 on."""
+
 
 def refuse_misunderstood(asked: Invocation, kind: str, args: Sequence[str]) -> None:
-    """Raise UsageError for a number after ``-c``, a script as a ``python`` task, and a command line in quotes."""
+    """Raise UsageError for a number after ``-c``, a script as a ``python`` task, and missing or wrong quotes."""
     number = asked.cluster
     if (
         number is not None
@@ -44,6 +48,12 @@ def refuse_misunderstood(asked: Invocation, kind: str, args: Sequence[str]) -> N
         raise UsageError(f"{program!r} is a whole command line, not the name of a program", _meant(asked))
     if is_script(kind, *args):
         raise UsageError("a python task calls a function, and does not run a script", _meant(asked))
+    for word in args:
+        if "/fd/" in word and (found := re.search(_DESCRIPTOR, word)) and os.path.exists(found[1]):
+            raise UsageError(
+                f"a task cannot open {found[1]}, which this shell has made for <(...) or >(...)",
+                "put the whole command line in quotes: raftctl run 'diff <(sort a) <(sort b)'",
+            )
 
 
 def not_a_kind(asked: Invocation, program: str) -> UsageError:

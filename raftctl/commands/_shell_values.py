@@ -6,15 +6,30 @@ split ``a b.txt`` into two words, and run the command in ``$(id).txt``. So the s
 
 from __future__ import annotations
 
+import os
 import re
 import shlex
 from collections.abc import Mapping
 
 from raftctl.client.models import ArrayRange
+from raftctl.context import Invocation
 from raftctl.errors import UsageError
+from raftctl.output import say
 
 _REFERENCES = {"": '"${%s}"', '"': "${%s}", "'": "'\"${%s}\"'"}
 """How a command line refers to a variable. The key is the quote that is open at the placeholder."""
+
+
+def user_shell(asked: Invocation, array: ArrayRange | None) -> str:
+    """Return the shell that should run a command line: that of the user, unless it could run a value as code.
+
+    Wherever bash and zsh expect a number, as in ``[[ "$n" -gt 1 ]]``, they run the command in ``a[$(id)]``.
+    """
+    for parameter in array.parameters if array is not None else ():
+        if risky := next(filter(re.compile(r"(?s)\[.*[$`]").search, parameter.values), ""):
+            say(asked, f"note: this runs in sh, because bash and zsh could run the value {risky!r} as code")
+            return "sh"
+    return os.environ.get("SHELL", "sh")
 
 
 def shell_words(line: str, array: ArrayRange | None) -> tuple[str, ...]:
@@ -28,7 +43,8 @@ def shell_words(line: str, array: ArrayRange | None) -> tuple[str, ...]:
     variables = {
         f"{{{parameter.name}}}": f"RAFTCTL_VALUE_{number}"
         for number, parameter in enumerate(array.parameters if array is not None else (), 1)
-        if any(shlex.quote(value) != value for value in parameter.values)
+        # zsh replaces =ls by the path of this program.
+        if any(shlex.quote(value) != value or value[0] == "=" for value in parameter.values)
     }
     if not variables:
         return "sh", "-c", line
@@ -39,7 +55,8 @@ def shell_words(line: str, array: ArrayRange | None) -> tuple[str, ...]:
 def _with_references(line: str, variables: Mapping[str, str]) -> str:
     """Replace each placeholder by a reference to its variable, quoted as its position requires."""
     placeholders = "|".join(map(re.escape, variables))
-    token = re.compile(rf"""[\\$]?(?:{placeholders})|\\.|\$\(|<<|.""", re.DOTALL)
+    # $'...' needs no rules of its own, unless it contains \' or a placeholder.
+    token = re.compile(rf"(?s)[\\$]?(?:{placeholders})|\\.|\$\(|<<<?|\$'(?=[^']*(?:\\'|{placeholders}))|.")
     quotes = [""]  # the open quote of the command line, and that of each open parenthesis in it
     result, at = "", 0
     while found := token.match(line, at):
@@ -50,7 +67,7 @@ def _with_references(line: str, variables: Mapping[str, str]) -> str:
         if quote == "'":  # only a further single quote has a meaning here
             text = text[0]
             quotes[-1] = "" if text == "'" else quote
-        elif text == "`" or text[1:] in variables or (text == "<<" and not quote):
+        elif text == "`" or text[1:] in variables or (text in ("<<", "$'") and not quote):
             raise UsageError(
                 f"values with blanks or special characters cannot be put into a command line that contains {text!r}",
                 f"""sh -c '... "$1" ...' sh {next(iter(variables))}""",

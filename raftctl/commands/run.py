@@ -15,6 +15,7 @@ from raftctl.errors import UsageError
 from raftctl.other_tools import as_program
 from raftctl.parsing import command_line
 from raftd.errors import ExitCode
+from raftd.scheduler.files import SHELL_VARIABLE
 
 app = typer.Typer(add_completion=False)
 
@@ -84,9 +85,10 @@ def run(
         asked, options, "shell", ["sh", "-c", program] if in_shell else [program, *(args or ())]
     )
     if in_shell:
-        from raftctl.commands._shell_values import shell_words
+        from raftctl.commands._shell_values import shell_words, user_shell
 
-        submission = replace(submission, args=shell_words(program, submission.array))
+        env = {SHELL_VARIABLE: user_shell(asked, submission.array), **submission.env}
+        submission = replace(submission, args=shell_words(program, submission.array), env=env)
     if submission.array is not None:
         from raftctl.commands._submit_wait import submit_and_wait
 

@@ -40,8 +40,8 @@ _OF_OTHER_PROCESS = frozenset(
     INVOCATION_ID JOURNAL_STREAM LISTEN_FDNAMES LISTEN_FDS LISTEN_PID NOTIFY_SOCKET SYSTEMD_EXEC_PID
     WATCHDOG_PID WATCHDOG_USEC""".split()
 )
-"""Attempts do not inherit these variables, because they describe the process of the submitter or of the node: its shell,
-its terminal, its descriptors, and its service of systemd.
+"""Attempts do not inherit these variables, because they describe the process of the submitter or of the node: its
+shell, its terminal, its descriptors, and its service of systemd.
 
 ``SSH_CLIENT`` must go together with ``SHLVL``: if bash finds only the first one, it reads ``~/.bashrc``.
 """

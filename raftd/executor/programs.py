@@ -22,14 +22,14 @@ from raftd.executor.children import Children
 from raftd.executor.frames import EndReport, describe_error, shorten
 from raftd.executor.launch import Launch, lower, set_limits
 from raftd.executor.limits import Limits, UsageMonitor, describe_status, shell_status
-from raftd.executor.scripts import describe_refusal, find_fault, refusal_status
-from raftd.scheduler.files import PROJECT, from_utf8
+from raftd.executor.scripts import describe_refusal, find_fault, refusal_status, with_shell
+from raftd.scheduler.files import PROJECT, SHELL_VARIABLE, from_utf8
 
 USAGE_CHECK_MS = 200
 """How often the slot checks what an attempt uses, if the node sets limits."""
 
 _INTERRUPTED_WAIT_MS = 500
-"""If a program was stopped or interrupted, its other processes have got the signal, too. Wait only this long for them."""
+"""How long to wait for the other processes of a stopped or interrupted program. They have got the signal, too."""
 
 
 class Programs:
@@ -58,6 +58,8 @@ class Programs:
             BuildFailed: the packages of the program's Python project cannot be installed.
         """
         request, context = launch.request, launch.context
+        if shell := launch.env.pop(SHELL_VARIABLE.encode(), b""):
+            argv = with_shell(argv, os.fsdecode(shell), search_path(launch.env))
         workdir = self._link.make_workdir()
         if not request.files and not request.outputs:
             return self.execute(argv, launch, launch.directory() or workdir)
@@ -231,7 +233,10 @@ class Programs:
 
     def _receive(self, timeout_ms: int | None) -> None:
         """Wait until raftd sends a request, a child ends, or the time is over."""
-        if self._children.wait([self._link.channel.fileno()], timeout_ms) and not self._link.channel.receive():
+        if (
+            self._children.wait([self._link.channel.fileno()], timeout_ms)
+            and not self._link.channel.receive()
+        ):
             self._children.exit()  # raftd has ended
 
     def _pass_on_requests(self, pid: int) -> None:

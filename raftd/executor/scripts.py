@@ -1,4 +1,4 @@
-"""Why a program cannot be executed, and what to type to change that.
+"""Which shell runs a command line; why a program cannot be executed, and what to type to change that.
 
 The kernel only says that a file does not exist, that there is no permission, or that the format is unknown. Usually the
 file is a script that was written on another system.
@@ -13,6 +13,9 @@ from collections.abc import Sequence
 SHELLS = ("sh", "bash", "dash", "ksh", "zsh")
 """A shell that reads a script needs neither ``#!`` nor permission to execute it, but the right line ends."""
 
+_USER_SHELLS = {"bash": "--norc", "zsh": "--no-rcs"}
+"""The shells that can replace sh. With these options, they skip the user's files, which could change ``PATH``."""
+
 UTF_8_MARK, UTF_16_MARKS = b"\xef\xbb\xbf", (b"\xff\xfe", b"\xfe\xff")
 
 FROM_WINDOWS = r"perl -pi -e 's/^\xEF\xBB\xBF|\r$//g'"
@@ -20,6 +23,21 @@ FROM_WINDOWS = r"perl -pi -e 's/^\xEF\xBB\xBF|\r$//g'"
 
 _FIRST_BYTES = 256
 """The kernel reads this many bytes of a file to find out how to execute it."""
+
+
+def with_shell(argv: Sequence[str], shell: str, path: str) -> Sequence[str]:
+    """Replace ``sh`` in a command that ends with ``sh -c LINE``, if this node has the user's shell and it can do that.
+
+    Args:
+        shell: the path of the shell on the user's machine. On this machine, it may be in another directory.
+        path: the directories in which the system looks for programs.
+    """
+    name = os.path.basename(shell)
+    if name in _USER_SHELLS and tuple(argv[-3:-1]) == ("sh", "-c"):
+        for file in (_find(shell, "/", path), _find(name, "/", path)):
+            if os.path.isfile(file) and os.access(file, os.X_OK):
+                return (*argv[:-3], file, _USER_SHELLS[name], *argv[-2:])
+    return argv
 
 
 def describe_refusal(error: OSError, argv: Sequence[str], directory: str, path: str) -> str:

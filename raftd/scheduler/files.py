@@ -33,6 +33,13 @@ It contains the key of the blob ``SURROUNDINGS``. If the task has no such blob, 
 several tasks share the blob or file, a colon and the position of this task follow.
 """
 
+SHELL_VARIABLE = "RAFTD_SHELL"
+"""The variable in ``TaskSpec.env`` with the shell of the user, for a task whose arguments end with ``sh -c LINE``.
+
+The node decides whether this shell replaces ``sh``, because only the node knows which programs it has. Nodes of version
+0.2 ignore the variable.
+"""
+
 _OWN = "//"
 
 # These patterns are compiled at their first use, because every command of raftctl imports this module.
