@@ -9,6 +9,7 @@ import sys
 from pathlib import Path
 
 import pytest
+from msgspec.structs import replace
 
 from raftd.errors import BlobNotFound, LogsGone, QueueFull, StorageError, Unavailable
 from raftd.executor.frames import StopRequest
@@ -125,7 +126,7 @@ async def test_task_gets_its_identity_and_the_submitters_variables(tmp_path: Pat
         end = await rig.run(shell(17, WHO_AM_I, env=env, payload=b"given", array_index=3))
         assert end.result == (
             b"[('RAFTD_ARRAY_INDEX', '3'), ('RAFTD_ATTEMPT', '1'), ('RAFTD_FENCING_TOKEN', '1.17'),"
-            b" ('RAFTD_TASK_ID', 't17')] green given []\n"
+            b" ('RAFTD_NODE', 'n1'), ('RAFTD_SLOT', '0'), ('RAFTD_TASK_ID', 't17')] green given []\n"
         )
 
 
@@ -178,12 +179,20 @@ async def test_invalid_arguments_fail_with_a_traceback_in_the_log(tmp_path: Path
         assert b"Traceback" in rig.output(1, "stderr")
 
 
-async def test_process_tree_is_killed_when_its_program_ends(tmp_path: Path, family: Family) -> None:
-    async with Rig(tmp_path) as rig:
+async def test_processes_that_a_program_leaves_are_killed_and_named(tmp_path: Path, family: Family) -> None:
+    async with Rig(tmp_path, leftover_wait_ms=1) as rig:
         end = await rig.run(assignment(1, "shell", PYTHON, TREE, str(family.file), "leave"))
         assert end.outcome is AttemptOutcome.SUCCEEDED
-        assert len(family.read()) == 5
+        _, *left = family.read()
         assert family.alive() == set()
+        assert all(f"(pid {pid})" in end.reason for pid in left)
+        assert f"sleep (pid {left[0]})" in end.reason
+        assert rig.output(1, "stderr").decode() == f"raftd: {end.reason}\n"
+
+        end = await rig.run(assignment(2, "shell", "sh", "-c", "sleep 600 & echo no luck >&2; exit 3"))
+        assert end.reason.startswith("exit status 3: no luck; killed ")
+        end = await rig.run(replace(assignment(3, "shell", "sh", "-c", "sleep 600 &"), outputs=("late",)))
+        assert (end.outcome, "(pid " in end.reason) == (AttemptOutcome.FAILED, True)
 
 
 async def test_cancel_sends_term_and_then_kill_to_all_processes(tmp_path: Path, family: Family) -> None:

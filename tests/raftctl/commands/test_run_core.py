@@ -36,6 +36,8 @@ def test_each_interrupt_ends_more() -> None:
         (ended(FAILED, 0, AttemptOutcome.TIMED_OUT), 0, 125, True),  # it has ended itself after SIGTERM
         (ended(FAILED, 143, AttemptOutcome.TIMED_OUT), 0, 143, True),
         (ended(FAILED, None), 0, 125, True),
+        (ended(FAILED, 0), 0, 125, True),  # a process that it had left has exceeded a limit
+        (ended(FAILED, 0), 1, 130, False),  # Ctrl-C has ended the wait for such a process
         (ended(CANCELLED, 143, AttemptOutcome.CANCELLED), 2, 130, False),
         (ended(CANCELLED, 143, AttemptOutcome.CANCELLED), 0, 143, True),  # another user has cancelled it
         (task(1, CANCELLED), 1, 130, False),  # it was still in the queue

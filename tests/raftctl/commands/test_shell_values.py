@@ -2,19 +2,32 @@
 
 from __future__ import annotations
 
+import os
 import subprocess
+from collections.abc import Sequence
 
 import pytest
 
 from raftctl.client.models import ArrayRange
-from raftctl.commands._shell_values import shell_words
+from raftctl.commands._shell_values import shell_words, user_shell
+from raftctl.context import Invocation
 from raftctl.errors import UsageError
+from raftd.executor.scripts import with_shell
 from raftd.scheduler.model import Value
 from raftd.scheduler.values import fill
 
 VALUE = """it's  "$(echo executed)" `echo too` * \\ {}"""
 
 
+def printed_by(shell: str, line: str, value: str) -> str:
+    """Return what a command line prints on a node. If this machine does not have the shell, sh runs it."""
+    words: Sequence[str] = shell_words(line, ArrayRange.each({"n": [7], "": [value]}))
+    words = [fill(word, 0, [Value("n", "7"), Value("", value)]) for word in words]
+    words = with_shell(words, shell, os.environ["PATH"])
+    return subprocess.run(words, capture_output=True, text=True, check=True).stdout
+
+
+@pytest.mark.parametrize("shell", ["sh", "bash", "zsh"])
 @pytest.mark.parametrize(
     ("line", "printed"),
     [
@@ -28,13 +41,30 @@ VALUE = """it's  "$(echo executed)" `echo too` * \\ {}"""
         ("# don't {}\nprintf '<%s>' a#{} '#' \"#'{}\" '`<<'", f"<a#{VALUE}><#><#'{VALUE}><`<<>"),
     ],
 )
-def test_the_shell_does_not_read_a_value_as_code(line: str, printed: str) -> None:
-    words = shell_words(line, ArrayRange.each({"n": [7], "": [VALUE]}))
-    filled = [fill(word, 0, [Value("n", "7"), Value("", VALUE)]) for word in words]
-    assert subprocess.run(filled, capture_output=True, text=True, check=True).stdout == printed
+def test_the_shell_does_not_read_a_value_as_code(shell: str, line: str, printed: str) -> None:
+    assert printed_by(shell, line, VALUE) == printed
 
 
-@pytest.mark.parametrize("line", ["cat <<E\n{}\nE", 'echo "`ls {}`"', "echo \\{}", "echo ${}"])
+def test_values_work_with_the_syntax_of_bash_and_zsh() -> None:
+    assert printed_by("bash", "printf $'\\t'; cat <(cat <<< {})", VALUE) == f"\t{VALUE}\n"
+    assert printed_by("zsh", "echo {}", "=ls") == "=ls\n"
+
+
+@pytest.mark.parametrize(
+    ("value", "shell"),
+    [(VALUE, "/bin/bash"), ("a[1].txt", "/bin/bash"), ("a[$(id)]", "sh"), ("a[`id`]", "sh")],
+)
+def test_a_value_that_bash_would_run_in_place_of_a_number_gets_sh(
+    value: str, shell: str, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    monkeypatch.setenv("SHELL", "/bin/bash")
+    assert user_shell(Invocation(("run",)), ArrayRange.each(["1", value])) == shell
+    assert (value in capsys.readouterr().err) is (shell == "sh")
+
+
+@pytest.mark.parametrize(
+    "line", ["cat <<E\n{}\nE", 'echo "`ls {}`"', "echo \\{}", "echo ${}", "echo $'{}\\n'", "echo $'\\'' {}"]
+)
 def test_a_syntax_with_other_rules_for_quotes_is_refused(line: str) -> None:
     with pytest.raises(UsageError, match="cannot be put into a command line"):
         shell_words(line, ArrayRange.each([VALUE]))

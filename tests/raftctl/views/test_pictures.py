@@ -193,6 +193,11 @@ def test_a_task_with_its_attempts() -> None:
     assert len(tasks.line(running, NOW, 60).plain) <= 60
 
 
+def test_a_task_that_has_succeeded_shows_all_killed_processes() -> None:
+    killed = ", ".join(f"gzip (pid {pid})" for pid in range(1001, 1021))
+    assert "1020" in drawn(tasks.detail(task(17, m.TaskState.SUCCEEDED, attempt(reason=killed)), NOW))
+
+
 def test_a_change_is_one_line() -> None:
     running = task(17, m.TaskState.RUNNING, attempt(2, "n2", m.AttemptOutcome.RUNNING))
     line = status.line(m.Change(12, NOW, "running", running, "", "")).plain
