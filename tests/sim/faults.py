@@ -192,13 +192,13 @@ class Faults:
         self._heal_later()
 
     def _cut_from_leader(self) -> None:
-        """Cut one node off from the leader for up to 12 s. It still reaches the others, and can store blobs there."""
+        """Cut one node off from the leader for up to 16 s. It still reaches the others, and can store blobs there."""
         network, one = self._world.network, self._machine().store_id
         for leader in [machine.store_id for machine in self._world.machines if self._leads(machine)]:
             if leader != one:
                 network.cut(one, leader)
                 network.cut(leader, one)
-        self._world.later(self._random.uniform(4, 12), lambda: network.heal_one(one))
+        self._world.later(self._random.uniform(6, 16), lambda: network.heal_one(one))
 
     def _long_cut(self) -> None:
         """Cut one node off for 1 to 60 s, often the leader."""

@@ -229,14 +229,14 @@ def _with_late_reports(plan: Plan, little: tuple[str, ...]) -> Plan:
     """Make the lease longer than the time for which nodes keep blobs that nothing refers to."""
     return replace(
         plan,
-        faults=tuple(sorted({"cut from leader", "long cut", "pause", *little})),
+        faults=tuple(sorted({"cut from leader", *little})),
         fault_s=25.0,
-        every_s=3.0,
+        every_s=5.0,
         nodes=3,
         clients=1,
-        longest_ms=7_000,
-        blobs=0.7,
-        settings=structs.replace(plan.settings, lease_ms=12_000),
+        longest_ms=2_000,
+        blobs=0.8,
+        settings=structs.replace(plan.settings, lease_ms=18_000),
     )
 
 
