@@ -69,16 +69,16 @@ class Batch:
 
         Leave out pieces that were removed from the disk meanwhile. If none is left, the result is empty.
         """
-        found, data = [], []
+        found = []
         for piece, path, offset in self.pieces:
             with suppress(FileNotFoundError):
                 fd = os.open(path, os.O_RDONLY | os.O_CLOEXEC)
                 try:
-                    data.append(os.pread(fd, piece.size, offset))
+                    data = os.pread(fd, piece.size, offset)
                 finally:
                     os.close(fd)
-                found.append(piece._replace(size=len(data[-1])))
-        return b"".join((msgspec.json.encode(found), b"\n", *data)) if found else b""
+                found.append((piece._replace(size=len(data)), data))
+        return _encode(found) if found else b""
 
 
 class Outbox:
@@ -163,6 +163,21 @@ def attempts_in(batch: bytes) -> set[Key]:
     """Return the attempts whose output is in a batch. Raises ``InvalidRequest``."""
     line = batch[: batch.find(b"\n") + 1]
     return {(piece.task_id, piece.attempt) for piece in _parse(line, len(batch))}
+
+
+def part_of(batch: bytes, attempts: set[Key]) -> bytes:
+    """Return a batch with only the output of these attempts. Raises ``InvalidRequest``."""
+    end = batch.find(b"\n") + 1
+    kept = []
+    for piece in _parse(batch[:end], len(batch)):
+        end += piece.size
+        if (piece.task_id, piece.attempt) in attempts:
+            kept.append((piece, batch[end - piece.size : end]))
+    return _encode(kept)
+
+
+def _encode(pieces: list[tuple[Piece, bytes]]) -> bytes:
+    return b"".join((msgspec.json.encode([one for one, _ in pieces]), b"\n", *(data for _, data in pieces)))
 
 
 class CopyStore:

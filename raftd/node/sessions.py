@@ -405,7 +405,7 @@ class Sessions:
                     session.leaving = True
                     self._report_attached()
                 now_ms = self._cluster_clock.now_ms()
-                ended = [in_cluster_time(end, message.clock_ms, now_ms) for end in message.ended]
+                ended = [in_cluster_time(end, message.clock_ms, now_ms) for end in self._own_ends(session, message)]
                 if message.waiting is not None:
                     self._spawn(session, self._set_waiting(session, message.waiting, ended))
                 elif ended:
@@ -418,6 +418,25 @@ class Sessions:
             session.end(Unavailable("the executor has closed its stream"))
         except Exception as error:
             self._fail(session, error)
+
+    def _own_ends(self, session: Session, message: AttachUp) -> list[AttemptEnded]:
+        """Return the reported ends of attempts that the applied state has given to this node. Drop all others.
+
+        Any node can guess the ids and fencing tokens of attempts, also of one that is about to be applied. So it is not
+        enough to drop the attempts that are known to belong to other nodes.
+        """
+        name, own, others = session.hello.name, [], []
+        for end in message.ended:
+            task = self._state().tasks.get(end.task_id)
+            if task is not None and any(one.token == end.token and one.node == name for one in task.attempts):
+                own.append(end)
+            else:
+                others.append(end.token)
+        if others:
+            log.warning("%s reports the end of %d attempts that it does not have: ignored", name, len(others))
+            # Answer anyway. An honest node gets here if the record of its task was deleted, and would repeat the end.
+            session.push(AttachDown(recorded=tuple(others)))
+        return own
 
     async def _write(self, session: Session, write: Callable[[AttachDown], Awaitable[None]]) -> None:
         """Send the queued messages to the executor."""

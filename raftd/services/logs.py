@@ -27,7 +27,7 @@ from raftd.errors import (
     StorageError,
     TaskNotFound,
 )
-from raftd.executor.copies import CopyStore, attempts_in
+from raftd.executor.copies import CopyStore, attempts_in, part_of
 from raftd.executor.logs import AttemptLogs
 from raftd.pb import scheduler_pb2 as pb
 from raftd.raft.types import NodeId
@@ -132,6 +132,9 @@ class LogsControl:
     async def store(self, request: pb.StoreLogsRequest, sender: NodeId) -> pb.StoreLogsResponse:
         """Store copies of the output of another node's attempts.
 
+        Leave out the output of attempts whose node is not known. Usually their records were deleted. But a node could
+        also send output for an attempt that does not exist yet, and clients would get it instead of the real output.
+
         Args:
             sender: the store id of the other node.
 
@@ -139,16 +142,22 @@ class LogsControl:
             Refused: an attempt ran on a third node.
             DiskFull, StorageError: the copies cannot be written.
             InvalidRequest: the request contains no batch of output.
+            RaftdError: this node does not know an attempt, and could not update its state in time.
         """
-        for task_id, number in attempts_in(request.batch):
+        attempts = attempts_in(request.batch)
+        if any(self._attempt(*key) is None for key in attempts):
+            await self._node.read_barrier(timeout=LOOKUP_TIMEOUT_S)
+        for task_id, number in sorted(attempts):
             attempt = self._attempt(task_id, number)
             node = None if attempt is None else self._members.node(attempt.node)
-            if node is not None and node.store_id != sender:
+            if node is None:
+                attempts.remove((task_id, number))
+            elif node.store_id != sender:
                 raise Refused(
                     f"store {hex_id(sender)} sends output of {task_name(task_id)}, but {node.name} ran attempt {number}"
                 )
         try:
-            await self._copies.store(request.batch)
+            await self._copies.store(part_of(request.batch, attempts))
         except OSError as error:
             kind = DiskFull if error.errno in (errno.ENOSPC, errno.EDQUOT) else StorageError
             raise kind(f"{self._name} cannot store copies of output: {error.strerror}") from None

@@ -291,6 +291,29 @@ def test_ends_of_any_size_are_answered() -> None:
     run(scenario())
 
 
+def test_only_the_node_of_an_attempt_can_report_its_end() -> None:
+    async def scenario() -> None:
+        async with Cluster(1) as cluster:
+            leader = await cluster.leader()
+            honest = await attached(leader, "n1", 1)
+            forger = await attached(leader, "w1", 101, slots=0)
+            [ran] = await running(leader, honest)
+            before = leader.node.status().last_index
+            # The next attempt could be applied between the check of this report and its command.
+            later = an_end(replace(ran.token, counter=ran.token.counter + 1), task_id=ran.task_id + 1)
+            forger.say(AttachUp(ended=(later,)))
+            forger.end(ran, AttemptOutcome.SUCCEEDED, b"forged")
+            await eventually(lambda: len(forger.recorded) == 2, 10, "both answers")
+            assert leader.node.status().last_index == before
+            honest.end(ran, AttemptOutcome.SUCCEEDED, b"true")
+            await eventually(lambda: honest.recorded, 10, "the record")
+            assert leader.state.tasks[ran.task_id].result == b"true"
+            await honest.detach()
+            await forger.detach()
+
+    run(scenario())
+
+
 def an_end(
     token: FencingToken,
     *,

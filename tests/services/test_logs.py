@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections import Counter
-from collections.abc import AsyncGenerator, AsyncIterator
+from collections.abc import AsyncGenerator, AsyncIterator, Callable
 from contextlib import asynccontextmanager, suppress
 from pathlib import Path
 from types import SimpleNamespace
@@ -36,6 +36,7 @@ class Net:
         down: nodes that cannot be reached.
         frozen: nodes that never answer.
         calls: how often each node was called.
+        catch_up: applies the entries that the nodes lack.
     """
 
     def __init__(self, path: Path, *names: str) -> None:
@@ -44,6 +45,7 @@ class Net:
         self.down: set[str] = set()
         self.frozen: set[str] = set()
         self.calls: Counter[str] = Counter()
+        self.catch_up: Callable[[], object] = lambda: None
         self.nodes = {name: OneNode(self, path / name, name) for name in names}
 
     def remove(self, name: str) -> None:
@@ -60,6 +62,10 @@ class Net:
         output.end()
         self.world.end(task_id, AttemptOutcome.FAILED)
         return task_id
+
+    async def read_barrier(self, **_: float) -> None:
+        """Bring the state up to date."""
+        self.catch_up()
 
     async def reach(self, node: str) -> LogsControl:
         """Return the service of a node."""
@@ -120,7 +126,7 @@ class OneNode:
         members, caller = NetMembers(net), cast("Caller", NetCaller(net, name))
         self.control = LogsControl(
             name,
-            cast("Any", None),
+            cast("Any", SimpleNamespace(read_barrier=net.read_barrier)),
             lambda: net.world.state,
             members,
             self.own.open,
@@ -216,6 +222,23 @@ def test_a_node_cannot_invent_the_output_of_another(tmp_path: Path) -> None:
         assert not net.nodes["n1"].has_copy(task_id)
         await net.nodes["n1"].control.store(request, 2)
         assert net.nodes["n1"].has_copy(task_id)
+
+    run(scenario())
+
+
+def test_a_node_cannot_send_output_for_an_attempt_that_does_not_exist_yet(tmp_path: Path) -> None:
+    async def scenario() -> None:
+        net = Net(tmp_path, "n1", "n2", "n3")
+        own_id, next_id = net.world.submit(), net.world.submit()
+        for task_id, text in ((next_id, b"forged\n"), (own_id, b"own\n")):
+            output = net.nodes["n3"].own.begin(task_id, 1)
+            output.write("stderr", text)
+            output.end()
+        net.catch_up = lambda: net.world.occupy(own_id, "n3")
+        await net.nodes["n3"].copier.finish()
+        assert not net.nodes["n1"].has_copy(next_id)
+        net.down.add("n3")
+        assert await net.nodes["n1"].read(own_id) == b"own\n"
 
     run(scenario())
 
