@@ -65,6 +65,9 @@ REPLACE_STORE = (
     "cluster: raftctl node replace NODE"
 )
 
+HANDLER_FAILED = "internal error; the log of this node has the details"
+"""What a node answers after an unexpected exception. By this text, clients tell it from a failure of gRPC itself."""
+
 
 class ExitCode(IntEnum):
     """Exit codes of ``raftctl``. Do not change the numbers: scripts depend on them (docs/cli.md)."""

@@ -28,6 +28,7 @@ from raftctl.client.user import user_name
 from raftctl.endpoints import Endpoints
 from raftd import __version__
 from raftd.encryption import Encryption, Options, explain_refusal, open_channel
+from raftd.errors import HANDLER_FAILED
 from raftd.pb.admin_pb2 import Member, MembersRequest, NodeInfoRequest, NodeInfoResponse
 from raftd.pb.admin_pb2_grpc import AdminStub
 from raftd.pb.scheduler_pb2_grpc import SchedulerStub
@@ -207,6 +208,9 @@ def error_of(error: aio.AioRpcError, address: str) -> errors.RaftdError:
     if kind is errors.NodeUnreachable:
         late = error.code() is grpc.StatusCode.DEADLINE_EXCEEDED
         return kind(f"{address} {'does not answer in time' if late else 'cannot be reached'}")
+    if error.code() in (grpc.StatusCode.INTERNAL, grpc.StatusCode.UNKNOWN) and details != HANDLER_FAILED:
+        # gRPC itself reports these if the connection breaks at certain moments, for example during a write.
+        return errors.NodeUnreachable(f"the connection to {address} was lost: {details}")
     if error.code() is grpc.StatusCode.RESOURCE_EXHAUSTED:
         # gRPC has refused the message. If the node had refused it, the answer would contain `raftd-error` (above).
         return errors.PayloadTooLarge(f"{address} does not accept a message of this size: {details}")

@@ -324,8 +324,9 @@ def _stat(message: pb.StatBlobResponse) -> BlobStat:
 
 
 async def _write(call: PutCall, requests: Iterator[pb.PutRequest]) -> None:
-    """Send a blob. Return early if the node has refused it: then the result of the call has the reason."""
-    with contextlib.suppress(asyncio.InvalidStateError):  # the call has ended
+    """Send a blob. Return early if the call has ended: then its result has the reason."""
+    # `done_writing` raises InternalError if the connection has just broken.
+    with contextlib.suppress(asyncio.InvalidStateError, aio.InternalError):
         await call.write(next(requests))
         if (await call.initial_metadata()).get("raftd-accepted") is None:
             return

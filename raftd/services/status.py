@@ -175,7 +175,7 @@ async def _end(context: Context, error: Exception) -> Never:
     if isinstance(error, errors.RaftdError):
         await abort_with(context, error)
     log.error("a handler failed", exc_info=error)
-    await context.abort(grpc.StatusCode.INTERNAL, "internal error; the log of this node has the details")
+    await context.abort(grpc.StatusCode.INTERNAL, errors.HANDLER_FAILED)
 
 
 def refuse(error: errors.RaftdError) -> Refused:

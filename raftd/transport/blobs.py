@@ -122,8 +122,8 @@ class GrpcPeerBlobs:
     ) -> None:
         call: PutCall = BlobsStub(channel).Put(metadata=self._caller.metadata(remote))
         try:
-            # A write fails if the other node has already answered.
-            with suppress(asyncio.InvalidStateError):
+            # A write fails if the other node has already answered, or if the connection has broken.
+            with suppress(asyncio.InvalidStateError, grpc.aio.InternalError):
                 await call.write(pb.PutRequest(header=header))
                 if (await call.initial_metadata()).get(ACCEPTED_KEY) is not None:
                     await call.write(pb.PutRequest(data=first))

@@ -363,7 +363,7 @@ class SnapshotSender:
             async with asyncio.timeout(self._finish_s):
                 await call
             self._caller.check(remote)
-        except (grpc.aio.AioRpcError, asyncio.InvalidStateError, grpc.aio.UsageError):
+        except (grpc.aio.AioRpcError, asyncio.InvalidStateError, grpc.aio.BaseError):
             raise (await ending.status()).error() from None
         except TimeoutError:
             raise PeerUnreachable(f"{remote.name} stopped accepting a snapshot") from None

@@ -19,7 +19,7 @@ from raftctl.client.models import Accepted, Submission
 from raftctl.client.transfer import FRAME_BYTES
 from raftctl.endpoints import NO_FILES, Endpoints
 from raftd.encryption import open_channel
-from raftd.errors import ExitCode
+from raftd.errors import HANDLER_FAILED, ExitCode
 from tests.raftctl.conftest import with_client
 from tests.raftctl.fake_server import Failure, FakeCluster
 from tests.support import eventually, free_port
@@ -290,6 +290,46 @@ def test_a_blob_that_makes_progress_does_not_time_out(cluster: FakeCluster) -> N
         assert await client.blob_get(digest) == small
 
     with_client(cluster, use, timeout_s=1.5)
+
+
+@pytest.mark.parametrize("status", [grpc.StatusCode.INTERNAL, grpc.StatusCode.UNKNOWN])
+def test_transfers_are_repeated_after_a_failure_of_grpc_itself(
+    cluster: FakeCluster, status: grpc.StatusCode
+) -> None:
+    for node in cluster.nodes.values():
+        for method in ("BlobPut", "BlobGet", "BlobGetEnd"):
+            node.failures[method] = [Failure("", "Internal error from Core", status)]
+
+    async def use(client: AsyncClient) -> None:
+        stored = await client.blob_put(b"x" * 600_000)
+        assert await client.blob_get(stored.digest) == b"x" * 600_000
+
+    with_client(cluster, use)
+
+
+async def upload(client: AsyncClient) -> None:
+    await client.blob_put(b"x" * 600_000)
+
+
+def test_a_bug_in_a_node_does_not_count_as_a_broken_connection(cluster: FakeCluster) -> None:
+    cluster.nodes["n1"].failures["BlobPut"] = [Failure("", HANDLER_FAILED, grpc.StatusCode.INTERNAL)]
+    with pytest.raises(errors.RaftdError, match=HANDLER_FAILED):
+        with_client(cluster, upload)
+
+
+def test_an_upload_is_repeated_if_its_last_step_fails(
+    cluster: FakeCluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    # A test cannot break the connection at exactly this moment, so it raises the error that gRPC raises then.
+    async def fail_once(_: object) -> None:
+        monkeypatch.undo()
+        cluster.stop("n2")
+        raise grpc.aio.InternalError("Failed grpc_call_start_batch")
+
+    monkeypatch.setattr("grpc.aio._call.StreamUnaryCall.done_writing", fail_once)
+    cluster.lead("n2")
+    with_client(cluster, upload)
+    assert list(cluster.blobs.values()) == [b"x" * 600_000]
 
 
 def test_a_late_election_is_waited_for(cluster: FakeCluster) -> None:
