@@ -89,6 +89,11 @@ class Signer:
         """Whether certificates of several keys are accepted."""
         return len(_parts(self.certificate)) > 1
 
+    def belongs_to(self, cluster_id: int) -> bool:
+        """Return whether all keys were created for this cluster."""
+        subject = _subject(signer_name(cluster_id))
+        return all(x509.load_pem_x509_certificate(one).subject == subject for one in _parts(self.certificate))
+
     @property
     def created_at(self) -> datetime:
         """When the newest key was created."""

@@ -20,7 +20,7 @@ import msgspec
 from raftd import join_file
 from raftd.certificates import Signer, create_signer, valid_keys
 from raftd.encryption import Encryption
-from raftd.errors import ConfigError, RaftdError
+from raftd.errors import ConfigError, RaftdError, WrongIdentity
 from raftd.filesystem import RealFileSystem
 from raftd.pb import admin_pb2 as pb
 from raftd.pb import consensus_pb2
@@ -36,10 +36,14 @@ CHECK_S = 60.0
 
 
 class SigningKeys:
-    """The signing keys in the join file of this member.
+    """The signing keys of this member.
+
+    The keys are in memory, and the join file keeps them for the next start. So the member goes on working if its file
+    is deleted, or if another file is copied over it.
 
     Args:
         path: the join file.
+        joined: its contents when this member started.
         directory: the data directory. Programs of tasks read there which keys are valid.
         encryption: uses the certificate of this node.
         caller: calls other members.
@@ -51,6 +55,7 @@ class SigningKeys:
     def __init__(
         self,
         path: Path,
+        joined: join_file.JoinFile,
         directory: str,
         encryption: Encryption,
         caller: Caller,
@@ -59,6 +64,7 @@ class SigningKeys:
         now: Callable[[], datetime] = lambda: datetime.now(UTC),
     ) -> None:
         self._path = path
+        self._joined = joined
         self._directory = directory
         self._encryption = encryption
         self._caller = caller
@@ -68,11 +74,15 @@ class SigningKeys:
         self._used: Signer | None = None
         self._informed: set[int] = set()
 
+    def valid(self, *further: Signer) -> Signer:
+        """Return which of the keys of this member, and of these further keys, are valid now."""
+        return valid_keys(self._now(), self._used or self._joined.signer, *further)
+
     async def replace(self) -> pb.RenewKeyResponse:
         """Create a new key, unless one is being introduced already. Give it to all members that lack it.
 
         Raises:
-            ConfigError: the join file cannot be read or written.
+            ConfigError: see ``update``.
         """
         keys = self.update()
         if not keys.is_being_replaced:
@@ -82,8 +92,16 @@ class SigningKeys:
         return pb.RenewKeyResponse(left_ms=int(left.total_seconds() * 1000), missing=missing)
 
     def accept(self, request: consensus_pb2.ShareKeysRequest) -> None:
-        """Store the keys that another member has sent. Raises the errors of ``update``."""
-        self.update(Signer(request.keys, request.certificates))
+        """Store the keys that another member has sent.
+
+        Raises:
+            WrongIdentity: they belong to another cluster.
+            ConfigError: see ``update``.
+        """
+        received = Signer(request.keys, request.certificates)
+        if not received.belongs_to(self._encryption.cluster_id):
+            raise WrongIdentity(f"{self._joined.name} refuses signing keys of another cluster")
+        self.update(received)
 
     def update(self, *received: Signer) -> Signer:
         """Use the keys that are valid now, and return them.
@@ -92,16 +110,20 @@ class SigningKeys:
             received: further keys to store in the join file.
 
         Raises:
-            ConfigError: the join file cannot be read or written.
+            ConfigError: the join file cannot be read or written, or is not that of this member any more.
         """
-        content = join_file.read(self._path)
-        keys = valid_keys(self._now(), content.signer, *received)
-        # Do this first: if the file cannot be written, the other nodes still accept this one after each step.
-        if keys != self._used:
-            write_trusted(RealFileSystem(), self._directory, keys.certificate)
-            self._encryption.renew(self._sign(keys), keys.certificate)
-            self._used = keys
-            self._informed.clear()
+        # Do this first: if the file cannot be used, the other nodes still accept this one after each step.
+        self._use(self.valid(*received))
+        own, content = self._joined, join_file.read(self._path)
+        if (content.cluster_id, content.role, content.name) != (own.cluster_id, own.role, own.name):
+            raise ConfigError(
+                f"{self._path} is ignored: it now belongs to {content.role} {content.name} of cluster "
+                f"{content.cluster} ({content.cluster_id}), not to {own.name} of {own.cluster} ({own.cluster_id})",
+                try_=f"put the right file back, because {own.name} cannot start again without it. If it is lost: "
+                f"raftctl node replace {own.name}",
+            )
+        keys = self.valid(content.signer)
+        self._use(keys)
         if keys != content.signer:
             changed = msgspec.structs.replace(
                 content, signing_key=keys.key.decode(), signing_certificates=keys.certificate.decode()
@@ -115,6 +137,13 @@ class SigningKeys:
                 ) from None
         return keys
 
+    def _use(self, keys: Signer) -> None:
+        if keys != self._used:
+            write_trusted(RealFileSystem(), self._directory, keys.certificate)
+            self._encryption.renew(self._sign(keys), keys.certificate)
+            self._used = keys
+            self._informed.clear()
+
     async def run(self) -> None:
         """Keep the keys of this member and of the others up to date. Runs until cancelled."""
         reported = ""
@@ -124,8 +153,10 @@ class SigningKeys:
                 problem = "; ".join(
                     f"{name} lacks the new signing key: {why}" for name, why in missing.items()
                 )
-            except (RaftdError, OSError) as error:  # OSError: there is no room for a temporary file
-                problem = error.message if isinstance(error, RaftdError) else str(error)
+            except RaftdError as error:
+                problem = f"{error.message}; try: {error.try_}" if error.try_ else error.message
+            except OSError as error:  # there is no room for a temporary file
+                problem = str(error)
             if problem and problem != reported:
                 log.warning("%s", problem)
             reported = problem

@@ -13,13 +13,15 @@ import asyncio
 import logging
 from collections.abc import Awaitable, Callable, Sequence
 from datetime import UTC, datetime, timedelta
+from pathlib import Path
 from typing import TYPE_CHECKING
 
 from raftd.config import Config
 from raftd.encryption import Encryption, Owner
-from raftd.errors import NameTaken, PeerUnreachable, RaftdError
+from raftd.errors import NameTaken, PeerUnreachable, RaftdError, WrongIdentity
 from raftd.filesystem import RealFileSystem
-from raftd.join_file import read, read_token
+from raftd.join_file import JoinFile, read, read_token
+from raftd.services.certified import required_keys
 from raftd.storage.certificates import TRUSTED_FILE, read_own, read_trusted, write_certificate, write_trusted
 from raftd.transport.base import LocalNode, RemoteNode, hex_id
 from raftd.transport.caller import Caller
@@ -44,6 +46,7 @@ def local_node(config: Config, cluster_id: int, store_id: int, name: str, start:
 
     Raises:
         ConfigError: the token, the join file or the certificate cannot be read.
+        WrongIdentity: the join file belongs to another cluster.
     """
     token = read_token(config.token_file)
     if config.join_file is None:
@@ -52,9 +55,22 @@ def local_node(config: Config, cluster_id: int, store_id: int, name: str, start:
         directory = str(config.data_dir)
         encryption = Encryption(read_trusted(directory), read_own(directory))
         return LocalNode(cluster_id, store_id, name, "", config.address, start, encryption, token)
-    issuer = Issuer(config)
-    encryption = Encryption(issuer.signer().certificate, issuer.sign_own(Owner(store_id, cluster_id)))
+    from raftd.certificates import valid_keys
+
+    keys = valid_keys(datetime.now(UTC), _read_join_file(config.join_file, cluster_id).signer)
+    encryption = Encryption(keys.certificate, Issuer(config).sign_own(Owner(store_id, cluster_id), keys))
     return LocalNode(cluster_id, store_id, name, token, config.address, start, encryption)
+
+
+def _read_join_file(path: Path, cluster_id: int) -> JoinFile:
+    """Read the join file of a member. It may have been replaced while the member has waited for the others."""
+    content = read(path)
+    if not content.signer.belongs_to(cluster_id):
+        raise WrongIdentity(
+            f"{path} does not contain the keys of cluster {hex_id(cluster_id)}",
+            try_="start this node with its own join file",
+        )
+    return content
 
 
 def client_variables(config: Config, local: LocalNode) -> dict[str, str]:
@@ -71,7 +87,7 @@ def client_variables(config: Config, local: LocalNode) -> dict[str, str]:
 
 
 class Issuer:
-    """Signs certificates on a member, with the key from its join file.
+    """Signs certificates on a member.
 
     Args:
         config: the settings of the member.
@@ -80,33 +96,26 @@ class Issuer:
     def __init__(self, config: Config) -> None:
         self._config = config
 
-    def signer(self) -> Signer:
-        """Return the signing keys that are valid now."""
-        from raftd.certificates import valid_keys
-
-        assert self._config.join_file is not None, "only nodes with a join file have certificates"
-        return valid_keys(datetime.now(UTC), read(self._config.join_file).signer)
-
-    def _issue(self, public: bytes, owner: Owner, signer: Signer | None = None) -> bytes:
+    def _issue(self, public: bytes, owner: Owner, signer: Signer) -> bytes:
         from raftd.certificates import issue
 
         length_s = self._config.certificate_s
         lifetime = timedelta(seconds=length_s) if length_s else None
-        return issue(signer or self.signer(), public, owner, datetime.now(UTC), lifetime)
+        return issue(signer, public, owner, datetime.now(UTC), lifetime)
 
-    def sign_own(self, owner: Owner, signer: Signer | None = None) -> bytes:
+    def sign_own(self, owner: Owner, signer: Signer) -> bytes:
         """Return a new private key and its certificate, in one PEM text.
 
         Args:
             owner: this node.
-            signer: the signing key; None for the one that signs now.
+            signer: the signing key.
         """
         from raftd.certificates import create_key, public_key
 
         key = create_key()
         return key + self._issue(public_key(key), owner, signer)
 
-    def sign_worker(self, public: bytes, store_id: int) -> bytes:
+    def sign_worker(self, keys: SigningKeys | None, public: bytes, store_id: int) -> bytes:
         """Return a certificate for a worker.
 
         Raises:
@@ -120,7 +129,7 @@ class Issuer:
                 f"store {hex_id(store_id)} belongs to another key",
                 try_="start the worker with a new data directory, and without --store-id",
             )
-        return self._issue(public, Owner(store_id))
+        return self._issue(public, Owner(store_id), required_keys(keys).valid())
 
 
 class Renewal:
@@ -158,15 +167,14 @@ class Renewal:
                 await asyncio.sleep(min(lifetime.total_seconds() / 100, LONGEST_PAUSE_S))
 
 
-def member_renewal(config: Config, local: LocalNode) -> Renewal | None:
+def member_renewal(config: Config, local: LocalNode, keys: SigningKeys | None) -> Renewal | None:
     """Return what renews the certificate of a member; None if the cluster is not encrypted."""
-
     encryption = local.encryption
-    if encryption is None:
+    if encryption is None or keys is None:
         return None
 
     async def renew() -> None:
-        encryption.renew(Issuer(config).sign_own(Owner(local.store_id, local.cluster_id)))
+        encryption.renew(Issuer(config).sign_own(Owner(local.store_id, local.cluster_id), keys.valid()))
 
     return Renewal(encryption, renew)
 
@@ -187,6 +195,7 @@ def signing_keys(
     owner = Owner(local.store_id, local.cluster_id)
     return SigningKeys(
         config.join_file,
+        _read_join_file(config.join_file, local.cluster_id),
         str(config.data_dir),
         local.encryption,
         caller,

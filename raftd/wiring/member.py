@@ -7,6 +7,7 @@ import logging
 import random
 from collections.abc import Collection, Sequence
 from contextlib import AsyncExitStack
+from functools import partial
 from pathlib import Path
 
 from raftd.blobs.cleanup import Cleanup
@@ -268,7 +269,7 @@ class Server:
             )
             for work in (*works, self._confirm_removal()):
                 self._parts.watch(asyncio.create_task(work), started)
-            if (renewal := member_renewal(self._config, self._local)) is not None:
+            if (renewal := member_renewal(self._config, self._local, self._signing_keys)) is not None:
                 self._parts.watch(asyncio.create_task(renewal.run()), started)
             if self._signing_keys is not None:
                 self._parts.watch(asyncio.create_task(self._signing_keys.run()), started)
@@ -449,7 +450,7 @@ class Server:
             self._cluster_clock,
             facts,
             forwarder,
-            Issuer(self._config).sign_worker,
+            partial(Issuer(self._config).sign_worker, self._signing_keys),
         )
         return Services(
             scheduler=SchedulerService(

@@ -10,16 +10,16 @@ from pathlib import Path
 import pytest
 
 from raftd import join_file
-from raftd.certificates import KEY_STEP
+from raftd.certificates import KEY_STEP, create_signer
 from raftd.config import Config
 from raftd.encryption import Encryption, Owner
-from raftd.errors import ConfigError, PeerUnreachable
+from raftd.errors import ConfigError, PeerUnreachable, WrongIdentity
 from raftd.pb.consensus_pb2 import ShareKeysRequest, ShareKeysResponse
 from raftd.services.signing_keys import SigningKeys
 from raftd.services.status import served
 from raftd.transport.base import RemoteNode
 from raftd.transport.member_calls import NODE_INFO
-from raftd.wiring.local import Issuer
+from raftd.wiring.local import Issuer, local_node
 from tests.services.hosts import Context, FakeConsensus, make_host, run, serving
 from tests.support import eventually, free_port
 
@@ -49,6 +49,7 @@ class Member(FakeConsensus):  # type: ignore[misc]  # made at runtime
         )
         self.keys = SigningKeys(
             self.path,
+            file,
             str(path),
             self.encryption,
             self.host.caller,
@@ -121,5 +122,47 @@ def test_a_member_uses_the_new_key_even_if_its_join_file_cannot_be_written(tmp_p
             with pytest.raises(ConfigError, match="cannot write the new signing key"):
                 member.keys.update()
             assert (member.encryption.trusted in both) == (steps == 2)
+
+    run(scenario())
+
+
+@pytest.mark.parametrize("same_cluster", [False, True])
+def test_a_join_file_that_was_copied_over_the_own_one_is_neither_used_nor_changed(
+    tmp_path: Path, same_cluster: bool, caplog: pytest.LogCaptureFixture
+) -> None:
+    async def scenario() -> None:
+        clock = Clock()
+        own, neighbour = join_file.prepare("farm", ["m1:7411", "m2:7411"])
+        other = neighbour if same_cluster else join_file.prepare("farm", ["m1:7411", "m2:7411"])[0]
+        member = Member(tmp_path, 1, own, clock)
+        join_file.write(member.path, other, replace=True)
+        checking = asyncio.create_task(member.keys.run())
+        await eventually(lambda: f"{member.path} is ignored" in caplog.text, 10, "the warning")
+        checking.cancel()
+        assert member.keys.valid() == own.signer
+        assert member.encryption.trusted == own.signer.certificate
+
+        new = create_signer(int(own.cluster_id, 16), clock.now)
+        with pytest.raises(ConfigError):
+            member.keys.accept(ShareKeysRequest(keys=new.key, certificates=new.certificate))
+        assert new.certificate in member.encryption.trusted
+        assert join_file.read(member.path) == other
+
+        join_file.write(member.path, own, replace=True)
+        member.keys.update()
+        assert new.key in join_file.read(member.path).signer.key
+
+    run(scenario())
+
+
+def test_keys_of_another_cluster_are_refused(tmp_path: Path) -> None:
+    async def scenario() -> None:
+        [own] = join_file.prepare("farm", ["m1:7411"])
+        member, foreign = Member(tmp_path, 1, own, Clock()), create_signer(7)
+        with pytest.raises(WrongIdentity):
+            member.keys.accept(ShareKeysRequest(keys=foreign.key, certificates=foreign.certificate))
+        assert member.keys.valid() == join_file.read(member.path).signer == own.signer
+        with pytest.raises(WrongIdentity):
+            local_node(Config(tmp_path, join_file=member.path), 7, 1, "m1")
 
     run(scenario())
