@@ -25,6 +25,11 @@ def start_elsewhere(node: str) -> str:
 NO_FILES = "without usable files"
 """The state of a node that can never start again, because its files are missing or damaged."""
 
+RUNNING_ON = "running on"
+"""The beginning of the state of a node whose process cannot be seen from here. The name of its machine follows."""
+
+GO_THERE = "run this command there, in the same container if the cluster was started in one"
+
 
 def after_lost_majority(cluster: str) -> str:
     """Return what to do if the files of a majority of a cluster's members are lost. They cannot be replaced then."""
@@ -51,8 +56,8 @@ class Endpoints(Record):
         token: sent with every call as ``authorization: Bearer``; empty for none. ``repr`` hides it.
         cluster: the cluster's name; empty when only addresses are known.
         wake: returns the command to suggest for a node that does not answer, such as ``raftctl node start n1``.
-        absent: returns the nodes whose processes cannot answer now, by name, and why: ``down``, ``paused`` or
-            `NO_FILES`. Empty if this machine does not run the nodes.
+        absent: returns the nodes whose processes cannot answer now, by name, and why: ``down``, ``paused``,
+            `NO_FILES` or `RUNNING_ON`. Empty if this machine does not run the nodes.
         state: the directory of the cluster's files; None if this machine does not run the nodes.
         certificates: the certificates of the cluster's signing keys; empty if the cluster is not encrypted.
         own_node: the address and the store id of the node that runs this program as a task. A task may send its token

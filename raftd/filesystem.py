@@ -13,11 +13,14 @@ import errno
 import fcntl
 import os
 import sys
+import time
+from contextlib import suppress
 from typing import NamedTuple, Protocol
 
 from raftd.descriptors import wait_for_descriptor
 
 _FS_IOC_GETVERSION = 0x8008_7601 if sys.maxsize > 1 << 32 else 0x8004_7601
+_LOCK_WAIT_S = 1.0
 
 
 class File(Protocol):
@@ -232,7 +235,7 @@ class RealFileSystem:
             os.close(fd)
 
     def lock(self, path: str) -> RealLock:
-        fd = _lock(path, os.O_RDWR | os.O_CREAT, fcntl.LOCK_EX)
+        fd = lock_file(path, os.O_RDWR | os.O_CREAT, fcntl.LOCK_EX)
         os.ftruncate(fd, 0)
         os.pwrite(fd, f"{os.getpid()}\n".encode(), 0)
         return RealLock(fd)
@@ -289,11 +292,24 @@ class DamagedFileSystem(RealFileSystem):
 
     def lock(self, path: str) -> RealLock:
         """Lock an existing file against ``RealFileSystem.lock``, without writing to it."""
-        return RealLock(_lock(path, os.O_RDONLY, fcntl.LOCK_SH))
+        return RealLock(lock_file(path, os.O_RDONLY, fcntl.LOCK_SH))
+
+
+def lock_file(path: str, flags: int, operation: int) -> int:
+    """Open and lock a file. Return its descriptor. Raises ``LockHeld``, ``NoLocks`` and ``OSError``.
+
+    ``raftctl`` takes a shared lock for a moment, to see whether a node runs. This must not make a starting node fail.
+    So wait up to ``_LOCK_WAIT_S`` for an exclusive lock.
+    """
+    deadline = time.monotonic() + (_LOCK_WAIT_S if operation == fcntl.LOCK_EX else 0)
+    while time.monotonic() < deadline:
+        with suppress(LockHeld):
+            return _lock(path, flags, operation)
+        time.sleep(_LOCK_WAIT_S / 100)
+    return _lock(path, flags, operation)
 
 
 def _lock(path: str, flags: int, operation: int) -> int:
-    """Open and lock a file. Return its descriptor."""
     fd = _open(path, flags)
     try:
         fcntl.flock(fd, operation | fcntl.LOCK_NB)

@@ -8,7 +8,7 @@ from collections.abc import Sequence
 from raftctl.client import errors, survey
 from raftctl.client.channel import Router
 from raftctl.client.nodes import NodeInfo
-from raftctl.endpoints import NO_FILES, after_lost_majority
+from raftctl.endpoints import GO_THERE, NO_FILES, RUNNING_ON, after_lost_majority
 
 
 def no_node_answers(router: Router) -> errors.NodeUnreachable:
@@ -22,6 +22,8 @@ def no_node_answers(router: Router) -> errors.NodeUnreachable:
         by_state[state].append(name)
     known = "; ".join(f"{state}: {', '.join(names)}" for state, names in sorted(by_state.items()))
     try_ = "raftctl cluster start" if router.cluster else "check the address, and whether raftd runs there"
+    if RUNNING_ON in known:
+        try_ = GO_THERE
     return errors.NodeUnreachable(f"{message}; {known}" if known else message, try_)
 
 

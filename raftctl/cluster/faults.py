@@ -21,7 +21,7 @@ from typing import TYPE_CHECKING, Protocol
 from raftctl.cluster.cuts import Pair
 from raftctl.cluster.layout import ClusterDirectory, ClusterRecord, NodeRecord, write_json
 from raftctl.cluster.nodes import NodeProbe, look
-from raftctl.cluster.process import ProcessState, send_signal, state_of, wait_gone, wait_state
+from raftctl.cluster.process import ProcessState, send_signal, wait_gone, wait_state
 from raftctl.errors import CliError, UsageError
 from raftctl.parsing import command_line
 from raftd.errors import ExitCode, RaftdError
@@ -209,26 +209,27 @@ class LeaderProbe(NodeProbe, Protocol):
 
 @dataclass(frozen=True, slots=True)
 class NodeStatus:
-    """The state of a node's process. `pid` and `started_at` are None if it is down."""
+    """The state of a node's process. `pid` and `started_at` are None if it is down, or runs elsewhere.
+
+    Attributes:
+        word: the state as text for the user: ``running``, ``paused``, ``down`` or ``running on HOST``.
+    """
 
     record: NodeRecord
     state: ProcessState
-    pid: int | None
-    started_at: str | None
-
-    @property
-    def word(self) -> str:
-        """Return the state as text for the user: ``running``, ``paused`` or ``down``."""
-        return "down" if self.state is ProcessState.GONE else str(self.state)
+    word: str
+    pid: int | None = None
+    started_at: str | None = None
 
 
 def node_status(directory: ClusterDirectory, node: NodeRecord) -> NodeStatus:
     """Return the state of a node's process."""
-    process = directory.process(node.name)
-    state = ProcessState.GONE if process is None else state_of(process.identity)
+    state, process = directory.state(node.name), directory.process(node.name)
+    if state is ProcessState.ELSEWHERE:
+        return NodeStatus(node, state, directory.place(node.name))
     if process is None or state is ProcessState.GONE:
-        return NodeStatus(node, ProcessState.GONE, None, None)
-    return NodeStatus(node, state, process.identity.pid, process.started_at)
+        return NodeStatus(node, ProcessState.GONE, "down")
+    return NodeStatus(node, state, str(state), process.identity.pid, process.started_at)
 
 
 def is_paused(directory: ClusterDirectory, node: NodeRecord) -> bool:
@@ -237,8 +238,10 @@ def is_paused(directory: ClusterDirectory, node: NodeRecord) -> bool:
 
 
 def cluster_state(directory: ClusterDirectory, record: ClusterRecord) -> str:
-    """Return ``running``, ``degraded`` (some nodes are not running) or ``stopped``."""
-    states = [node_status(directory, node).state for node in record.nodes]
+    """Return ``running``, ``degraded`` (some nodes are not running), ``stopped`` or ``running on HOST``."""
+    states = [directory.state(name) for name in record.names]
+    if ProcessState.ELSEWHERE in states:
+        return directory.place(record.names[states.index(ProcessState.ELSEWHERE)])
     if all(state is ProcessState.RUNNING for state in states):
         return "running"
     return "stopped" if all(state is ProcessState.GONE for state in states) else "degraded"

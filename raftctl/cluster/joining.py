@@ -17,7 +17,7 @@ from raftctl.client.errors import OutcomeUnknown
 from raftctl.cluster import ports
 from raftctl.cluster.faults import LEADER, node_status
 from raftctl.cluster.launcher import Launcher
-from raftctl.cluster.layout import ClusterRecord, NodeRecord, new_id, remove_tree
+from raftctl.cluster.layout import ClusterRecord, NodeRecord, new_id
 from raftctl.cluster.locks import exclusive
 from raftctl.cluster.process import ProcessState
 from raftctl.cluster.request import MAX_SIZE, MAX_WORKERS
@@ -128,7 +128,7 @@ def forget(launcher: Launcher, name: str, *, keep_data: bool = False) -> Path | 
     with exclusive(launcher.name, launcher.lock_timeout_s):
         files = launcher.directory.node(name)
         if not keep_data:  # delete the files first: on a full disk, this makes room for the new record
-            launcher.note_left(remove_tree(files))
+            launcher.note_left(launcher.directory.remove(name))
         launcher.directory.write(launcher.directory.require().without_node(name))
         return files if keep_data else None
 

@@ -126,6 +126,9 @@ class Launcher:
         is missing.
 
         Nodes that were just killed still use their ports for a moment. So first wait until their processes have ended.
+
+        Raises:
+            CliError: a node runs on another machine, or in another container.
         """
         running = self.running(record)
         if ending := {name: one for name, one in running.items() if is_ending(one)}:
@@ -141,6 +144,7 @@ class Launcher:
             if found is not None and has_variable(found, MARK_VARIABLE, mark):
                 self.directory.write_process(node.name, found)
                 running[node.name] = found
+        self.directory.check_here(record.names)
         return running
 
     # --- up and start -------------------------------------------------------------------------------------------------
@@ -440,6 +444,8 @@ class Launcher:
     def _discard(self, record: ClusterRecord | None) -> None:
         """Stop all processes and delete the files. `record` is None if it cannot be read."""
         if self.directory.exists():
+            # A node without `pid.json` may be one of an interrupted `up`. `_end` finds it by its mark.
+            self.directory.check_here(self.directory.processes())
             self._end(record, self.directory.processes(), signal_number=signal.SIGQUIT)
             self.note_left(self.directory.remove())
 

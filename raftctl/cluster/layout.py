@@ -7,10 +7,12 @@ sees half of one. This module does not start or signal processes, and does not c
 
 import contextlib
 import errno
+import fcntl
 import json
 import os
 import re
-from collections.abc import Collection, Mapping
+import shlex
+from collections.abc import Collection, Iterable, Mapping
 from datetime import UTC, datetime
 from pathlib import Path
 from typing import Any, Final, NoReturn
@@ -20,9 +22,10 @@ from msgspec.structs import replace
 
 from raftctl.client.record import Record
 from raftctl.cluster import slow_elections
-from raftctl.cluster.process import ProcessIdentity, ProcessState, state_of
+from raftctl.cluster.locks import trying
+from raftctl.cluster.process import ProcessIdentity, ProcessState, is_of_this_boot, state_of
 from raftctl.context import state_home
-from raftctl.endpoints import NO_FILES, Endpoints, start_command
+from raftctl.endpoints import GO_THERE, NO_FILES, RUNNING_ON, Endpoints, start_command
 from raftctl.errors import CliError, naming_file
 from raftd.errors import ExitCode
 
@@ -166,10 +169,14 @@ class ClusterRecord(Record):
 
 
 class NodeProcess(Record):
-    """The contents of ``pid.json``: the last raftd process of a node, and its start time (UTC, ISO 8601)."""
+    """The contents of ``pid.json``: the last raftd process of a node, its start time (UTC, ISO 8601), and its machine.
+
+    Version 0.2.0 does not store the name of the machine. Then `host` is empty.
+    """
 
     identity: ProcessIdentity
     started_at: str
+    host: str = ""
 
 
 class ClusterDirectory:
@@ -266,13 +273,25 @@ class ClusterDirectory:
         replace_file(self.token_file, os.urandom(32).hex() + "\n", mode=0o600)
         self.write(record)
 
-    def remove(self) -> tuple[Path, ...]:
-        """Delete the cluster's files; its processes must have ended. Returns the same as `remove_tree`.
+    def remove(self, node: str = "") -> tuple[Path, ...]:
+        """Delete the files of the cluster, or of one node. Returns the same as `remove_tree`.
 
-        The record is deleted first. If the command is interrupted then, the next ``up`` deletes the rest.
+        The record of the cluster is deleted first. If the command is interrupted then, the next ``up`` deletes the
+        rest.
+
+        Raises:
+            CliError: a process uses one of the data directories. Nothing was deleted.
         """
-        self._record_file.unlink(missing_ok=True)
-        return remove_tree(self.path)
+        locks = {path.parts[-3]: path for path in self.path.glob(f"{node or '*'}/data/lock")}
+        with contextlib.ExitStack() as held:
+            for name, lock in sorted(locks.items()):
+                if not held.enter_context(trying(lock, fcntl.LOCK_EX)):
+                    raise self._runs_elsewhere([name], GO_THERE)
+            if not node:
+                self._record_file.unlink(missing_ok=True)
+            # On NFS, a directory cannot be deleted while a file in it is open. So delete the locks afterwards.
+            remove_tree(self.path / node, locks.values())
+        return remove_tree(self.path / node)
 
     def token(self) -> str:
         """Return the cluster's secret; empty if it has none."""
@@ -301,7 +320,7 @@ class ClusterDirectory:
             if found.get("directory", self.inode) != self.inode:
                 return None  # this directory is a copy, and the process belongs to the original cluster
             identity = ProcessIdentity(int(found["pid"]), str(found["started"]))
-            return NodeProcess(identity, str(found["started_at"]))
+            return NodeProcess(identity, str(found["started_at"]), str(found.get("host", "")))
         except (OSError, ValueError, KeyError, TypeError, AttributeError):
             return None
 
@@ -312,6 +331,7 @@ class ClusterDirectory:
             "started": identity.started,
             "started_at": utc_now(),
             "directory": self.inode,
+            "host": os.uname().nodename,
         }
         write_json(self._pid_file(name), found)
 
@@ -323,12 +343,42 @@ class ClusterDirectory:
         return f"raftctl node replace {name}" if word == NO_FILES else start_command(name)
 
     def state(self, name: str) -> ProcessState:
-        """Return the state of a node's last process."""
+        """Return the state of a node's last process.
+
+        Other machines and containers may have the same files, but cannot see the process. So a node is gone only if the
+        lock of its data directory is free. But some network file systems do not show the locks of other machines. So a
+        process that another machine has started counts as running until its ``pid.json`` is deleted.
+        """
         process = self.process(name)
-        return ProcessState.GONE if process is None else state_of(process.identity)
+        if process is not None:
+            if (state := state_of(process.identity)) is not ProcessState.GONE:
+                return state
+            if process.host not in ("", os.uname().nodename) and not is_of_this_boot(process.identity):
+                return ProcessState.ELSEWHERE
+        return ProcessState.ELSEWHERE if self._is_locked(name) else ProcessState.GONE
+
+    def _is_locked(self, name: str) -> bool:
+        with trying(self.data(name) / "lock", fcntl.LOCK_SH) as is_free:
+            return not is_free
+
+    def place(self, name: str) -> str:
+        """Return the state of a node that runs elsewhere, as text for the user: ``running on login1``."""
+        process = self.process(name)
+        return f"{RUNNING_ON} {(process and process.host) or 'an unknown machine'}"
+
+    def check_here(self, names: Iterable[str]) -> None:
+        """Raise CliError (exit code 6) if one of these nodes runs, but its process cannot be seen from here."""
+        away = [name for name in names if self.state(name) is ProcessState.ELSEWHERE]
+        if away:
+            stale = f". If the nodes have ended, or this is that machine: rm {shlex.quote(str(self.path))}/*/pid.json"
+            raise self._runs_elsewhere(away, GO_THERE + ("" if any(map(self._is_locked, away)) else stale))
+
+    def _runs_elsewhere(self, names: list[str], try_: str) -> CliError:
+        where = f"cluster {self.name!r} is {self.place(names[0])}"
+        return CliError(f"{where}: {', '.join(names)} cannot be seen from here", try_, ExitCode.REJECTED)
 
     def absent(self) -> dict[str, str]:
-        """Return the nodes whose processes cannot answer, and why: ``down``, ``paused`` or `NO_FILES`."""
+        """Return the nodes whose processes cannot answer, and why: ``down``, ``paused``, `NO_FILES` or `place`."""
         record = self.read()
         found = {}
         for node in record.nodes if record is not None else ():
@@ -337,6 +387,8 @@ class ClusterDirectory:
                     found[node.name] = NO_FILES if self._is_lost(node) else "down"
                 case ProcessState.PAUSED:
                     found[node.name] = "paused"
+                case ProcessState.ELSEWHERE:
+                    found[node.name] = self.place(node.name)
         return found
 
     def _is_lost(self, node: NodeRecord) -> bool:
@@ -367,11 +419,13 @@ class ClusterDirectory:
         return {name: found.identity for name, found in sorted(remembered.items()) if found is not None}
 
 
-def remove_tree(path: Path) -> tuple[Path, ...]:
-    """Delete a directory with its contents.
+def remove_tree(path: Path, but: Collection[Path] = ()) -> tuple[Path, ...]:
+    """Delete a directory with its contents, except the files in `but` and their directories.
 
     Return the mount points in it: they are emptied, but cannot be deleted while they are mounted.
     """
+    if path in but:
+        return (path,)
     if path.is_symlink() or not path.is_dir():
         path.unlink(missing_ok=True)
         return ()
@@ -379,7 +433,7 @@ def remove_tree(path: Path) -> tuple[Path, ...]:
     # fails. Ignore this: deleting the files fails too, with a more useful error.
     with contextlib.suppress(PermissionError):
         path.chmod(0o700)
-    left = tuple(one for child in list(path.iterdir()) for one in remove_tree(child))
+    left = tuple(one for child in list(path.iterdir()) for one in remove_tree(child, but))
     if left:
         return left
     try:

@@ -1,4 +1,4 @@
-"""Locks, so that only one command changes a local cluster at a time."""
+"""Locks: only one command changes a local cluster at a time, and a node locks its data directory while it runs."""
 
 import contextlib
 import errno
@@ -7,6 +7,7 @@ import os
 import sys
 import time
 from collections.abc import Iterator
+from pathlib import Path
 
 from raftctl.context import state_home
 from raftctl.errors import CliError
@@ -71,3 +72,24 @@ def _acquire(descriptor: int, what: str, deadline: float) -> None:
             ) from error
         else:
             return
+
+
+@contextlib.contextmanager
+def trying(path: Path, operation: int) -> Iterator[bool]:
+    """Hold the lock of a data directory if that is possible. Yield False if another process holds it.
+
+    Args:
+        operation: ``fcntl.LOCK_EX``; or ``fcntl.LOCK_SH`` to look at the lock, which must take only a moment.
+    """
+    from raftd.filesystem import LockHeld, NoLocks, lock_file  # not needed while all nodes run
+
+    with contextlib.ExitStack() as held:
+        is_free = True
+        try:
+            flags = os.O_RDWR if operation == fcntl.LOCK_EX else os.O_RDONLY  # NFS needs this
+            held.callback(os.close, lock_file(str(path), flags, operation))
+        except LockHeld:
+            is_free = False
+        except (OSError, NoLocks):
+            pass  # the file is missing, or its disk is broken: no node can run without this lock
+        yield is_free

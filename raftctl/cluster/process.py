@@ -41,11 +41,12 @@ class ProcessIdentity(Record):
 
 
 class ProcessState(StrEnum):
-    """The state of a process. A zombie counts as gone."""
+    """The state of a process. A zombie counts as gone. Only `ClusterDirectory.state` returns ELSEWHERE."""
 
     RUNNING = "running"
     PAUSED = "paused"
     GONE = "gone"
+    ELSEWHERE = "elsewhere"
 
 
 def identify(pid: int) -> ProcessIdentity | None:
@@ -68,6 +69,11 @@ def state_of(identity: ProcessIdentity) -> ProcessState:
 def is_alive(identity: ProcessIdentity) -> bool:
     """Whether this process runs or is paused."""
     return state_of(identity) is not ProcessState.GONE
+
+
+def is_of_this_boot(identity: ProcessIdentity) -> bool:
+    """Whether the running kernel has certainly started this process, maybe in another container."""
+    return LINUX and identity.started.startswith(_boot_id())
 
 
 def is_ending(identity: ProcessIdentity) -> bool:

@@ -24,7 +24,7 @@ def node_rows(asked: Invocation, view: ClusterView | None) -> list[dict[str, Any
     """Return a row for each node, from what the cluster knows, what the node answers, and the state of its process."""
     rows = {row["id"]: row for row in _known_to_cluster(view)} if view is not None else {}
     if asked.address is None:
-        with local_cluster(asked) as cluster:
+        with local_cluster(asked, only_reads=True) as cluster:
             for node in cluster.record().nodes:
                 status = faults.node_status(cluster.directory, node)
                 row = rows.setdefault(node.name, _unknown(node))

@@ -339,6 +339,8 @@ def down(
     if all_ and name is not None:
         raise UsageError("--all cannot be combined with a name", "raftctl cluster down --all")
     chosen = cluster_names() if all_ else (asked.cluster_name(),)
+    for directory in map(ClusterDirectory, chosen):  # with --all, do not fail after some are deleted
+        directory.check_here(directory.processes())
     gone = []
     for one in chosen:
         of_one = asked.for_cluster(one)
@@ -469,7 +471,7 @@ def info(ctx: typer.Context, name: Name = None) -> None:
       raftctl cluster info test -o json
     """
     asked = invocation(ctx, name)
-    with local_cluster(asked) as cluster:
+    with local_cluster(asked, only_reads=True) as cluster:
         found = _info(cluster)
 
     def draw() -> str:
@@ -526,7 +528,7 @@ def env(ctx: typer.Context, name: Name = None) -> None:
       raftctl cluster env
     """
     asked = invocation(ctx, name)
-    with local_cluster(asked) as cluster:
+    with local_cluster(asked, only_reads=True) as cluster:
         cluster.record()
         found = {"RAFTCTL_CLUSTER": cluster.name}
     text = "\n".join(f"export {key}={shlex.quote(value)}" for key, value in found.items())
@@ -587,14 +589,12 @@ def _list_row(name: str) -> dict[str, Any]:
             "running": len(directory.processes()),
             "created_at": None,
         }
-    running = [
-        node for node in record.nodes if faults.node_status(directory, node).state is ProcessState.RUNNING
-    ]
+    states = [directory.state(node) for node in record.names]
     return {
         **row,
         "state": faults.cluster_state(directory, record),
         "nodes": len(record.nodes),
-        "running": len(running),
+        "running": states.count(ProcessState.RUNNING) + states.count(ProcessState.ELSEWHERE),
         "created_at": record.created_at,
     }
 

@@ -70,9 +70,16 @@ class LocalCluster:
 
 
 @contextlib.contextmanager
-def local_cluster(asked: Invocation) -> Iterator[LocalCluster]:
-    """Yield the local cluster that the command line means. Raises UsageError if it means addresses instead."""
+def local_cluster(asked: Invocation, *, only_reads: bool = False) -> Iterator[LocalCluster]:
+    """Yield the local cluster that the command line means.
+
+    Raises:
+        UsageError: the command line means addresses instead.
+        CliError: the cluster runs on another machine or in another container, and the command would change it.
+    """
     directory = ClusterDirectory(asked.cluster_name())
+    if not only_reads:
+        directory.check_here(directory.processes())
     with LocalNodes(directory) as nodes, progress(asked) as say_progress:
         launcher = Launcher(
             directory,

@@ -441,7 +441,7 @@ def logs(
       raftctl node logs n1
       raftctl node logs leader -n 100
     """
-    with local_cluster(invocation(ctx)) as cluster:
+    with local_cluster(invocation(ctx), only_reads=True) as cluster:
         timeout_s = cluster.asked.timeout_s(LOOK_TIMEOUT_S)
         chosen = faults.resolve_node(cluster.record(), node, cluster.nodes, timeout_s)
         path = cluster.directory.log(chosen.name)

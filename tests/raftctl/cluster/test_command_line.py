@@ -5,9 +5,12 @@ They run in this process with ``raftctl.app.run``, so that the fake nodes can re
 
 import functools
 import json
+import os
 import re
 import shutil
+import subprocess
 from collections.abc import Iterator
+from contextlib import contextmanager
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, Self
@@ -20,8 +23,10 @@ from raftctl.client.nodes import Cut, Faults
 from raftctl.cluster.faults import FaultChange
 from raftctl.cluster.launcher import Launcher
 from raftctl.cluster.layout import ClusterDirectory, ClusterOptions, NodeRecord, load_endpoints
+from raftctl.cluster.process import LINUX
 from raftctl.cluster.spawn import RaftdCommand
 from raftctl.commands import local
+from raftctl.errors import CliError
 from raftd.errors import ExitCode
 from tests.raftctl.cluster.conftest import FAKE, FakeProbe
 from tests.raftctl.terminal import on_terminal
@@ -250,6 +255,72 @@ def test_clusters_are_listed_with_their_state(raftctl: CommandLine) -> None:
     raftctl("cluster", "stop")
     assert value_of(raftctl("cluster", "list", "-o", "json"))[0]["state"] == "stopped"
     assert raftctl("cluster", "list", "-o", "name") == "c\n"
+
+
+@contextmanager
+def started_on(directory: ClusterDirectory, host: str, boot: str = "") -> Iterator[None]:
+    """Let the processes of the nodes be invisible, as if another container or, with `boot`, another kernel had them."""
+    files = {path: path.read_text() for path in directory.path.glob("*/pid.json")}
+    for path, text in files.items():
+        found = json.loads(text)
+        path.write_text(json.dumps(found | {"host": host, "started": f"{boot}{found['started']}0"}))
+    try:
+        yield
+    finally:
+        for path, text in files.items():
+            path.write_text(text)
+
+
+def test_a_cluster_that_runs_elsewhere_is_named_and_not_changed(
+    raftctl: CommandLine, launcher: Launcher
+) -> None:
+    def files() -> dict[Path, bytes]:
+        return {path: path.read_bytes() for path in launcher.directory.path.rglob("*") if path.is_file()}
+
+    raftctl("cluster", "up", "-n", "2")
+    with started_on(launcher.directory, "login1"):
+        before = files()
+        assert value_of(raftctl("cluster", "list", "-o", "json"))[0]["state"] == "running on login1"
+        assert "running on login1" in raftctl("cluster", "info")
+        assert load_endpoints("c").absent() == dict.fromkeys(("n1", "n2"), "running on login1")
+        for words in (
+            *(
+                "cluster up",
+                "cluster start",
+                "cluster stop",
+                "cluster restart --slots 2",
+                "cluster down --purge",
+            ),
+            *("cluster down --all", "cluster recover --into b", "kill n1", "isolate n1", "node add"),
+            *(f"node {verb} n1" for verb in ("start", "stop", "pause", "resume", "remove", "replace")),
+        ):
+            assert "running on login1" in raftctl(*words.split(), code=ExitCode.REJECTED), words
+        with pytest.raises(CliError, match="running on login1"):
+            launcher.down()
+        assert files() == before
+
+
+@pytest.mark.parametrize(
+    ("host", "boot", "state"),
+    [
+        (os.uname().nodename, "earlier", "stopped"),
+        ("container", "", "stopped" if LINUX else "running on container"),
+        ("login1", "other", "running on login1"),
+    ],
+    ids=["after a reboot", "container", "locks may not reach this machine"],
+)
+def test_a_free_lock_proves_the_end_only_of_nodes_of_this_machine(
+    raftctl: CommandLine, launcher: Launcher, host: str, boot: str, state: str
+) -> None:
+    raftctl("cluster", "up", "-n", "1")
+    raftctl("kill", "n1")
+    with started_on(launcher.directory, host, boot):
+        assert value_of(raftctl("cluster", "list", "-o", "json"))[0]["state"] == state
+        if state != "stopped":
+            advice = raftctl("cluster", "start", code=ExitCode.REJECTED)
+            subprocess.run(["sh", "-c", advice.rpartition(": ")[2]], check=True)
+        raftctl("cluster", "start")
+        raftctl("cluster", "stop")
 
 
 def test_a_damaged_cluster_is_listed_and_can_be_deleted(raftctl: CommandLine, launcher: Launcher) -> None:

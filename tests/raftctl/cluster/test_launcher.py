@@ -2,6 +2,7 @@
 
 import dataclasses
 import errno
+import fcntl
 import json
 import os
 import shutil
@@ -10,7 +11,7 @@ import socket
 import sys
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
@@ -23,7 +24,7 @@ from raftctl.client.errors import NoLeader
 from raftctl.cluster import faults, joining, ports
 from raftctl.cluster.launcher import Conflict, Launcher
 from raftctl.cluster.layout import BrokenState, ClusterDirectory, ClusterRecord, NodeRecord
-from raftctl.cluster.locks import exclusive
+from raftctl.cluster.locks import exclusive, trying
 from raftctl.cluster.nodes import NodeView, NotReady
 from raftctl.cluster.process import is_alive, marked_with, send_signal, wait_gone
 from raftctl.cluster.request import UpRequest
@@ -31,6 +32,7 @@ from raftctl.cluster.spawn import MARK_VARIABLE, mark_of
 from raftctl.cluster.start_errors import Degraded, StartFailed
 from raftctl.errors import CliError
 from raftd.errors import ExitCode
+from raftd.filesystem import RealFileSystem
 from tests.raftctl.cluster.conftest import FakeProbe, Started
 from tests.support import wait_until
 
@@ -386,10 +388,33 @@ def test_a_second_process_on_the_same_directory_is_refused(launcher: Launcher) -
     assert kept is not None
     launcher.directory.write(moved)
     launcher.directory.forget_process("n1")
-    with pytest.raises(StartFailed, match="exit code 3"):
+    with pytest.raises(CliError, match="cannot be seen"):
         launcher.start_nodes(["n1"], TIMEOUT_S)
     assert is_alive(kept.identity)
     launcher.directory.write_process("n1", kept.identity)
+
+
+def test_a_directory_is_not_deleted_while_a_process_holds_its_lock(launcher: Launcher) -> None:
+    up(launcher, size=2)
+    launcher.stop()
+    before = sorted(launcher.directory.path.rglob("*"))
+    with open(launcher.directory.data("n2") / "lock") as lock:
+        fcntl.flock(lock, fcntl.LOCK_SH)  # as `raftd recover` does
+        for delete in (launcher.down, lambda: joining.forget(launcher, "n2")):
+            with pytest.raises(CliError, match="n2 cannot be seen"):
+                delete()
+            assert sorted(launcher.directory.path.rglob("*")) == before
+    assert launcher.down()
+
+
+def test_a_look_at_the_lock_does_not_make_a_starting_node_fail(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    (tmp_path / "lock").touch()
+    with ExitStack() as looking:
+        assert looking.enter_context(trying(tmp_path / "lock", fcntl.LOCK_SH))
+        monkeypatch.setattr("time.sleep", lambda _: looking.close())
+        RealFileSystem().lock(str(tmp_path / "lock")).release()
 
 
 def test_a_recycled_pid_is_never_killed(launcher: Launcher, started: Started) -> None:
@@ -568,7 +593,7 @@ def test_a_copy_of_a_cluster_does_not_control_the_original(launcher: Launcher, s
 def test_an_interrupted_deletion_can_be_finished(launcher: Launcher, monkeypatch: pytest.MonkeyPatch) -> None:
     up(launcher)
 
-    def interrupted(path: Path) -> tuple[Path, ...]:
+    def interrupted(path: Path, _: object) -> tuple[Path, ...]:
         shutil.rmtree(path / "n1")
         raise KeyboardInterrupt
 
