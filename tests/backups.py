@@ -11,6 +11,8 @@ from raftd.blobs.ref import ref_of
 from raftd.blobs.small import SmallBlobs
 from raftd.node.backup import Backups, ClusterBlobs
 from raftd.scheduler.commands import RecordBlob
+from raftd.scheduler.machine import StateMachine
+from raftd.scheduler.state import State
 from tests.blobs.fakes import FakeDirectory, FakeNetwork
 from tests.scheduler.world import World
 
@@ -42,6 +44,8 @@ class Source:
         )
 
     async def _refresh(self) -> None:
+        if self.late:  # the node may get a snapshot, which replaces the object with the state
+            self.world.machine = StateMachine(State.thaw(self.world.state.freeze()))
         for command in self.late:
             self.world.do(command)
 

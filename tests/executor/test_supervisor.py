@@ -21,8 +21,8 @@ import pytest
 
 from raftd.errors import IncarnationLost, StorageError
 from raftd.executor import supervisor, supervisor_client
-from raftd.executor.kernel import children, descendants, process_table, send_signal
-from raftd.executor.supervisor import FDS_COUNT, RECORD_BYTES, Cause, decode
+from raftd.executor.kernel import boottime_ms, children, descendants, process_table, send_signal
+from raftd.executor.supervisor import FDS_COUNT, RECORD_BYTES, Cause, Op, Record, decode
 from raftd.scheduler.attach import AttemptLease
 from raftd.scheduler.model import AttemptOutcome
 from tests.executor.conftest import Family
@@ -396,6 +396,27 @@ def test_process_that_does_not_die_blocks_only_its_own_slot(
         processes.immortal.clear()
         look_until(lambda: not one._slots, "the first process to be forgotten")
         assert decode(ours.recv(RECORD_BYTES)).serial == first.serial
+
+
+def test_a_slot_that_has_outlived_a_lease_is_protected_by_the_next_one(tmp_path: Path) -> None:
+    ours, theirs = socket.socketpair()
+    with ours, theirs:
+        one = supervisor.Supervisor(theirs, str(tmp_path), 1, 1, 0)
+        slot = supervisor.SlotProcess(0, 1, 10)
+        one._slots = [slot]
+        past_ms, future_ms = 1, boottime_ms() + 3_600_000
+
+        def dies_after(op: Op, until_ms: int) -> bool:
+            one._handle(Record(op, slot.index, slot.serial, value=until_ms))
+            one._check_lease()
+            return slot.dying
+
+        assert not dies_after(Op.SLOT_LEASE, future_ms)
+        assert not dies_after(Op.LEASE, past_ms)
+        assert not dies_after(Op.LEASE, future_ms)
+        # The long attempt has ended, and the slot gets another one.
+        assert not dies_after(Op.SLOT_LEASE, 0)
+        assert dies_after(Op.LEASE, past_ms)
 
 
 def test_unknown_orphan_belongs_to_all_slots_that_may_have_died() -> None:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from tests.mutants import blobs, disk, elections, host, members, orders, replication, scheduling
+from tests.mutants import blobs, clients, disk, elections, host, members, orders, replication, scheduling
 
 MUTANTS = (
     *elections.MUTANTS,
@@ -13,4 +13,5 @@ MUTANTS = (
     *host.MUTANTS,
     *scheduling.MUTANTS,
     *orders.MUTANTS,
+    *clients.MUTANTS,
 )

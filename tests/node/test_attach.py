@@ -297,7 +297,6 @@ def test_a_node_that_comes_back_keeps_its_long_attempt() -> None:
             executor.beat(2)
             await eventually(lambda: 2 in executor.renewals, 10, "a renewal")
             assert executor.leases == (AttemptLease(long.token, 60_000),)
-            await executor.detach()
 
             def is_unreachable() -> bool:
                 return leader.state.nodes["w1"].health is Health.UNREACHABLE
@@ -308,6 +307,12 @@ def test_a_node_that_comes_back_keeps_its_long_attempt() -> None:
             left_ms = leader.leadership.attempt_left_ms(leader.state.tasks[long_id].attempts[-1])
             assert left_ms is not None
             assert left_ms > 30_000
+
+            # With a renewal on its old stream, the node would go on with the short attempt, which can start elsewhere.
+            executor.beat(3)
+            await eventually(lambda: executor.error, 10, "the end of the stream")
+            assert isinstance(executor.error, Unavailable)
+            assert 3 not in executor.renewals
 
             # A new leader does not know when the lease began, and waits for its whole length.
             leader.leadership.begin(leader.node.status().term)

@@ -161,6 +161,20 @@ def test_a_full_queue_gets_only_as_many_calls_as_it_had_room_for() -> None:
     assert world.take_sent() == [[calls[10].request_id, calls[11].request_id]]
 
 
+def test_a_refused_call_keeps_its_request_id() -> None:
+    # The leader may have accepted the first copy, whose answer was lost. With a new id, the function would run twice.
+    world = World()
+    world.call()
+    world.connect()
+    [[first]] = world.take_sent()
+    world.core.on_disconnected()
+    world.connect()
+    world.receive(pb.RunResponse(replies=[refused(first, "overloaded")]))
+    world.now_s += FIRST_PAUSE_S
+    world.send()
+    assert world.take_sent() == [[first], [first]]
+
+
 def test_a_cancelled_call_is_not_sent_or_its_task_is_cancelled() -> None:
     world = World(max_in_flight=2)
     calls = [world.call() for _ in range(3)]

@@ -1,0 +1,57 @@
+"""Mutants of what clients rely on: a task runs once, its result is its own, and a backup has all that was accepted."""
+
+from __future__ import annotations
+
+from tests.mutants.mutant import TESTS, Edit, Mutant
+
+SESSIONS = "raftd/node/sessions.py"
+
+MUTANTS = (
+    Mutant(
+        "keep the stream of an unreachable node",
+        "an unreachable node compares its attempts with the record before it gets a lease",
+        (Edit(SESSIONS, "elif effect.change is NodeChange.UNREACHABLE:", "elif False:"),),
+        checks=(TESTS,),
+        tests=("tests/node/test_attach.py",),
+    ),
+    Mutant(
+        "accept the end of an attempt from any node",
+        "only the node of an attempt reports its end",
+        (Edit(SESSIONS, "one.token == end.token and one.node == name", "one.token == end.token"),),
+        checks=(TESTS,),
+        tests=("tests/node/test_sessions.py",),
+    ),
+    Mutant(
+        "give a refused call a new request id",
+        "a call has one request id, however often it is sent",
+        (
+            Edit(
+                "raftctl/client/call_core.py",
+                "            return call\n",
+                '            self._sent.pop(call.request_id).request_id = ""\n            return call\n',
+            ),
+        ),
+        checks=(TESTS,),
+        tests=("tests/raftctl/client/test_call_core.py",),
+    ),
+    Mutant(
+        "ignore a renewal for slots that have outlived a lease",
+        "while the node has a lease, the supervisor kills no slot because of an earlier one",
+        (Edit("raftd/executor/supervisor.py", "slot.outlived = False", "pass"),),
+        checks=(TESTS,),
+        tests=("tests/executor/test_supervisor.py",),
+    ),
+    Mutant(
+        "take the state for a backup before it is up to date",
+        "a backup contains everything that was acknowledged before it began",
+        (
+            Edit(
+                "raftd/node/backup.py",
+                "await self._refresh()\n        state = self._state()\n",
+                "state = self._state()\n        await self._refresh()\n",
+            ),
+        ),
+        checks=(TESTS,),
+        tests=("tests/node/test_backup.py",),
+    ),
+)
