@@ -4,7 +4,7 @@
 
     about.json          what is in the backup (``About``)
     state/N             the tasks, jobs and settings: a snapshot (``raftd.codec.snapshot``), cut into parts
-    surroundings/NAME   on a local cluster, the environments of submitters (``raftd.tasks.surroundings``)
+    surroundings/NAME   on a local cluster, the environments of tasks that have not ended (``raftd.tasks.surroundings``)
     blobs/DIGEST        the inputs and results of tasks
     missing             the digests of the blobs that no node could send, one on each line
     sha256              the SHA-256 of all bytes before this member, in hex
@@ -20,13 +20,13 @@ import json
 import os
 import secrets
 import tarfile
-from collections.abc import Iterator
-from contextlib import contextmanager
+from collections.abc import Generator, Iterator
+from contextlib import closing, contextmanager, suppress
 from dataclasses import asdict, dataclass
 from pathlib import Path
 from typing import BinaryIO
 
-from raftd.errors import ConfigError, StorageError, UnknownFormat
+from raftd.errors import ConfigError, Rejected, StorageError, UnknownFormat
 
 FORMAT = 1
 
@@ -181,7 +181,7 @@ class _Reader:
         return data
 
 
-def read_backup(path: Path) -> Iterator[Part]:
+def read_backup(path: Path) -> Generator[Part, None, None]:
     """Yield the members of a backup, without the checksum.
 
     The backup is intact only if the iteration ends without an error. So do not use anything from it before that.
@@ -236,6 +236,23 @@ def check_backup(path: Path) -> Checked:
     return Checked(about, size_bytes, blob_count, missing_count, environment_count, checksum_of(path))
 
 
+def check_replaceable(path: Path, cluster_id: str, try_: str) -> None:
+    """Raise ``Rejected`` with this advice if the path exists, unless it is a backup of this cluster.
+
+    Args:
+        cluster_id: 16 hex digits.
+    """
+    if not os.path.lexists(path):
+        return
+    what = "is not a backup"
+    if path.is_file():  # reading a pipe would block
+        with suppress(StorageError, UnknownFormat), closing(read_backup(path)) as parts:
+            if decode_about(path, next(parts)).cluster_id == cluster_id:
+                return
+            what = "is a backup of another cluster"
+    raise Rejected(f"{path} exists already, and {what}", try_=try_)
+
+
 @contextmanager
 def create_backup(path: Path) -> Iterator[BinaryIO]:
     """Open a new file that gets this name at the end of the ``with`` block. After an error it is deleted.
@@ -244,8 +261,8 @@ def create_backup(path: Path) -> Iterator[BinaryIO]:
 
     Raises ``OSError``.
     """
-    if path.is_dir():  # otherwise, only the rename at the end would fail
-        raise IsADirectoryError(errno.EISDIR, os.strerror(errno.EISDIR), str(path))
+    if path.exists() and not path.is_file():  # the rename at the end would fail, or would replace /dev/null
+        raise OSError(errno.EISDIR if path.is_dir() else errno.EINVAL, "not a regular file", str(path))
     partial = path.with_name(f".{path.name}.{secrets.token_hex(4)}.part")
     try:
         with open(partial, "xb", opener=lambda name, flags: os.open(name, flags, 0o600)) as file:

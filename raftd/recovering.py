@@ -14,7 +14,7 @@ from datetime import UTC, datetime
 from pathlib import Path
 from typing import Any
 
-from raftd.backup_file import Checked, complete, create_backup
+from raftd.backup_file import Checked, check_replaceable, complete, create_backup
 from raftd.blobs.disk import open_left
 from raftd.blobs.local import Frames
 from raftd.blobs.packs import Packs
@@ -331,6 +331,7 @@ async def _write(
                 pass
             return None
         try:
+            check_replaceable(into, f"{state.cluster_id:016x}", "name another file with --into")
             with create_backup(into) as file:
                 async for piece in pieces:
                     file.write(piece)

@@ -18,7 +18,7 @@ from raftd.backup_file import (
 )
 from raftd.errors import StorageError, UnknownFormat
 
-ABOUT = About("c1", 1, 19, 1_800_000_000_000, "0.1.0", 4, 3, 2, 1, 0)
+ABOUT = About("00000000000000c1", 1, 19, 1_800_000_000_000, "0.1.0", 4, 3, 2, 1, 0)
 
 
 def content(*members: bytes) -> bytes:

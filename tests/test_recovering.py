@@ -18,7 +18,7 @@ from raftd.blobs.packs import SMALL_BYTES, Packs
 from raftd.blobs.ref import ref_of
 from raftd.codec.log import decode_batch, decode_genesis, encode_batch
 from raftd.codec.snapshot import encode_snapshot
-from raftd.errors import ConfigError, StorageError, WrongIdentity
+from raftd.errors import ConfigError, Rejected, StorageError, WrongIdentity
 from raftd.filesystem import DamagedFileSystem, RealFileSystem, RealReadableFile
 from raftd.raft.types import Configuration, Entry, EntryType, HardState
 from raftd.recovering import Recovery, recover
@@ -138,6 +138,13 @@ def test_one_disk_of_three_is_enough(cluster: Cluster) -> None:
     assert (backup, backup.blob_count, backup.missing_count) == (found.backup, 2, 0)
     assert f"All entries up to {last} are here" in found.text()
     assert "Never start n2, n3 again" in found.text()
+
+
+def test_another_file_is_not_replaced(cluster: Cluster) -> None:
+    (cluster.path / "a.backup").write_text("my thesis")
+    with pytest.raises(Rejected, match="is not a backup"):
+        cluster.recover(1)
+    assert (cluster.path / "a.backup").read_text() == "my thesis"
 
 
 def test_a_dry_run_finds_the_same_and_writes_nothing(cluster: Cluster) -> None:

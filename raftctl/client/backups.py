@@ -10,6 +10,8 @@ from grpc import aio
 
 from raftctl.client import diagnosis, errors, survey
 from raftctl.client.channel import Router, more_useful
+from raftctl.client.nodes import NodeInfo
+from raftctl.errors import naming_file
 from raftd.pb import admin_pb2 as admin
 
 if TYPE_CHECKING:
@@ -19,31 +21,41 @@ SILENCE_S = 60.0
 """How long a node may send nothing. It sends an empty piece every few seconds while it prepares the next one."""
 
 
-async def write_backup(router: Router, path: Path, request: admin.BackupRequest, silence_s: float) -> Checked:
+async def write_backup(
+    router: Router, path: Path, request: admin.BackupRequest, silence_s: float, *, force: bool
+) -> Checked:
     """Write a backup to a file, which appears only when it is complete, checked and durable.
 
     Args:
-        path: the file; an existing one is replaced.
+        path: the file.
         silence_s: try another node if one sends nothing for this many seconds.
+        force: whether to replace a file that is not a backup of this cluster.
 
     Raises:
+        Rejected: the file exists, and may not be replaced.
         BlobNotFound: no node can send some of the inputs or results.
         Unavailable: no node has sent the whole backup.
         OSError: the file cannot be written.
     """
     # Not at the top: it is slow to import, and every client imports this module.
-    from raftd.backup_file import complete, create_backup
+    from raftd.backup_file import check_replaceable, complete, create_backup
 
-    with create_backup(path) as file:
-        await _receive(router, file, request, silence_s)
-        return await asyncio.to_thread(complete, file)
-
-
-async def _receive(router: Router, file: BinaryIO, request: admin.BackupRequest, silence_s: float) -> None:
     infos, _ = await survey.node_infos(router, survey.NODE_ANSWERS_S)
     members = [info for info in infos.values() if info.role != "worker"]
     if not members:
         raise diagnosis.no_node_answers(router)
+    if not force:
+        check_replaceable(
+            path, members[0].cluster_id, "name another file, or add --force (in Python: force=True)"
+        )
+    with naming_file(path), create_backup(path) as file:
+        await _receive(router, members, file, request, silence_s)
+        return await asyncio.to_thread(complete, file)
+
+
+async def _receive(
+    router: Router, members: list[NodeInfo], file: BinaryIO, request: admin.BackupRequest, silence_s: float
+) -> None:
     failure: errors.RaftdError | None = None
     # The leader has the most to do, so ask it last.
     for info in sorted(members, key=lambda info: (info.role == "leader", info.name)):

@@ -16,6 +16,7 @@ if TYPE_CHECKING:
     from raftctl.client.calls import Calls
     from raftctl.client.channel import Router
     from raftctl.client.transfer import Transfers
+from raftctl.errors import naming_file
 
 
 class BlobStore:
@@ -65,9 +66,10 @@ class BlobStore:
         path = Path(path)
         partial = path.with_name(f".{path.name}.{os.urandom(4).hex()}.part")
         try:
-            with await asyncio.to_thread(partial.open, "x+b") as file:
-                await self._transfers.get(stat.blob.digest, file, self._timeout_s, stat.blob.size_bytes)
-            partial.replace(path)
+            with naming_file(path):
+                with await asyncio.to_thread(partial.open, "x+b") as file:
+                    await self._transfers.get(stat.blob.digest, file, self._timeout_s, stat.blob.size_bytes)
+                partial.replace(path)
         finally:
             partial.unlink(missing_ok=True)
         return stat.blob

@@ -105,27 +105,34 @@ class BlockingCalls(ABC):
         *,
         allow_missing: bool = False,
         without_results: bool = False,
+        force: bool = False,
         timeout_s: float = SILENCE_S,
     ) -> Checked:
         """Write everything that the cluster has accepted to a file, while it works. Return what is in the file.
 
         The file appears only when it is complete. Only its owner can read it, because it contains the environments of
-        tasks, and so maybe passwords.
+        tasks that have not ended, and so maybe passwords.
 
         Args:
-            path: the file; an existing one is replaced.
+            path: the file. An earlier backup of this cluster is replaced.
             allow_missing: whether to go on if no node can send some of the inputs and results.
             without_results: whether to leave out the results and files that ended tasks have returned, except those
                 that other tasks still need.
+            force: whether to replace any other file, too.
             timeout_s: ask another node if one sends nothing for this many seconds.
 
         Raises:
+            Rejected: the file exists, and is not a backup of this cluster.
             BlobNotFound: no node can send some of the inputs or results.
             OSError: the file cannot be written.
         """
         return self._run(
             self._client.backup(
-                path, allow_missing=allow_missing, without_results=without_results, timeout_s=timeout_s
+                path,
+                allow_missing=allow_missing,
+                without_results=without_results,
+                force=force,
+                timeout_s=timeout_s,
             )
         )
 

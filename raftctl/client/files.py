@@ -139,7 +139,7 @@ def naming_task(task_id: str) -> Iterator[None]:
     except errors.NotInBackup:
         raise errors.NotInBackup(
             f"the result of {task_id} is not in the backup from which this cluster was made",
-            f"raftctl task retry {task_id}, or get it from the old cluster",
+            "submit the task again, or get the result from the old cluster",
         ) from None
 
 

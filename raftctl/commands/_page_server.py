@@ -10,7 +10,7 @@ import webbrowser
 from collections.abc import Callable
 from importlib.util import find_spec
 from pathlib import Path
-from tempfile import NamedTemporaryFile
+from tempfile import NamedTemporaryFile, gettempdir
 from typing import TYPE_CHECKING, Annotated
 
 import typer
@@ -18,7 +18,7 @@ import typer
 from raftctl import output
 from raftctl.commands._running import task_group
 from raftctl.context import Invocation
-from raftctl.errors import CliError
+from raftctl.errors import CliError, naming_file
 
 if TYPE_CHECKING:
     from raftctl.dashboard.access import Access
@@ -97,7 +97,10 @@ async def _open(address: str, is_used: asyncio.Event) -> None:
     # Browsers that are installed as snaps cannot read hidden directories, and have a /tmp of their own.
     home = Path.home()
     directory = home if os.access(home, os.W_OK) else None
-    with NamedTemporaryFile("w", encoding="ascii", prefix="raftctl-", suffix=".html", dir=directory) as file:
+    with (
+        naming_file(Path(directory or gettempdir())),
+        NamedTemporaryFile("w", encoding="ascii", prefix="raftctl-", suffix=".html", dir=directory) as file,
+    ):
         file.write(f'<!doctype html><meta http-equiv="refresh" content="0; url={address}">')
         file.flush()
         await asyncio.to_thread(webbrowser.open, Path(file.name).as_uri())

@@ -25,7 +25,9 @@ app = typer.Typer(add_completion=False)
 @app.command()
 def backup(
     ctx: typer.Context,
-    file: Annotated[Path, typer.Argument(metavar="FILE", help="The file; an existing backup is replaced.")],
+    file: Annotated[
+        Path, typer.Argument(metavar="FILE", help="The file; a backup of this cluster is replaced.")
+    ],
     check: Annotated[
         bool, typer.Option("--check", help="Read FILE, and say whether it is intact and what is in it.")
     ] = False,
@@ -40,11 +42,12 @@ def backup(
             help="Leave out results over 4 KiB and files that tasks have returned, unless other tasks need them.",
         ),
     ] = False,
+    force: Annotated[bool, typer.Option("--force", help="Replace any other file, too.")] = False,
 ) -> None:
     """Write everything that the cluster has accepted to a file, while it works.
 
     The file appears only when it is complete. It contains no keys or tokens of the cluster. But it contains the
-    environment variables of tasks, because waiting tasks need them. So passwords in them can be read from the file.
+    environment variables of tasks that have not ended. So passwords in them can be read from the file.
 
     `raftctl cluster up NAME --from FILE` makes a new cluster from it.
 
@@ -61,11 +64,15 @@ def backup(
 
         _print(asked, file, check_backup(file))
     else:
-        made = run(_make(asked, file, allow_missing=allow_missing, without_results=without_results))
+        made = run(
+            _make(asked, file, allow_missing=allow_missing, without_results=without_results, force=force)
+        )
         _print(asked, file, made)
 
 
-async def _make(asked: Invocation, file: Path, *, allow_missing: bool, without_results: bool) -> Checked:
+async def _make(
+    asked: Invocation, file: Path, *, allow_missing: bool, without_results: bool, force: bool
+) -> Checked:
     from raftctl.client.backups import SILENCE_S
     from raftctl.connecting import connect
 
@@ -74,6 +81,7 @@ async def _make(asked: Invocation, file: Path, *, allow_missing: bool, without_r
             file,
             allow_missing=allow_missing,
             without_results=without_results,
+            force=force,
             timeout_s=asked.timeout_s(SILENCE_S),
         )
 

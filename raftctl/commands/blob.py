@@ -6,7 +6,7 @@ import shutil
 import sys
 from collections.abc import Awaitable, Callable
 from pathlib import Path
-from tempfile import NamedTemporaryFile
+from tempfile import NamedTemporaryFile, gettempdir
 from typing import TYPE_CHECKING, Annotated, TypeVar
 
 import typer
@@ -15,6 +15,7 @@ from raftctl import output
 from raftctl.commands._running import run
 from raftctl.context import Invocation, invocation
 from raftctl.endpoints import count_of
+from raftctl.errors import CliError, naming_file
 from raftctl.output import printable
 from raftctl.reading import pieces
 from raftd.errors import ExitCode
@@ -64,7 +65,7 @@ def put(
     asked = invocation(ctx)
     if file == Path("-"):
         # Copy all of the input to a file first: the digest must be sent before the first byte.
-        with NamedTemporaryFile(prefix="raftctl-") as kept:
+        with naming_file(Path(gettempdir())), NamedTemporaryFile(prefix="raftctl-") as kept:
             kept.writelines(pieces(sys.stdin.buffer))
             kept.flush()
             ref = _ask(asked, lambda client: client.blob_put_file(kept.name, name=name, replicas=replicas))
@@ -101,6 +102,8 @@ def get(
     target = to or Path(blob.rpartition("/")[2])
     if target.is_dir():
         target /= blob.rpartition("/")[2]
+    if target != to and target.exists():  # the user has not named this file
+        raise CliError(f"{target} exists already", f"to replace it: --to {target}", ExitCode.REJECTED)
     ref = _ask(asked, lambda client: client.blob_get_file(blob, target))
     output.say(asked, f"{printable(str(target))}: {ref.size_bytes} bytes")
 

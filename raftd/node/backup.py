@@ -31,6 +31,7 @@ from raftd.node.environments import surroundings_in
 from raftd.scheduler import queries
 from raftd.scheduler.indexes import results_of
 from raftd.scheduler.model import BlobRecord
+from raftd.scheduler.restoring import without_ended_environments
 from raftd.scheduler.state import FrozenState, State
 from raftd.scheduler.tables import as_task
 
@@ -141,6 +142,8 @@ class Backups:
     ) -> AsyncGenerator[bytes, None]:
         """Yield a backup that contains everything that was acknowledged before this call.
 
+        Environments can contain passwords, so it has only those of tasks that have not ended.
+
         Args:
             allow_missing: whether to go on if no node can send an input or a result.
             without_results: whether to leave out the blobs that ended tasks have returned, except those that other
@@ -156,9 +159,10 @@ class Backups:
         about, frozen = _about(state, without_results=without_results), _without_tokens(state.freeze())
         if without_results:
             frozen = await _without_results(state, frozen)
+        frozen, environments = await asyncio.to_thread(without_ended_environments, frozen)
         hashed = hashlib.sha256()
         held = bytearray()
-        async with aclosing(self._members(about, frozen, allow_missing)) as members:
+        async with aclosing(self._members(about, frozen, environments, allow_missing)) as members:
             async for piece in members:
                 held += piece
                 if len(held) >= backup_file.PIECE_BYTES:
@@ -169,7 +173,7 @@ class Backups:
         yield bytes(held) + backup_file.encode_end(hashed.hexdigest())
 
     async def _members(
-        self, about: About, frozen: FrozenState, allow_missing: bool
+        self, about: About, frozen: FrozenState, environments: set[str], allow_missing: bool
     ) -> AsyncGenerator[bytes, None]:
         yield backup_file.encode_about(about)
         async with aclosing(_parts(encode_snapshot(frozen))) as parts:
@@ -177,11 +181,11 @@ class Backups:
             async for part in parts:
                 yield backup_file.encode_member(f"{backup_file.STATE}/{number:08}", part)
                 number += 1
-        for path in await asyncio.to_thread(surroundings_in, self._surroundings):
+        for path in surroundings_in(self._surroundings, environments):
             try:
                 data = await asyncio.to_thread(path.read_bytes)
             except FileNotFoundError:
-                continue  # no task needs it, so the leader has just deleted it (``EnvironmentCleanup``)
+                continue  # its tasks have ended, and the leader has just deleted it (``EnvironmentCleanup``)
             yield backup_file.encode_member(f"{backup_file.SURROUNDINGS}/{path.name}", data)
         missing: list[str] = []
         async with aclosing(self._blobs(frozen, missing)) as blobs:

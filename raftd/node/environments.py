@@ -10,7 +10,7 @@ import asyncio
 import logging
 import re
 import time
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Iterable
 from contextlib import suppress
 from itertools import islice
 from pathlib import Path
@@ -117,11 +117,10 @@ def surroundings_of(data_dir: Path) -> Path:
     return data_dir.absolute().parent.parent / "surroundings"
 
 
-def surroundings_in(directory: Path) -> list[Path]:
-    """Return the files in this directory that were completely written. Raises ``OSError``."""
-    if not directory.is_dir():
-        return []
-    return [path for path in directory.iterdir() if _NAME.fullmatch(path.name) and path.name[0] != "."]
+def surroundings_in(directory: Path, paths: Iterable[str]) -> list[Path]:
+    """Return the files in this directory for these paths from the records of tasks. The cluster may have been moved."""
+    names = {path.rpartition("/")[2] for path in paths}
+    return [directory / name for name in sorted(names) if _NAME.fullmatch(name)]
 
 
 def _is_old(path: Path) -> bool:

@@ -40,6 +40,9 @@ The node decides whether this shell replaces ``sh``, because only the node knows
 0.2 ignore the variable.
 """
 
+NOT_IN_BACKUP = "not-in-backup"
+"""The value of ``SURROUNDINGS_VARIABLE`` in an ended task whose environment was left out of a backup."""
+
 _OWN = "//"
 
 # These patterns are compiled at their first use, because every command of raftctl imports this module.

@@ -1,4 +1,4 @@
-"""Turn the state in a backup into the first state of a new cluster.
+"""Turn the state in a backup into the first state of a new cluster, and keep old passwords out of backups.
 
 The old cluster may still run somewhere, and tasks may have ended since the backup was made. So the new cluster accepts
 no old node and no old attempt, and starts nothing until an operator says so.
@@ -7,13 +7,13 @@ no old node and no old attempt, and starts nothing until an operator says so.
 from __future__ import annotations
 
 import dataclasses
-from collections.abc import Collection
+from collections.abc import Callable, Collection
 
 from msgspec.structs import replace
 
 from raftd.formats import FORMAT
 from raftd.scheduler.commands import NodeLost
-from raftd.scheduler.files import SURROUNDINGS, SURROUNDINGS_VARIABLE
+from raftd.scheduler.files import NOT_IN_BACKUP, SURROUNDINGS, SURROUNDINGS_VARIABLE, split_surroundings
 from raftd.scheduler.members import Genesis
 from raftd.scheduler.membership import add_founding_members
 from raftd.scheduler.model import Node, StopReason, Task, TaskSpec
@@ -76,34 +76,72 @@ def move_surroundings(state: State, directory: str) -> FrozenState:
     Args:
         directory: the directory with these files on the new cluster.
     """
-    frozen = state.freeze()
+    return _with_specs(state.freeze(), lambda spec: _moved(spec, directory))
+
+
+def without_ended_environments(frozen: FrozenState) -> tuple[FrozenState, set[str]]:
+    """Remove the environments that only ended tasks have: their keys, paths and values, and the records of their blobs.
+
+    Returns:
+        The state, and the paths or keys of the environments that are left.
+    """
+    tasks = (as_task(record) for chunk in frozen.tasks for record in chunk.values())
+    unfinished_jobs = {job.id for chunk in frozen.jobs for job in chunk.values() if not job.finished_at_ms}
+    needed = {_environment_of(task.spec) for task in tasks if not task.state.terminal}
+    needed |= {_environment_of(array.spec) for array in frozen.arrays if array.job_id in unfinished_jobs}
+    digests: set[str | None] = set()
+
+    def without_environment(spec: TaskSpec) -> TaskSpec:
+        if not spec.env or _environment_of(spec) in needed:
+            return spec
+        files = dict(spec.files)
+        digests.add(files.pop(SURROUNDINGS, None))
+        env = dict.fromkeys(dict(spec.env), "") | {SURROUNDINGS_VARIABLE: NOT_IN_BACKUP}
+        return replace(spec, env=tuple(sorted(env.items())), files=tuple(files.items()))
+
+    changed = _with_specs(frozen, without_environment)
+    blobs = tuple(
+        {key: one for key, one in chunk.items() if one.ref.digest not in digests} for chunk in frozen.blobs
+    )
+    return dataclasses.replace(changed, blobs=blobs), needed
+
+
+def _environment_of(spec: TaskSpec) -> str:
+    """Return a text that is equal for tasks with the same environment: its path or key, or else its values."""
+    # Clients other than the SDK may put the values into the record.
+    return split_surroundings(dict(spec.env).get(SURROUNDINGS_VARIABLE, ""))[0] or repr(spec.env)
+
+
+def _with_specs(frozen: FrozenState, change: Callable[[TaskSpec], TaskSpec]) -> FrozenState:
+    """Return the state with changed specs of all tasks and arrays."""
     specs: dict[int, tuple[TaskSpec, TaskSpec]] = {}
 
-    def moved(spec: TaskSpec) -> TaskSpec:
+    def shared(spec: TaskSpec) -> TaskSpec:
         # Tasks of an array share one spec, and must also share the new one. The old spec stays in `specs`, because
         # Python may give the `id` of a deleted object to another one.
         if id(spec) not in specs:
-            specs[id(spec)] = spec, _moved(spec, directory)
+            specs[id(spec)] = spec, change(spec)
         return specs[id(spec)][1]
 
-    def moved_task(record: Task | PackedTask) -> Task | PackedTask:
+    def changed_task(record: Task | PackedTask) -> Task | PackedTask:
         if isinstance(record, SharingTask):
-            return SharingTask(moved(record.spec), record.request_id, record.data)
-        if isinstance(record, bytes) and SURROUNDINGS_VARIABLE.encode() not in record:
-            return record
+            return SharingTask(shared(record.spec), record.request_id, record.data)
         task = as_task(record)
-        return pack(replace(task, spec=_moved(task.spec, directory)))
+        spec = change(task.spec)
+        return record if spec == task.spec else pack(replace(task, spec=spec))
 
     return dataclasses.replace(
         frozen,
-        tasks=tuple({key: moved_task(record) for key, record in chunk.items()} for chunk in frozen.tasks),
-        arrays=tuple(replace(array, spec=moved(array.spec)) for array in frozen.arrays),
+        tasks=tuple({key: changed_task(record) for key, record in chunk.items()} for chunk in frozen.tasks),
+        arrays=tuple(replace(array, spec=shared(array.spec)) for array in frozen.arrays),
     )
 
 
 def _moved(spec: TaskSpec, directory: str) -> TaskSpec:
     if any(name == SURROUNDINGS for name, _ in spec.files):
         return spec  # the environment is a blob, and the variable contains its key
+    if (SURROUNDINGS_VARIABLE, NOT_IN_BACKUP) in spec.env:
+        return spec
     env = tuple(
         (name, f"{directory}/{value.rpartition('/')[2]}" if name == SURROUNDINGS_VARIABLE else value)
         for name, value in spec.env

@@ -21,6 +21,7 @@ from raftd.scheduler.dependencies import (
     refuse_edges,
     resolve_dependencies,
 )
+from raftd.scheduler.files import NOT_IN_BACKUP, SURROUNDINGS_VARIABLE
 from raftd.scheduler.limits import (
     refuse_array,
     refuse_dependencies,
@@ -492,8 +493,27 @@ def refuse_new(state: State, command: Submit | SubmitGraph | Retry) -> Refused |
     elif isinstance(command, SubmitGraph):
         checked = _check_graph(ctx, replace(command, tasks=tuple(map(with_edges, command.tasks))))
     else:
-        checked = _check_retry(ctx, command)
+        checked = _refuse_retry_before_log(ctx, command)
     return checked if isinstance(checked, Refused) else None
+
+
+def _refuse_retry_before_log(ctx: ApplyContext, command: Retry) -> Refused | None:
+    """Return why a retry is refused, also if the environment of its task was left out of a backup.
+
+    Only the leader checks this. It never changes for a task, and older versions would apply the command.
+    """
+    tasks = _check_retry(ctx, command)
+    if isinstance(tasks, Refused):
+        return tasks
+    spec = ctx.state.arrays[command.job_id or 0].spec if isinstance(tasks, ArraySpec) else tasks[0][0]
+    if (SURROUNDINGS_VARIABLE, NOT_IN_BACKUP) not in spec.env:
+        return None
+    what = f"t{command.task_id}" if command.job_id is None else f"j{command.job_id}"
+    return Refused(
+        "rejected",
+        f"{what} cannot run again: its environment is not in the backup from which this cluster was made",
+        "submit it again",
+    )
 
 
 def set_priority(ctx: ApplyContext, command: SetPriority) -> Reply:

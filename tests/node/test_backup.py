@@ -14,10 +14,14 @@ from raftd.blobs.ref import ref_of
 from raftd.codec.snapshot import decode_snapshot
 from raftd.errors import BlobNotFound, DiskFull
 from raftd.scheduler.commands import ForgetBlobs, NameBlob, RecordBlob
+from raftd.scheduler.files import SURROUNDINGS, SURROUNDINGS_VARIABLE
 from raftd.scheduler.model import ArraySpec, Invitation, TaskSpec
+from raftd.scheduler.restoring import move_surroundings
 from raftd.scheduler.state import State
+from raftd.scheduler.submission import refuse_new
+from raftd.tasks.surroundings import write_encoded
 from tests.backups import Source
-from tests.scheduler.world import submission
+from tests.scheduler.world import job_resubmission, resubmission, submission
 
 SMALL, LARGE = b"small", b"large" * SMALL_BYTES
 
@@ -136,5 +140,49 @@ def test_without_results_it_still_has_what_other_tasks_and_names_need(tmp_path: 
         assert (found.about.without_results, found.missing_count) == (True, 0)
         await source.write(path)
         assert blobs_in(path).keys() == {left_out, named, used, of_job}
+
+    asyncio.run(scenario())
+
+
+@pytest.mark.parametrize("form", ["file", "blob", "record"])
+def test_it_contains_only_the_environments_of_tasks_that_have_not_ended(tmp_path: Path, form: str) -> None:
+    async def scenario() -> None:
+        source, path = Source(tmp_path), tmp_path / "a.backup"
+        world = source.world
+
+        async def spec_with(secret: str) -> TaskSpec:
+            if form == "record":
+                return TaskSpec("noop", env=(("PASSWORD", secret),))
+            if form == "file":
+                file = write_encoded(secret.encode(), source.surroundings)
+                return TaskSpec("noop", env=((SURROUNDINGS_VARIABLE, f"{file}:1"),))
+            files = ((SURROUNDINGS, await source.store(secret.encode(), ("n1",))),)
+            return TaskSpec("noop", env=((SURROUNDINGS_VARIABLE, f"key-of-{secret}"),), files=files)
+
+        write_encoded(b"old-purged", source.surroundings)
+        ended = world.accept(submission("ended", await spec_with("old-task"))).first_task_id
+        sharing = world.accept(submission("sharing", await spec_with("needed"))).first_task_id
+        world.accept(submission("waiting", await spec_with("needed")))
+        world.cancel(ended)
+        world.cancel(sharing)
+        retries = [resubmission("again", ended)]
+        for size in (2, world.state.settings.max_array + 1):
+            job = world.accept(submission(f"of {size}", await spec_with("old-array"), ArraySpec(0, size)))
+            assert job.job_id is not None
+            world.cancel_job(job.job_id)
+            retries.append(job_resubmission("again", job.job_id))
+
+        await source.write(path)
+        assert b"old-" not in path.read_bytes()
+        assert b"needed" in path.read_bytes()
+        found = check_backup(path)
+        assert (found.environment_count, found.blob_count) == (form == "file", form == "blob")
+        restored = State.thaw(move_surroundings(state_in(path), "/new"))
+        assert refuse_new(restored, resubmission("again", sharing)) is None
+        for retry in retries:
+            assert refuse_new(world.state, retry) is None
+            refusal = refuse_new(restored, retry)
+            assert refusal is not None
+            assert refusal.try_ == "submit it again"
 
     asyncio.run(scenario())

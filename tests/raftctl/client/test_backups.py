@@ -2,23 +2,26 @@
 
 from __future__ import annotations
 
+import os
+import resource
+from dataclasses import replace
 from pathlib import Path
 
 import pytest
 
 from raftctl.client import errors
 from raftctl.client.async_client import AsyncClient
-from raftd.backup_file import complete, create_backup
+from raftd.backup_file import complete, create_backup, encode_about
 from raftd.errors import StorageError
 from tests.kills import in_new_process, kill_before_each_change
 from tests.raftctl.conftest import with_client
 from tests.raftctl.fake_server import Failure, FakeCluster
-from tests.test_backup_file import WHOLE
+from tests.test_backup_file import ABOUT, WHOLE, content
 
 
-def make(cluster: FakeCluster, path: Path) -> None:
+def make(cluster: FakeCluster, path: Path, *, force: bool = False) -> None:
     async def use(client: AsyncClient) -> None:
-        await client.backup(path)
+        await client.backup(path, force=force)
 
     with_client(cluster, use)
 
@@ -53,9 +56,55 @@ def test_an_earlier_backup_stays_if_the_new_one_is_not_complete(
             node.always["Backup"] = Failure("unavailable")
     (tmp_path / "a.backup").write_bytes(b"earlier")
     with pytest.raises(StorageError if damaged else errors.Unavailable):
-        make(cluster, tmp_path / "a.backup")
+        make(cluster, tmp_path / "a.backup", force=True)
     assert [path.name for path in tmp_path.iterdir()] == ["a.backup"]
     assert (tmp_path / "a.backup").read_bytes() == b"earlier"
+
+
+@pytest.mark.parametrize(
+    "before",
+    [b"", b"my thesis\n" * 100, content(encode_about(replace(ABOUT, cluster_id="00000000000000c2")))],
+    ids=["empty", "text", "another cluster"],
+)
+def test_without_force_only_a_backup_of_the_same_cluster_is_replaced(
+    cluster: FakeCluster, tmp_path: Path, before: bytes
+) -> None:
+    cluster.backup, path = WHOLE, tmp_path / "thesis.tex"
+    path.write_bytes(before)
+    with pytest.raises(errors.Rejected, match="exists already"):
+        make(cluster, path)
+    assert path.read_bytes() == before
+    make(cluster, path, force=True)
+    assert path.read_bytes() == WHOLE
+    path.write_bytes(content(encode_about(ABOUT)))
+    make(cluster, path)
+    assert path.read_bytes() == WHOLE
+
+
+def test_a_pipe_is_never_replaced(cluster: FakeCluster, tmp_path: Path) -> None:
+    os.mkfifo(tmp_path / "pipe")
+    for force in (False, True):
+        with pytest.raises((errors.Rejected, OSError)):
+            make(cluster, tmp_path / "pipe", force=force)
+    assert (tmp_path / "pipe").is_fifo()
+
+
+def test_a_failed_write_names_the_file(cluster: FakeCluster, tmp_path: Path) -> None:
+    cluster.backup, path = WHOLE, tmp_path / "file"
+
+    async def use(client: AsyncClient) -> None:
+        digest = (await client.blob_put(WHOLE)).digest
+        for write in (client.backup(path), client.blob_get_file(digest, path)):
+            limits = resource.getrlimit(resource.RLIMIT_FSIZE)
+            resource.setrlimit(resource.RLIMIT_FSIZE, (100, limits[1]))  # writes fail as on a full disk
+            try:
+                with pytest.raises(OSError, match="File too large") as failure:
+                    await write
+            finally:
+                resource.setrlimit(resource.RLIMIT_FSIZE, limits)
+            assert failure.value.filename == str(path)
+
+    with_client(cluster, use)
 
 
 def write_with_crashes(path: Path) -> None:
