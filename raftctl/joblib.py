@@ -14,6 +14,7 @@ from __future__ import annotations
 
 import concurrent.futures
 from collections.abc import Callable
+from multiprocessing import get_context
 from typing import Any
 
 import raftctl  # and not raftctl.sdk, which is slow to import: processes that run batches import this module too
@@ -49,7 +50,8 @@ class RaftBackend(ParallelBackendBase):  # type: ignore[misc]  # joblib has no t
     def configure(self, n_jobs: int = 1, parallel: Any = None, **hints: Any) -> int:
         """Prepare for a call of `Parallel`. Ignores the hints, which are for pools of processes on one machine."""
         self.parallel = parallel
-        self._executor = raftctl.RaftExecutor(**self.backend_kwargs)
+        # Like joblib's own backend, never import the main file because of `multiprocessing.set_start_method`.
+        self._executor = raftctl.RaftExecutor(**{"mp_context": get_context("fork"), **self.backend_kwargs})
         self._is_aborted = False
         return self.effective_n_jobs(n_jobs)
 

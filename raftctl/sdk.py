@@ -2,11 +2,15 @@
 
 from __future__ import annotations
 
-from typing import Any
+from collections.abc import Callable, Iterable
+from typing import TYPE_CHECKING, Any
 
 from raftctl import client
 from raftctl.client.calls import UNREACHABLE_TIMEOUT_S
 from raftctl.connecting import find_endpoints
+
+if TYPE_CHECKING:
+    from multiprocessing.context import BaseContext
 
 
 class AsyncClient(client.AsyncClient):
@@ -93,6 +97,9 @@ class RaftExecutor(client.RaftExecutor):
     def __init__(
         self,
         max_workers: int | None = None,
+        mp_context: BaseContext | None = None,
+        initializer: Callable[..., object] | None = None,
+        initargs: Iterable[Any] = (),
         *,
         cluster: str | None = None,
         address: str | None = None,
@@ -104,6 +111,11 @@ class RaftExecutor(client.RaftExecutor):
 
         Args:
             max_workers: how many calls may run at a time. By default, all slots of the cluster can be used.
+            mp_context: with the context "spawn" or "forkserver" of ``multiprocessing``, each interpreter imports the
+                main file, and finds functions and classes there by name.
+            initializer: a function that each interpreter calls before its first call. If it fails, the executor is
+                broken.
+            initargs: its arguments.
             cluster: the name of a local cluster; see `Client`.
             address: nodes to use instead of a local cluster; see `Client`.
             token: the secret that each call contains; see `Client`.
@@ -124,6 +136,9 @@ class RaftExecutor(client.RaftExecutor):
         super().__init__(
             find_endpoints(cluster, address, token),
             max_workers,
+            mp_context,
+            initializer,
+            initargs,
             unreachable_timeout_s=unreachable_timeout_s,
             **options,
         )

@@ -69,6 +69,7 @@ class Call(Struct, eq=False):
         arguments: futures whose results are arguments of the call. The call is sent when they have ended.
         request_id: the id of the submission; empty until it is sent.
         stored_bytes: how many bytes the cluster must store for this call, and for no earlier one.
+        kept: objects that must exist until the call has ended.
     """
 
     future: Future[Any]
@@ -79,6 +80,7 @@ class Call(Struct, eq=False):
     stage: Stage = Stage.WAITING
     request_id: str = ""
     stored_bytes: int = 0
+    kept: object = None
 
     def digests(self) -> Iterator[str]:
         """Yield the digests of all blobs that the task reads."""

@@ -125,7 +125,7 @@ class Caller:
             TypeError: `Submission` has no such field, or `call` itself sets this field, for example ``args``.
             InvalidRequest: there is no such directory, or an environment variable is invalid.
         """
-        names = {"cwd", "inherit_env", "env", "send_modules"}
+        names = {"cwd", "inherit_env", "env", "send_modules", "setup"}
         own: dict[str, Any] = {name: options.pop(name) for name in names & options.keys()}
         if PROJECT in options.get("files", {}):
             own["send_modules"] = False  # the task already gets all modules with the files of its project
@@ -147,14 +147,16 @@ class Caller:
             sent = self._find_surroundings()
             message = self._message(self._template.name or pickling.name_of(fn, args), sent)
             args, kwargs, awaited = futures.without_futures(args, kwargs)
-            pickled = pickle_call(fn, args, kwargs)
+            pickled = pickle_call(fn, args, kwargs, by_name=sent.by_name)
         except Exception as error:  # pickling runs code of the user's classes, which can raise anything
             future.set_exception(error)
             return Call(future, pb.Submission(), NO_CALL)
         if pickled.size_bytes > LARGE_BYTES and message.name not in self._warned:
             self._warned.add(message.name)
             log.warning(_LARGE_CALL, message.name, pickled.size_bytes / 1_000_000)
-        return Call(future, message, pickled, sent.blobs, awaited)
+        # A manager deletes an object with its last proxy, which may be among the arguments.
+        kept = (fn, args, kwargs) if "multiprocessing.managers" in sys.modules else None
+        return Call(future, message, pickled, sent.blobs, awaited, kept=kept)
 
     def _message(self, name: str, sent: SentSurroundings) -> pb.Submission:
         """Return the submission for a call with this name. Raises InvalidRequest if an option is not valid."""

@@ -5,6 +5,7 @@ from __future__ import annotations
 import atexit
 import concurrent.futures
 import contextlib
+import copy
 import itertools
 import logging
 import os
@@ -13,15 +14,20 @@ import threading
 import weakref
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from types import TracebackType
-from typing import Any, ParamSpec, TypeVar
+from typing import TYPE_CHECKING, Any, ParamSpec, TypeVar
 
 from raftctl.client.calls import MAX_IN_FLIGHT, UNREACHABLE_TIMEOUT_S
 from raftctl.client.errors import ClientClosed, ClusterLost, RaftdError
 from raftctl.client.futures import Future
+from raftctl.client.main_program import ExecutorSetup
 from raftctl.client.pickling import call_each
 from raftctl.client.sync_client import Client
 from raftctl.endpoints import Endpoints
 from raftctl.progress import CallProgress, shown
+from raftd.tasks.surroundings import SETUP_FAILED
+
+if TYPE_CHECKING:
+    from multiprocessing.context import BaseContext
 
 P = ParamSpec("P")
 T = TypeVar("T")
@@ -42,7 +48,8 @@ class RaftExecutor(concurrent.futures.Executor):
     It can replace ``ProcessPoolExecutor``, and works in the same way: functions, arguments and results are pickled, an
     exception has its remote traceback as its cause, a call that has started cannot be cancelled, and the interpreter
     waits for all calls before it exits. In addition, lambdas work, and if a node is lost, its calls run again on
-    another one. The executor breaks only if no node answers for `unreachable_timeout_s` seconds.
+    another one. The executor breaks only if no node answers for `unreachable_timeout_s` seconds, or if its
+    initializer fails.
 
     Ctrl-C cancels the calls that have not started, and does not wait for those that run: a warning says which command
     cancels them. If the process is killed, its calls continue, unless `cancel_on_disconnect` is set.
@@ -52,7 +59,11 @@ class RaftExecutor(concurrent.futures.Executor):
         self,
         endpoints: Endpoints,
         max_workers: int | None = None,
+        mp_context: BaseContext | None = None,
+        initializer: Callable[..., object] | None = None,
+        initargs: Iterable[Any] = (),
         *,
+        max_tasks_per_child: int | None = None,
         unreachable_timeout_s: float = UNREACHABLE_TIMEOUT_S,
         cancel_on_disconnect: bool = False,
         **options: Any,
@@ -62,6 +73,12 @@ class RaftExecutor(concurrent.futures.Executor):
         Args:
             endpoints: the addresses of the nodes.
             max_workers: how many calls may run at a time. By default, all slots of the cluster can be used.
+            mp_context: with the context "spawn" or "forkserver" of ``multiprocessing``, each interpreter imports the
+                main file, and finds functions and classes there by name.
+            initializer: a function that each interpreter calls before its first call. If it fails, the executor is
+                broken.
+            initargs: its arguments.
+            max_tasks_per_child: is not supported.
             unreachable_timeout_s: if no node answers for this many seconds, the executor is broken.
             cancel_on_disconnect: cancel all calls, also running ones, after Ctrl-C or if this process dies. The cluster
                 notices the death after a minute (the setting ``client_timeout_ms``).
@@ -70,11 +87,18 @@ class RaftExecutor(concurrent.futures.Executor):
                 `Client.upload_project`.
 
         Raises:
-            ValueError: `max_workers` is not positive.
-            TypeError: a submission has no such field.
+            ValueError: `max_workers` is not positive, or `max_tasks_per_child` is set.
+            TypeError: a submission has no such field, or `initializer` cannot be called.
         """
         if max_workers is not None and max_workers <= 0:
             raise ValueError("max_workers must be greater than 0")
+        if max_tasks_per_child is not None:
+            raise ValueError("max_tasks_per_child is not supported; try: leave it out")
+        if initializer is not None and not callable(initializer):
+            raise TypeError("initializer must be a callable")
+        imports_main = _imports_main(mp_context)
+        if imports_main or initializer is not None:
+            options["setup"] = ExecutorSetup(imports_main, initializer, initargs)
         if cancel_on_disconnect:
             options["client"] = os.urandom(8).hex()
         self._pool = _Pool(endpoints, max_workers or MAX_IN_FLIGHT, unreachable_timeout_s, options)
@@ -91,6 +115,7 @@ class RaftExecutor(concurrent.futures.Executor):
 
         Raises:
             ClusterLost: the executor is broken; also a ``concurrent.futures.BrokenExecutor``.
+            BrokenProcessPool: the initializer or the import of the main file has failed.
             RaftdError: this process is a fork of the one that created the executor.
             RuntimeError: the executor was shut down, or the interpreter is exiting.
         """
@@ -214,7 +239,7 @@ class _Pool:
         self._changed = threading.Condition()
         self._under_way: set[Future[Any]] = set()
         self._shut = False
-        self._broken: ClusterLost | None = None
+        self._broken: BaseException | None = None
         self._closing: threading.Thread | None = None
         self._interrupted = False
         self._client_id: str = options.get("client", "")
@@ -235,7 +260,7 @@ class _Pool:
         call = self.caller.prepare(fn, args, kwargs)
         with self._changed:
             if self._broken is not None:
-                raise ClusterLost(self._broken.message, self._broken.try_)
+                raise copy.copy(self._broken) from self._broken.__cause__
             if _ending.is_set():
                 raise RuntimeError("cannot schedule new futures after interpreter shutdown")
             if self._shut:
@@ -317,6 +342,9 @@ class _Pool:
     def _forget(self, future: concurrent.futures.Future[Any]) -> None:
         with self._changed:
             assert isinstance(future, Future)
+            error = None if future.cancelled() else future.exception()
+            if isinstance(error, concurrent.futures.BrokenExecutor) and str(error).startswith(SETUP_FAILED):
+                self._broken = error
             self._under_way.discard(future)
             self._changed.notify_all()
         self._close_if_done()
@@ -373,6 +401,16 @@ def wait_at_exit() -> None:
 
 
 atexit.register(wait_at_exit)
+
+
+def _imports_main(context: BaseContext | None) -> bool:
+    """Return whether the processes of a pool would import the main file, because the program has asked for that."""
+    if context is not None:
+        return context.get_start_method() != "fork"
+    # The program may have called `set_start_method`. The first method is the default of this platform.
+    module = sys.modules.get("multiprocessing")
+    chosen = module.get_start_method(allow_none=True) if module else None
+    return module is not None and chosen not in (None, "fork", module.get_all_start_methods()[0])
 
 
 def _chunks(size: int, iterables: Iterable[Iterable[Any]]) -> Iterator[tuple[tuple[Any, ...], ...]]:

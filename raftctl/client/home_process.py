@@ -8,7 +8,8 @@ from raftctl.client import errors
 from raftd.tasks import surroundings
 
 
-def _new_name() -> str:
+def new_name() -> str:
+    """Return a new name for a program; see `program_name`."""
     return f"{os.urandom(8).hex()}.{os.getpid()}"
 
 
@@ -35,7 +36,7 @@ class HomeProcess:
     the numbers is faster than calling ``os.getpid``.
     """
 
-    program_name = _new_name()
+    program_name = new_name()
     """See the function `program_name`."""
 
     def __init__(self) -> None:
@@ -46,7 +47,7 @@ class HomeProcess:
     def note_fork(cls) -> None:
         """Count a fork, and choose a new name. Python calls this in each new child process."""
         cls._fork_count += 1
-        cls.program_name = _new_name()
+        cls.program_name = new_name()
 
     @property
     def is_here(self) -> bool:

@@ -2,15 +2,28 @@
 
 from __future__ import annotations
 
+import logging
 import os
 import pickle
 import sys
-from collections.abc import Collection, Mapping
-from functools import cache
+from collections.abc import Callable, Collection, Iterable, Mapping
+from functools import cache, cached_property
+from pathlib import Path
 from types import FunctionType
 from typing import Any
 
-from raftd.tasks.surroundings import MainProgram, entered
+from msgspec.structs import replace
+
+from raftctl.client.home_process import new_name
+from raftctl.client.parts import pickle_call
+from raftd.tasks.surroundings import MainProgram, Setup, entered
+
+log = logging.getLogger(__name__)  # without other settings, Python prints its warnings to stderr
+
+_NO_MAIN_FILE = (
+    "interpreters cannot import the main file: this program is interactive, or a __main__.py. Calls contain its "
+    "functions instead, without the settings that it has made\ntry: make these in RaftExecutor(initializer=FUNCTION)"
+)
 
 _HASH_SEED = os.environ.get("PYTHONHASHSEED", "")
 """The program can change the variable later, which has no effect on the program itself."""
@@ -25,8 +38,8 @@ class Main:
     """Describes the main program, and notices when it defines more, as in a notebook."""
 
     def __init__(self) -> None:
-        # The number of names in ``__main__``, the recursion limit, and ``sys.argv``.
-        self._seen: tuple[int, int, list[str]] | None = None
+        # The number of names in ``__main__``, the recursion limit, the authkey, and ``sys.argv``.
+        self._seen: tuple[int, int, bytes, list[str]] | None = None
         self._found = MainProgram()
         # The functions and classes in `_found.definitions`. Do not keep other values: they can be large, and their
         # memory must be freed when the program no longer needs them.
@@ -40,10 +53,10 @@ class Main:
         for each cell.
         """
         variables = vars(sys.modules["__main__"])
-        seen = len(variables), sys.getrecursionlimit(), sys.argv
+        seen = len(variables), sys.getrecursionlimit(), _authkey(), sys.argv
         if seen != self._seen:
-            seen = (*seen[:2], [*sys.argv])  # a copy, because the program can change the list
-            found = entered()[1] or self._describe(variables)
+            seen = (*seen[:3], [*sys.argv])  # a copy, because the program can change the list
+            found = replace(entered()[1] or self._describe(variables), authkey=seen[2])
             if found != self._found:
                 self._found = found
             self._seen = seen  # last: otherwise another thread could return the old value meanwhile
@@ -51,6 +64,7 @@ class Main:
 
     def _describe(self, variables: Mapping[str, Any]) -> MainProgram:
         spec, file = variables.get("__spec__"), variables.get("__file__")
+        definitions = self._definitions(variables)
         return MainProgram(
             argv=tuple(os.fsencode(str(argument)) for argument in sys.argv),
             file=os.path.abspath(file) if file else "",
@@ -58,26 +72,28 @@ class Main:
             options=interpreter_options(),
             hash_seed=_hash_seed(),
             executable=sys.executable or "",
-            definitions=self._definitions(variables),
+            definitions={name: data for name, (data, _) in definitions.items()},
+            stamps={name: stamp for name, (_, stamp) in definitions.items()},
             recursion_limit=sys.getrecursionlimit(),
             decimal_context=_decimal_context(),
             extensions=tuple(name for name in _EXTENSIONS if name in sys.modules),
         )
 
-    def _definitions(self, variables: Mapping[str, Any]) -> dict[str, bytes]:
-        """Return the pickled functions, classes, modules and constants of the program."""
+    def _definitions(self, variables: Mapping[str, Any]) -> dict[str, tuple[bytes, str]]:
+        """Return the pickled functions, classes, modules and constants of the program, and their stamps."""
         # Not at the top, because it loads cloudpickle.
         from raftd.tasks.pickles import OF_MODULE, dump_definition
 
         left_out = OF_MODULE.union(("__doc__",), _names_of_notebook(variables))
-        found: dict[str, bytes] = {}
+        found: dict[str, tuple[bytes, str]] = {}
         code: dict[str, object] = {}
+        last = self._found
         for name, value in dict(variables).items():
             if name in left_out:
                 continue
             is_code = isinstance(value, FunctionType | type)
             is_known = is_code and self._code.get(name) is value
-            data = self._found.definitions[name] if is_known else dump_definition(value)
+            data = (last.definitions[name], last.stamps[name]) if is_known else dump_definition(value)
             if data is not None:
                 found[name] = data
                 if is_code:
@@ -87,6 +103,64 @@ class Main:
 
 
 MAIN = Main()
+
+
+class ExecutorSetup:
+    """What the interpreters of an executor do before their first call. They run no calls of other executors.
+
+    Args:
+        imports_main: whether they import the main file, as with the start method "spawn".
+        initializer: the function that they call then, if any.
+        initargs: its arguments.
+
+    Attributes:
+        program: the name of the program in the executor's tasks.
+    """
+
+    def __init__(
+        self, imports_main: bool, initializer: Callable[..., object] | None, initargs: Iterable[Any]
+    ) -> None:
+        self.program = new_name()
+        # A function that has the main file has no definitions, so the functions that it submits need the file, too.
+        inherited = (entered()[1] or MainProgram()).setup.source
+        self._source = inherited or (_main_source() if imports_main else b"")
+        self._initializer, self._initargs = initializer, tuple(initargs)
+
+    @cached_property
+    def sent(self) -> tuple[Setup, dict[str, bytes]]:
+        """The setup, and the blobs that it reads, by digest.
+
+        The first call pickles the initializer, so it sees the same global variables as in a pool, which forks then.
+        """
+        if self._initializer is None:
+            return Setup(self._source), {}
+        call = pickle_call(self._initializer, self._initargs, {}, by_name=bool(self._source))
+        blobs = {digest: part.data for digest, part in call.parts.items()}
+        return Setup(self._source, call.payload(), tuple(blobs)), blobs
+
+    def add_to(self, main: MainProgram) -> MainProgram:
+        """Return the main program with this setup. Raises what pickling the initializer raises."""
+        modules = (one for one in main.extensions if isinstance(one, str))
+        main = replace(main, extensions=(*modules, self.sent[0]))
+        return replace(main, definitions={}, stamps={}) if self._source else main
+
+
+def _main_source() -> bytes:
+    """Return the content of the main file; empty if there is none that ``multiprocessing`` would import."""
+    main = sys.modules["__main__"]
+    file = getattr(main, "__file__", "")
+    # Such a file usually does its work without looking at `__name__`.
+    if os.path.isfile(file) and os.path.basename(file) != "__main__.py":
+        return Path(file).read_bytes()
+    log.warning(_NO_MAIN_FILE)
+    return b""
+
+
+def _authkey() -> bytes:
+    """Return the secret of this program's managers, if it can have some."""
+    if "multiprocessing.managers" not in sys.modules:
+        return b""
+    return bytes(sys.modules["multiprocessing.process"].current_process().authkey)
 
 
 def _names_of_notebook(variables: Mapping[str, Any]) -> Collection[str]:

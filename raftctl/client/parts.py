@@ -57,11 +57,13 @@ class PickledCall(NamedTuple):
         steps: the pickle, in order.
         parts: the parts that must be stored as blobs, by digest.
         size_bytes: the size of the whole call.
+        by_name: see `pickling.dump_pieces`.
     """
 
     steps: Sequence[Step]
     parts: Mapping[str, Part]
     size_bytes: int
+    by_name: bool = False
 
     def payload(self) -> bytes:
         """Return the payload of the call's task. It has at most `INLINE_BYTES`."""
@@ -81,19 +83,21 @@ class PickledCall(NamedTuple):
 
     def with_values(self, values: Sequence[Any]) -> PickledCall:
         """Return the call with the values of the futures among its arguments."""
-        whole = pickle_call(call_with_values, (self.steps, values), {})
+        whole = pickle_call(call_with_values, (self.steps, values), {}, by_name=self.by_name)
         return PickledCall(whole.steps, {**self.parts, **whole.parts}, self.size_bytes + whole.size_bytes)
 
 
 NO_CALL = PickledCall([b""], {}, 0)
 
 
-def pickle_call(fn: Any, args: tuple[Any, ...], kwargs: dict[str, Any]) -> PickledCall:
-    """Pickle a call. If it is large, split it into parts."""
-    pieces = pickling.dump_pieces(fn, args, kwargs)
+def pickle_call(
+    fn: Any, args: tuple[Any, ...], kwargs: dict[str, Any], *, by_name: bool = False
+) -> PickledCall:
+    """Pickle a call. If it is large, split it into parts. See `pickling.dump_pieces` for `by_name`."""
+    pieces = pickling.dump_pieces(fn, args, kwargs, by_name=by_name)
     size_bytes = sum(map(len, pieces))
     if size_bytes <= INLINE_BYTES:
-        return PickledCall([b"".join(pieces)], {}, size_bytes)
+        return PickledCall([b"".join(pieces)], {}, size_bytes, by_name)
     import hashlib  # not at the top, because every command imports this module and few calls are large
 
     parts: dict[str, Part] = {}
@@ -107,7 +111,7 @@ def pickle_call(fn: Any, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Pickl
         digest = hashlib.sha256(data).hexdigest()
         parts[digest] = _known.setdefault(digest, Part(data))
         steps.append(digest)
-    return PickledCall(steps, parts, size_bytes)
+    return PickledCall(steps, parts, size_bytes, by_name)
 
 
 def _joined(pieces: Sequence[bytes], part_bytes: int) -> Iterator[bytes]:

@@ -201,9 +201,15 @@ def dump_call(fn: Callable[..., Any], args: tuple[Any, ...], kwargs: dict[str, A
     return b"".join(dump_pieces(fn, args, kwargs))
 
 
-def dump_pieces(fn: Callable[..., Any], args: tuple[Any, ...], kwargs: dict[str, Any]) -> list[bytes]:
-    """Return the same as `dump_call`, but in pieces: large values such as arrays are pieces of their own."""
-    if type(fn) is FunctionType and (function := _pickled(fn)).contents is not None:
+def dump_pieces(
+    fn: Callable[..., Any], args: tuple[Any, ...], kwargs: dict[str, Any], *, by_name: bool = False
+) -> list[bytes]:
+    """Return the same as `dump_call`, but in pieces: large values such as arrays are pieces of their own.
+
+    Args:
+        by_name: write only names for the main program, too, because the interpreter has imported its file.
+    """
+    if not by_name and type(fn) is FunctionType and (function := _pickled(fn)).contents is not None:
         buffer = io.BytesIO()
         pickler: Any = _PlainPickler(buffer, _PROTOCOL)
         # The function and the arguments become one pickle. So the arguments can refer to objects that the function
@@ -216,10 +222,10 @@ def dump_pieces(fn: Callable[..., Any], args: tuple[Any, ...], kwargs: dict[str,
         else:
             if len(function.data) + buffer.tell() <= INLINE_BYTES:
                 return [function.data + _body(buffer.getvalue())[: -len(_PAIR)] + _TRIPLE]
-    from raftd.tasks.pickles import CallPickler  # not at the top, because it loads cloudpickle
+    from raftd.tasks.pickles import CallPickler, NamePickler  # not at the top, because it loads cloudpickle
 
     pieces = _Pieces()
-    CallPickler(pieces).dump((fn, args, kwargs))
+    (NamePickler if by_name else CallPickler)(pieces).dump((fn, args, kwargs))
     return pieces.found
 
 

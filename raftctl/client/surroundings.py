@@ -23,13 +23,13 @@ from msgspec.structs import replace
 
 from raftctl.client.errors import InvalidRequest
 from raftctl.client.home_process import program_name
-from raftctl.client.main_program import MAIN
+from raftctl.client.main_program import MAIN, ExecutorSetup
 from raftctl.client.process_limits import process_limits
 from raftctl.client.program import PROGRAM
 from raftctl.client.record import Record
 from raftd.scheduler.files import PROJECT, SURROUNDINGS, SURROUNDINGS_VARIABLE
-from raftd.tasks.files import inputs_of
-from raftd.tasks.surroundings import Surroundings, digest_of, encrypt, write
+from raftd.tasks.files import KEPT, inputs_of
+from raftd.tasks.surroundings import SETUP, Surroundings, digest_of, encrypt, write
 
 if TYPE_CHECKING:
     from raftctl.client.models import Submission
@@ -69,15 +69,19 @@ class SentSurroundings(Record):
             `SURROUNDINGS_VARIABLE`.
         files: files for the message: digests of blobs by name.
         blobs: these blobs by digest. Store them before you submit.
+        program: the name of the program; empty for that of this process.
+        by_name: whether interpreters import the main file, so that calls need only the names of what it defines.
     """
 
     env: Mapping[str, str] = field(default_factory=dict)
     files: Mapping[str, str] = field(default_factory=dict)
     blobs: Mapping[str, bytes] = field(default_factory=dict)
+    program: str = ""
+    by_name: bool = False
 
     def add_to(self, message: pb.Submission) -> None:
         """Add the variables and files to the message of a submission, and the name of this program."""
-        message.program = program_name()
+        message.program = self.program or program_name()
         if self.env:
             message.env.update(self.env)
         if self.files:
@@ -100,6 +104,7 @@ class _Options(Record):
         env: further variables, as pairs of name and value. They replace those of this process.
         send_modules: whether functions on other machines get the modules of this program.
         further_env: if several tasks are submitted together and have different variables: the `env` of each.
+        setup: what the interpreters of an executor do first; None if the calls share those of the program.
     """
 
     kind: str = "python"
@@ -108,6 +113,7 @@ class _Options(Record):
     env: _Variables = ()
     send_modules: bool = True
     further_env: tuple[_Variables, ...] = ()
+    setup: ExecutorSetup | None = None
 
 
 _DEFAULTS = _Options()
@@ -254,7 +260,7 @@ class ProgramSurroundings:
         self._of_submissions: dict[_Options, ProgramSurroundings] = {}
 
     def with_options(self, **changes: Any) -> ProgramSurroundings:
-        """Return the same surroundings with other options: `cwd`, `inherit_env`, `env` or `send_modules`.
+        """Return the same surroundings with other options: `cwd`, `inherit_env`, `env`, `send_modules` or `setup`.
 
         Raises:
             InvalidRequest: the directory does not exist, or an environment variable is invalid.
@@ -330,8 +336,14 @@ class ProgramSurroundings:
 
         Raises:
             InvalidRequest: the directory does not exist, an entry of ``inherit_env`` matches no environment variable,
-                or the modules are too large.
+                or the modules are too large. Or this process is an interpreter that is being set up.
+            Exception: the initializer cannot be pickled.
         """
+        if SETUP.is_running:  # the task would need a further interpreter, which would do the same
+            raise InvalidRequest(
+                "a task cannot be submitted while an interpreter imports the main file or runs the initializer",
+                'put the code that submits tasks below if __name__ == "__main__":',
+            )
         options = self._options
         is_function = options.kind == "python"
         cwd = "" if options.cwd else _current_directory()
@@ -344,7 +356,7 @@ class ProgramSurroundings:
         seen = (PROGRAM.refresh() if is_function else 0, main, cwd, variables, limits, hour)
         if seen != self._seen:
             found = self._found()
-            found.main = main
+            found.main = options.setup.add_to(main) if main and options.setup else main
             if limits is not None:
                 found.umask, found.limits = limits
             modules = b""
@@ -353,11 +365,20 @@ class ProgramSurroundings:
                 found.sources = PROGRAM.sources()
             elif is_function and options.send_modules:
                 found.modules, modules = PROGRAM.modules()
-            self._sent = self._stored(found, modules)
+            self._sent = self._with_setup(self._stored(found, modules), found)
             # Set `_seen` last. If it were set before one of the steps above fails, the next call would find no change
             # and return old values.
             self._seen = seen
         return self._sent
+
+    def _with_setup(self, sent: SentSurroundings, found: Surroundings) -> SentSurroundings:
+        """Add what the setup of an executor needs. A function passes its own setup on to those that it submits."""
+        if found.main is not None:
+            files = {KEPT + digest: digest for digest in found.main.setup.blobs}
+            sent = replace(sent, files={**sent.files, **files}, by_name=bool(found.main.setup.source))
+        if (own := self._options.setup) is not None:
+            sent = replace(sent, blobs={**sent.blobs, **own.sent[1]}, program=own.program)
+        return sent
 
     def _stored(self, found: Surroundings, modules: bytes) -> SentSurroundings:
         """Return what a submission must contain. ``modules`` is the blob whose digest is in ``found.modules``."""

@@ -220,11 +220,12 @@ def python(ctx: TaskContext, args: Args) -> bytes:
     caller = os.getpid()
     _check_python(args)  # again, because the node that accepted the task may run another Python version
     # Not at the top: servers import this module to check submissions.
-    from raftd.tasks.main_program import load
+    from raftd.tasks.main_program import load, set_up
     from raftd.tasks.pickles import dump_result
 
     function: Any = None
     try:
+        set_up()
         function, positional, named = load(ctx.payload)
         return dump_result(function(*positional, **named))
     except (NotStarted, TaskCancelled, LimitExceeded):

@@ -1,8 +1,14 @@
 """The ``__main__`` of an interpreter that runs functions of a program.
 
-The main file of the program is not executed again. Instead, functions and classes of the main program become attributes
-of ``__main__`` when they arrive with a call. Everything else that the program has defined is unpickled when somebody
-asks for it (``MainProgram.definitions``), because that can import modules which most calls do not need.
+Usually the main file of the program is not executed again. Instead, functions and classes of the main program become
+attributes of ``__main__`` when they arrive with a call. Everything else that the program has defined is unpickled when
+somebody asks for it (``MainProgram.definitions``), because that can import modules which most calls do not need.
+
+Each call contains the global variables that its function uses, and a stamp of each value. A variable is assigned only
+if its stamp differs from the last one. So what a function or initializer has done to it stays, until the program
+changes it.
+
+With the start method "spawn", `set_up` imports the main file instead, and calls contain only names.
 
 ``raftd.tasks.pickles`` writes pickles that name the functions of this module.
 """
@@ -14,9 +20,9 @@ import pickle
 import re
 import sys
 from _thread import get_ident
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
-from functools import lru_cache
+from functools import cache, lru_cache
 from importlib import import_module
 from importlib.machinery import ModuleSpec
 from pathlib import Path
@@ -24,7 +30,7 @@ from types import FunctionType, ModuleType, TracebackType
 from typing import Any, BinaryIO
 
 from raftd.tasks import cloudpickle
-from raftd.tasks.surroundings import MainProgram
+from raftd.tasks.surroundings import SETUP, SETUP_FAILED, MainProgram, Setup, entered
 
 MAIN = ModuleType("__main__")
 """``enter`` makes this module the ``__main__`` of the interpreter."""
@@ -32,6 +38,7 @@ MAIN = ModuleType("__main__")
 _variables: dict[str, Any] = vars(MAIN)
 _definitions: dict[str, bytes] = {}  # as in `MainProgram`
 _loading: set[tuple[str, int]] = set()  # the definitions that are being unpickled, and the threads that do it
+_stamps: dict[str, str | None] = {}  # of the values that the program has sent last, by name
 
 NO_BYTECODE = "-B"
 """The only option of an interpreter that has the same effect if it is set later."""
@@ -40,18 +47,20 @@ shared: dict[str, object] = {}
 """The functions and classes that have the same name in the submitter's ``__main__``."""
 
 
-def enter(program: MainProgram, directory: Path | None) -> None:
+def enter(program: MainProgram, before: MainProgram, directory: Path | None) -> None:
     """Make this interpreter look like the one that runs the main program of a submitter.
 
     Call this again when the program has defined more.
 
     Args:
         program: the main program.
+        before: the argument `program` of the last call. If a setting is the same, functions keep their own.
         directory: contains copies of the program's files; None if the interpreter uses the original files.
     """
     new = program.definitions
     for name in _definitions.keys() | new.keys():
-        if _definitions.get(name) != new.get(name):  # the program has changed or deleted it
+        # The program has changed or deleted it, and no call has brought the new value yet.
+        if _definitions.get(name) != new.get(name) and _note_stamp(name, program.stamps.get(name)):
             _variables.pop(name, None)
             shared.pop(name, None)
     _definitions.clear()
@@ -61,12 +70,15 @@ def enter(program: MainProgram, directory: Path | None) -> None:
     if directory is None and os.access(program.executable, os.X_OK):
         # Programs that a function starts with this interpreter need the packages of the submitter.
         sys.executable = program.executable
-    sys.setrecursionlimit(program.recursion_limit)
-    if program.decimal_context:
+    if program.recursion_limit != before.recursion_limit:
+        sys.setrecursionlimit(program.recursion_limit)
+    if program.authkey != before.authkey and program.authkey:
+        import_module("multiprocessing").current_process().authkey = program.authkey
+    if program.decimal_context not in (b"", before.decimal_context):
         import decimal  # not at the top, because few programs need it
 
         decimal.setcontext(pickle.loads(program.decimal_context))
-    for name in program.extensions:
+    for name in (one for one in program.extensions if isinstance(one, str)):
         with suppress(ImportError):  # this node lacks the package, so functions that need it will fail anyway
             import_module(name)
     _variables.pop("__file__", None)
@@ -90,6 +102,49 @@ def _find_copy(file: str, directory: Path | None) -> str:
     parts = Path(file).parts[1:]
     copies = (directory.joinpath(*parts[start:]) for start in range(len(parts))) if directory else ()
     return next((str(copy) for copy in copies if copy.is_file()), file)
+
+
+# --- before the first call --------------------------------------------------------------------------------------------
+
+
+def set_up() -> None:
+    """Import the main file and run the initializer, if the executor wants this. Call this before each call.
+
+    Both happen only once. But the slot resets the directory and the environment for each call, so changes to these are
+    repeated.
+
+    Raises:
+        BrokenProcessPool: one of them has failed, now or before. Its exception is the cause.
+    """
+    if SETUP.env is None and SETUP.error is None:
+        _run_setup((entered()[1] or MainProgram()).setup)
+    if (error := SETUP.error) is not None:
+        from concurrent.futures.process import BrokenProcessPool  # not at the top, because it takes 20 ms
+
+        raise BrokenProcessPool(f"{SETUP_FAILED}: {type(error).__name__}: {error}") from error
+    if SETUP.env:
+        os.environ.update(SETUP.env)
+    if SETUP.cwd:
+        os.chdir(SETUP.cwd)
+
+
+def _run_setup(setup: Setup) -> None:
+    env, cwd = dict(os.environ), os.getcwd()
+    SETUP.is_running = True
+    try:
+        if setup.source:
+            MAIN.__name__ = "__mp_main__"
+            exec(compile(setup.source, _variables["__file__"], "exec", dont_inherit=True), _variables)
+        if setup.initializer:
+            function, args, kwargs = load(setup.initializer)
+            function(*args, **kwargs)
+    except (Exception, SystemExit) as error:  # others mean that the attempt ends; the next one begins again
+        SETUP.error = error
+    else:
+        SETUP.env = dict(os.environ.items() - env.items())
+        SETUP.cwd = "" if os.getcwd() == cwd else os.getcwd()
+    finally:
+        SETUP.is_running = False
 
 
 # --- unpickling -------------------------------------------------------------------------------------------------------
@@ -143,11 +198,11 @@ def variables(complete: bool) -> dict[str, Any]:
             ``__main__.__getattr__``, such as ``globals()[name]``.
     """
     if complete:
-        _load_if_possible(_definitions)
+        load_if_possible(_definitions)
     return _variables
 
 
-def _load_if_possible(names: Iterable[str]) -> None:
+def load_if_possible(names: Iterable[str]) -> None:
     """Load definitions that a function may need.
 
     If one cannot be loaded, ignore it: for example, it may need a module that is not installed on this node.
@@ -165,7 +220,7 @@ def _load_annotations(value: Any) -> None:
     """
     for annotation in value.__annotations__.values():
         if type(annotation) is str:
-            _load_if_possible(_names_in(annotation))
+            load_if_possible(_names_in(annotation))
 
 
 @lru_cache(maxsize=1000)
@@ -183,38 +238,64 @@ def attribute(name: str, tracker_id: str) -> Any:
     return getattr(MAIN, name) if found is None else found
 
 
-def is_shared(value: Any) -> bool:
-    """Return whether the submitter has this function or class under the same name."""
-    if sys.modules["__main__"] is not MAIN:
-        return False
-    name, *inner = value.__qualname__.split(".")
-    found = shared.get(name)
-    for part in inner:
-        found = getattr(found, part, None)
-    return found is value
+def _note_stamp(name: str, stamp: str | None) -> bool:
+    """Record the stamp of a value that the program has sent. Return whether it is new; None always is."""
+    is_new = stamp is None or _stamps.get(name) != stamp
+    _stamps[name] = stamp
+    return is_new
+
+
+def _changed(
+    values: Mapping[str, Any], stamps: Mapping[str, str], present: Mapping[str, Any], prefix: str = ""
+) -> dict[str, Any]:
+    """Return the variables that must be assigned: the program has changed them, or they are not `present`."""
+    return {
+        name: value
+        for name, value in values.items()
+        if _note_stamp(prefix + name, stamps.get(name)) or name not in present
+    }
+
+
+def _set_globals(function: FunctionType, state: Any) -> None:
+    """Assign the global variables in cloudpickle's state of a function, and remove them from it."""
+    used, state[1]["__globals__"] = state[1]["__globals__"], {}
+    if function.__globals__ is _variables:  # otherwise a decorator of another module has made the function
+        used = _changed(used, state[1].pop("_stamps", {}), _variables)
+    function.__globals__.update(used)
+
+
+@cache
+def sentinel(cls: type, number: int) -> object:
+    """Return the copy of an empty object of the program. It is the same in all calls, and in variables that stay."""
+    return object.__new__(cls)
 
 
 def set_function(function: FunctionType, state: Any) -> None:
-    """Finish a function that is an attribute of ``__main__``."""
-    cloudpickle._function_setstate(function, state)
-    _variables[function.__name__] = shared[function.__name__] = function
-    _load_annotations(function)
+    """Finish a function that is an attribute of ``__main__``. If it is known, keep its defaults and closure."""
+    _set_globals(function, state)
+    name = state[1]["__name__"]
+    if shared.get(name) is not function:
+        cloudpickle._function_setstate(function, state)
+        _variables[name] = shared[name] = function
+        _load_annotations(function)
 
 
 def set_class(cls: type, state: Any) -> None:
-    """Finish a class that is an attribute of ``__main__``."""
-    cloudpickle._class_setstate(cls, state)
+    """Finish a class that is an attribute of ``__main__``. Its attributes stay like global variables."""
+    attributes, stamps = state
+    cloudpickle._class_setstate(cls, (_changed(attributes, stamps, vars(cls), f"{id(cls)}."), {}))
     _variables[cls.__name__] = shared[cls.__name__] = cls
     _load_annotations(cls)
 
 
 def set_defined_function(function: FunctionType, state: tuple[Sequence[str], Any]) -> None:
-    """Finish a function that belongs to a definition.
+    """Finish a function that belongs to a definition, or another one of the main program, such as a method.
 
     Args:
-        state: the names of the global variables that the function uses, and its state without them.
+        state: the names of the definitions that the function uses, and its state without them.
     """
     names, rest = state
+    _set_globals(function, rest)
     cloudpickle._function_setstate(function, rest)
     for name in names:
         # A function looks its global variables up in a way that does not call `__main__.__getattr__`.

@@ -14,9 +14,10 @@ import pickle
 import sys
 import threading
 from collections import ChainMap
+from collections.abc import Mapping
 from collections.abc import Set as AbstractSet
 from functools import _lru_cache_wrapper, cached_property
-from types import CodeType, FunctionType
+from types import CodeType, FunctionType, SimpleNamespace
 from typing import Any, ClassVar
 from weakref import WeakKeyDictionary
 
@@ -86,6 +87,34 @@ def _reduce_weak_keys(value: WeakKeyDictionary[Any, Any]) -> tuple[Any, ...]:
     return WeakKeyDictionary, (dict(value),)
 
 
+def _reduce_class(cls: type) -> tuple[Any, ...]:
+    """Create the copy of a class with its slots and its full name, which cloudpickle leaves out.
+
+    Without slots, the attributes of its objects would be in a ``__dict__``, which those of the original class lack.
+    """
+    reduced: tuple[Any, ...] = cloudpickle._dynamic_class_reduce(cls)
+    if reduced[0] is cloudpickle._make_skeleton_class:
+        namespace = reduced[1][3]
+        namespace["__qualname__"] = cls.__qualname__
+        if "__slots__" in vars(cls) and not issubclass(cls, tuple):  # NamedTuple adds them itself
+            namespace["__slots__"] = vars(cls)["__slots__"]
+    return reduced
+
+
+_NAMED = FunctionType, type, _lru_cache_wrapper
+
+
+def _has_name(value: Any, names: Mapping[str, object]) -> bool:
+    """Return whether this is a function or class of the main program that its name finds among `names`."""
+    if not issubclass(type(value), _NAMED) or value.__module__ not in MAIN_NAMES:
+        return False
+    name, *inner = value.__qualname__.split(".")
+    found = names.get(name)
+    for part in inner:
+        found = getattr(found, part, None)
+    return found is value
+
+
 class _Pickler(cloudpickle.Pickler):  # type: ignore[misc]  # cloudpickle has no types
     dispatch_table: ClassVar = ChainMap(
         {
@@ -106,32 +135,76 @@ class _Pickler(cloudpickle.Pickler):  # type: ignore[misc]  # cloudpickle has no
 # --- calls ------------------------------------------------------------------------------------------------------------
 
 
-class _NewLock:
-    """Stands for a lock among the global variables. Each process has its own, as in a process pool."""
+class _ResultOf:
+    """Stands for the result of a function that is called when the pickle is read."""
 
-    def __init__(self, lock: object) -> None:
-        self._create = threading.RLock if isinstance(lock, type(threading.RLock())) else threading.Lock
+    def __init__(self, function: Any, args: tuple[Any, ...] = ()) -> None:
+        self._call = function, args
 
     def __reduce__(self) -> tuple[Any, ...]:
-        return self._create, ()
+        return self._call
 
 
-_LOCKS = type(threading.Lock()), type(threading.RLock())
+_LOCKS: dict[type, Any] = {type(create()): create for create in (threading.Lock, threading.RLock)}
+"""Each process has its own locks among the global variables, as in a process pool."""
+
+_VARIABLES = _ResultOf(main_program.variables, (False,))
+_ALL_VARIABLES = _ResultOf(main_program.variables, (True,))
 
 
-class _Variables:
-    """Stands for the global variables of the main program.
+def stamp(value: Any) -> str:
+    """Return a text that changes if the program changes the value. Raises what pickling the value raises."""
+    # The first two cases only save time.
+    if type(value) in _SIMPLE and sys.getsizeof(value) < 100:
+        return repr(value)
+    if _is_of_main(value) and not any(_state_of(value)):
+        return _name_and_code(value)
+    import hashlib  # not at the top, because slots import this module, too
 
-    Attributes:
-        complete: see `main_program.variables`.
-    """
+    digest = hashlib.sha256()
+    # `raw` is necessary for the memory of an array in Fortran order.
+    file = SimpleNamespace(write=lambda data: digest.update(pickle.PickleBuffer(data).raw()))
+    _StampPickler(file).dump(value)
+    return digest.hexdigest()[:32]
 
-    def __init__(self, *, complete: bool) -> None:
-        self.complete = complete
+
+def _is_of_main(value: object) -> bool:
+    return type(value) is FunctionType and value.__globals__ is vars(sys.modules["__main__"])
 
 
-_VARIABLES = _Variables(complete=False)
-_ALL_VARIABLES = _Variables(complete=True)
+def _is_sentinel(value: Any) -> bool:
+    """Return whether a value has only an identity: ``object()``, or a global variable like ``MISSING = Missing()``."""
+    cls = type(value)
+    if cls.__module__ in MAIN_NAMES and cls.__base__ is object and "__reduce__" not in vars(cls):
+        variables = vars(sys.modules["__main__"])
+        return object.__getstate__(value) is None and id(value) in map(id, list(variables.values()))
+    return cls is object
+
+
+def _name_and_code(function: FunctionType) -> str:
+    return f"{function.__name__}.{cloudpickle._get_or_create_tracker_id(function.__code__)}"
+
+
+def _state_of(function: FunctionType) -> tuple[Any, ...]:
+    return function.__defaults__, function.__kwdefaults__, vars(function), function.__closure__
+
+
+class _StampPickler(_Pickler):
+    """Writes a pickle that is only hashed. Classes and global variables are left out: they have their own stamps."""
+
+    def reducer_override(self, value: Any) -> Any:
+        if _is_of_main(value):
+            return str, (_name_and_code(value),), _state_of(value)
+        if issubclass(type(value), type) and value.__module__ in MAIN_NAMES:
+            return str, (cloudpickle._get_or_create_tracker_id(value),)
+        return (str, (id(value),)) if _is_sentinel(value) else super().reducer_override(value)
+
+
+_NOT_PICKLABLE = (
+    "{what} cannot be pickled: {error}\n"
+    "try: set it to None, and create it in RaftExecutor(initializer=FUNCTION); or let each interpreter import the "
+    'main file, with RaftExecutor(mp_context=multiprocessing.get_context("spawn"))'
+)
 
 
 class CallPickler(_Pickler):
@@ -139,6 +212,8 @@ class CallPickler(_Pickler):
 
     def __init__(self, file: Any) -> None:
         super().__init__(file)
+        # By id, because several functions may use the same large value.
+        self._stamps: dict[int, tuple[object, str]] = {}
         self.main: dict[str, Any] = vars(sys.modules["__main__"])
         # cloudpickle writes these instead of the dictionaries with these ids.
         self.globals_ref[id(self.main)] = _VARIABLES
@@ -151,11 +226,29 @@ class CallPickler(_Pickler):
             is_main = value.__module__ in MAIN_NAMES
             return self._dynamic_function_reduce(value) if is_main else self._function_reduce(value)
         if issubclass(type(value), type) and value.__module__ in MAIN_NAMES:
-            *reduced, finish = cloudpickle._dynamic_class_reduce(value)
-            return *reduced, main_program.set_class if self.is_attribute(value) else finish
-        if type(value) is _Variables:
-            return main_program.variables, (value.complete,)
+            create, values, (attributes, _), *_ = reduced = _reduce_class(value)
+            if not self.is_attribute(value):
+                return reduced
+            # Descriptions of the class, such as ``__dataclass_fields__``, are large and never hold a function's state.
+            own = {name: one for name, one in attributes.items() if name[:2] != "__" or callable(one)}
+            stamps = self._stamps_of(own, "the attribute {} of the class {}", value)
+            return create, values, (attributes, stamps), None, None, main_program.set_class
+        if type(value) is _ResultOf:
+            return value.__reduce__()  # at once, because looking into the dispatch table takes long
+        if _is_sentinel(value):
+            return main_program.sentinel, (type(value), id(value))
         return super().reducer_override(value)
+
+    def _stamps_of(self, values: Mapping[str, Any], what: str, owner: Any) -> dict[str, str]:
+        """Return the stamps of variables by name. If one cannot be pickled, raise a PicklingError that names it."""
+        for name, value in values.items():
+            try:
+                if id(value) not in self._stamps:
+                    self._stamps[id(value)] = value, stamp(value)
+            except Exception as error:  # pickling runs code of the user's classes, which can raise anything
+                what = what.format(name, owner.__qualname__)
+                raise pickle.PicklingError(_NOT_PICKLABLE.format(what=what, error=error)) from error
+        return {name: self._stamps[id(value)][1] for name, value in values.items()}
 
     def is_attribute(self, value: Any) -> bool:
         """Return whether a function or class is an attribute of ``__main__``."""
@@ -164,18 +257,51 @@ class CallPickler(_Pickler):
     def _dynamic_function_reduce(self, function: FunctionType) -> tuple[Any, ...]:
         """Return how to write a function whose code must be sent."""
         create, (code, variables, *rest), state, *_, finish = super()._dynamic_function_reduce(function)
+        finish = main_program.set_function if self.is_attribute(function) else finish
         if function.__globals__ is self.main:
             used = state[1]["__globals__"]
             for name, value in list(used.items()):
                 if name in OF_MODULE:
                     del used[name]
                 elif type(value) in _LOCKS:
-                    used[name] = _NewLock(value)
+                    used[name] = _ResultOf(_LOCKS[type(value)])
             if not _LOOKUPS.isdisjoint(cloudpickle._extract_code_globals(code)):
                 variables = _ALL_VARIABLES
-        if self.is_attribute(function):
-            finish = main_program.set_function
-        return create, (code, variables, *rest), state, None, None, finish
+        return self._add_globals(function, (create, (code, variables, *rest)), state, finish)
+
+    def _add_globals(self, function: FunctionType, call: Any, state: Any, finish: Any) -> tuple[Any, ...]:
+        """Return how to write a function, with stamps, so that the interpreter keeps what has not changed.
+
+        Args:
+            call: the function and the arguments that create it.
+            state: its state, with the global variables that it uses.
+            finish: the function that sets the state.
+        """
+        if function.__globals__ is self.main:
+            # Nodes of version 0.2.0 make this an attribute of the function, which does no harm.
+            what = "the global variable {}, which the function {} uses,"
+            state[1]["_stamps"] = self._stamps_of(state[1]["__globals__"], what, function)
+            if finish is not main_program.set_function:
+                state, finish = ((), state), main_program.set_defined_function
+        if finish is main_program.set_function:
+            [known_as] = self._stamps_of({"": function}, "a default or closure of {1}", function).values()
+            call = cloudpickle._lookup_class_or_track, (known_as, _ResultOf(*call))
+        return *call, state, None, None, finish
+
+
+class NamePickler(CallPickler):
+    """Writes calls for interpreters that have imported the main file. These have their own global variables."""
+
+    def reducer_override(self, value: Any) -> Any:
+        """Write only the names of the functions and classes that ``__main__`` has. Lambdas, for example, have none."""
+        if _has_name(value, self.main):
+            return value.__qualname__
+        return super().reducer_override(value)
+
+    def _add_globals(self, function: FunctionType, call: Any, state: Any, finish: Any) -> tuple[Any, ...]:
+        if function.__globals__ is self.main:
+            state[1]["__globals__"] = {}
+        return *call, state, None, None, finish
 
 
 # --- results ----------------------------------------------------------------------------------------------------------
@@ -189,11 +315,10 @@ class _ResultPickler(_Pickler):
 
         If the code of a class were sent, the main program would change its own class.
         """
-        if (
-            (isinstance(value, FunctionType) or issubclass(type(value), type))
-            and value.__module__ in MAIN_NAMES
-            and main_program.is_shared(value)
-        ):
+        if issubclass(type(value), type) and value.__module__ in MAIN_NAMES and "<" not in value.__qualname__:
+            # A call can contain a nested class without the class around it.
+            main_program.load_if_possible(value.__qualname__.split(".")[:-1][:1])
+        if _has_name(value, main_program.shared) and sys.modules["__main__"] is main_program.MAIN:
             return value.__qualname__
         return super().reducer_override(value)
 
@@ -249,14 +374,13 @@ class _DefinitionPickler(CallPickler):
             _check_cost(value, is_needed=self._is_code)
         return super().reducer_override(value)
 
-    def _dynamic_function_reduce(self, function: FunctionType) -> tuple[Any, ...]:
+    def _add_globals(self, function: FunctionType, call: Any, state: Any, finish: Any) -> tuple[Any, ...]:
         """Write only the names of the global variables that a function uses. They have their own definitions."""
-        create, values, state, *_, finish = super()._dynamic_function_reduce(function)
         if function.__globals__ is self.main:
             names = tuple(state[1]["__globals__"])
             state[1]["__globals__"] = {}
-            return create, values, (names, state), None, None, main_program.set_defined_function
-        return create, values, state, None, None, finish
+            return *call, (names, state), None, None, main_program.set_defined_function
+        return *call, state, None, None, finish
 
 
 def _check_cost(value: object, *, is_needed: bool) -> None:
@@ -275,14 +399,14 @@ def _check_cost(value: object, *, is_needed: bool) -> None:
         raise _NotSentError
 
 
-def dump_definition(value: object) -> bytes | None:
-    """Return a pickled attribute of ``__main__``; None if it is large or cannot be pickled."""
+def dump_definition(value: object) -> tuple[bytes, str] | None:
+    """Return a pickled attribute of ``__main__`` and its stamp; None if it is large or cannot be pickled."""
     buffer = _LimitedBuffer()
     if type(value) in _LOCKS:
-        value = _NewLock(value)
+        value = _ResultOf(_LOCKS[type(value)])
     try:
         _check_cost(value, is_needed=isinstance(value, FunctionType | type))
         _DefinitionPickler(buffer, value).dump(value)
+        return buffer.getvalue(), stamp(value)
     except (Exception, SystemExit):  # pickling runs code of the user's classes, which can raise anything
         return None
-    return buffer.getvalue()

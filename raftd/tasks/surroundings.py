@@ -32,6 +32,20 @@ from raftd.scheduler.files import SURROUNDINGS_VARIABLE, split_surroundings
 from raftd.tasks.context import NotStarted, TaskFailed
 
 
+class Setup(Struct):
+    """What each interpreter of an executor does before its first call.
+
+    Attributes:
+        source: the main file, which it imports; empty if it must not. Then calls contain the code that they need.
+        initializer: the pickled call of the initializer; empty if there is none.
+        blobs: the digests of the blobs that this call reads, if it is large.
+    """
+
+    source: bytes = b""
+    initializer: bytes = b""
+    blobs: tuple[str, ...] = ()
+
+
 class MainProgram(Struct):
     """The main program of the submitter, as its functions see it on the cluster.
 
@@ -47,6 +61,10 @@ class MainProgram(Struct):
         decimal_context: the pickled ``decimal.getcontext()``, if the program has changed the precision, for example.
         extensions: modules that the program has imported and that add something to other packages. No function refers
             to them, so they must be imported first. For example, ``raftctl.joblib`` adds a backend to joblib.
+            The `Setup` of an executor follows them. A node of version 0.2.0 would ignore a new field, and run calls
+            without their initializer. But it cannot read this field then, and gives the task back.
+        stamps: see ``raftd.tasks.pickles.stamp``; those of the definitions, by name.
+        authkey: the secret with which ``multiprocessing`` connects to the managers of the program, if any.
     """
 
     argv: tuple[bytes, ...] = (b"",)
@@ -58,7 +76,14 @@ class MainProgram(Struct):
     definitions: dict[str, bytes] = {}
     recursion_limit: int = 1000
     decimal_context: bytes = b""
-    extensions: tuple[str, ...] = ()
+    extensions: tuple[str | Setup, ...] = ()
+    stamps: dict[str, str] = {}
+    authkey: bytes = b""
+
+    @property
+    def setup(self) -> Setup:
+        """What an interpreter does before its first call."""
+        return next((one for one in self.extensions if isinstance(one, Setup)), Setup())
 
 
 class Surroundings(Struct):
@@ -406,6 +431,26 @@ class _Program:
 
 _program = _Program()
 
+SETUP_FAILED = "the executor is broken, because an interpreter cannot be set up"
+"""The executor recognizes the error of its `Setup` by this text."""
+
+
+class _SetupProgress(Struct):
+    """What this process has done of its `Setup`.
+
+    Attributes:
+        env: the environment variables that the main file and the initializer have set; None until they have succeeded.
+        cwd: the directory to which they have changed; empty if they have not.
+    """
+
+    is_running: bool = False
+    error: BaseException | None = None
+    env: dict[str, str] | None = None
+    cwd: str = ""
+
+
+SETUP = _SetupProgress()
+
 
 class _SourceFinder:  # not a MetaPathFinder: importlib.abc takes 0.7 MB in each slot
     """Imports the modules of a program from the source code that the program sent."""
@@ -463,12 +508,14 @@ def enter(
             changed = _write_modules(find_blob(found.modules).read_bytes(), directory)
             _program.set_modules((str(directory),), {}, changed)
             _program.modules = found.modules
-    elif project is None:
+    elif project is None and (found.path, found.sources) != (_program.path, _program.sources):
+        # Only after a change, because an initializer may have added a directory to ``sys.path``.
         _program.set_modules(found.path, found.sources, set())
     if found.main is not None:
         from raftd.tasks import main_program  # not at the top, because clients load this module, too
 
-        main_program.enter(found.main, project or (directory if found.modules else None))
+        copies = project or (directory if found.modules else None)
+        main_program.enter(found.main, _program.main or MainProgram(), copies)
         _program.main = found.main
     _program.found = found
 

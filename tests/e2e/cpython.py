@@ -97,6 +97,8 @@ RaftExecutorWaitTest = cases("RaftExecutorWaitTest", cpython("test_wait").WaitTe
 RaftExecutorAsCompletedTest = cases(
     "RaftExecutorAsCompletedTest", cpython("test_as_completed").AsCompletedTests
 )
+# FailingInitializerMixin reads a private attribute and the log of the pool; see test_like_a_pool.py instead.
+RaftExecutorInitializerTest = cases("RaftExecutorInitializerTest", cpython("test_init").InitializerMixin)
 
 
 class RaftFutureTest(cpython("test_future").FutureTests):  # type: ignore[misc]  # known only at run time

@@ -2,6 +2,10 @@
 
 from __future__ import annotations
 
+import os
+import subprocess
+import sys
+from pathlib import Path
 from typing import Any
 
 import pytest
@@ -35,3 +39,30 @@ def test_pytorch_trains_in_functions_of_a_program_that_uses_it_too(
         with RaftExecutor(cluster=five.name) as executor:
             assert list(executor.map(train, range(4))) == [([1, 10], 1)] * 4
     assert torch.get_num_threads() >= 1
+
+
+SETTINGS = """
+import multiprocessing, torch
+from raftctl import RaftExecutor
+
+torch.set_default_dtype(torch.float64)
+MODEL = torch.nn.Linear(1, 1)
+
+def look(_):
+    return str(torch.ones(1).dtype), MODEL.training
+
+def setup():
+    MODEL.eval()
+
+if __name__ == "__main__":
+    for method in ("spawn", "fork"):
+        with RaftExecutor(1, multiprocessing.get_context(method), setup) as executor:
+            print(*{*executor.map(look, range(8))})
+"""
+
+
+def test_settings_and_changed_models_stay_in_interpreters(five: Cluster, tmp_path: Path) -> None:
+    (tmp_path / "program.py").write_text(SETTINGS)
+    env = {**five.environment, "PYTHONPATH": os.pathsep.join(sys.path)}
+    shown = subprocess.check_output([sys.executable, tmp_path / "program.py"], env=env, text=True)
+    assert shown == "('torch.float64', False)\n('torch.float32', False)\n"

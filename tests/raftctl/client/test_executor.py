@@ -72,8 +72,10 @@ def test_map_in_chunks_returns_the_same(cluster: FakeCluster, slots: FakeSlots, 
 def test_invalid_arguments_are_refused(cluster: FakeCluster) -> None:
     with pytest.raises(ValueError, match="max_workers must be greater than 0"):
         RaftExecutor(cluster.endpoints, 0)
-    with pytest.raises(TypeError, match="mp_context"):
-        RaftExecutor(cluster.endpoints, mp_context=None)
+    with pytest.raises(TypeError, match="colour"):
+        RaftExecutor(cluster.endpoints, colour=None)
+    with pytest.raises(ValueError, match="max_tasks_per_child"):
+        RaftExecutor(cluster.endpoints, max_tasks_per_child=1)
     with RaftExecutor(cluster.endpoints) as executor, pytest.raises(ValueError, match="chunksize"):
         executor.map(square, [1], chunksize=0)
 
