@@ -41,7 +41,9 @@ class CutOffFromLeader(Story):
         assert (task.state, len(task.attempts)) == (TaskState.SUCCEEDED, 1)
         assert isinstance(task.result, BlobRef)
         for ref in (task.result, *(ref for _, ref in task.output_files)):
-            assert await leader.process.spawn(leader.blobs.fetch(ref.digest))
+            assert (
+                await leader.process.spawn(leader.blobs.fetch(ref.digest))
+            ).stat().st_size == ref.size_bytes
         assert task.output_files
 
 
