@@ -67,7 +67,7 @@ class Node:
 
     def destroy(self, index: int) -> bool:
         """Overwrite a sector with data of an entry. Return False if that has happened already."""
-        data = self.log[index - 1].data.partition(b">")[0]
+        data = b"".join(self.log[index - 1].data.partition(b">")[:2])
         places = [(path, self.disk.read(path).find(data)) for path in self.segments()]
         path, offset = max(places, key=lambda place: place[1])
         if offset > 0:
@@ -112,6 +112,51 @@ def test_a_leader_that_was_cut_off_does_not_win_although_its_log_is_longer() -> 
     old.write(*(entry(index, 1, b"old") for index in range(3, 20)))
     new.lead(2)
     assert ids(choose(old, new).entries) == [(1, 1), (1, 2), (2, 3)]
+
+
+def figure_8(commit_index: int) -> tuple[Node, Node]:
+    """Return a node with 22 entries of term 1, and one whose entry 3 of term 2 was never copied."""
+    follower, loser = Node(0), Node(1)
+    for node in (follower, loser):
+        node.write(big(2, 1))
+    loser.lead(2)
+    follower.term, follower.commit = 3, commit_index
+    follower.write(*(big(index, 1) for index in range(3, 23)))
+    return follower, loser
+
+
+def test_a_higher_term_does_not_win_against_a_commit_index_or_a_snapshot() -> None:
+    follower, loser = figure_8(22)
+    assert choose(follower, loser) == choose(loser, follower) == whole(follower.log)
+    follower, loser = figure_8(2)
+    assert choose(follower, loser) == whole(loser.log)
+    assert choose(follower, loser, snapshots=[EntryId(1, 10)]) == whole(follower.log[10:], EntryId(1, 10))
+
+
+@pytest.mark.parametrize("is_damaged", [False, True])
+def test_entries_after_one_that_contradicts_a_commit_index_are_left_out(is_damaged: bool) -> None:
+    follower, loser = figure_8(4)
+    for index in range(4, 30):
+        loser.write(big(index, 2))
+    if is_damaged:
+        assert loser.destroy(10)
+    else:
+        loser.lead(4)
+    assert choose(follower, loser) == whole(follower.log)
+
+
+def test_a_commit_index_counts_even_if_its_entry_is_damaged() -> None:
+    follower, loser = figure_8(2)
+    follower.commit = 10
+    follower.write(big(23, 1))
+    assert follower.destroy(10)
+    assert choose(follower, loser) == choose(follower)
+
+
+def test_the_earlier_entries_of_a_log_that_contradicts_a_commit_index_still_count() -> None:
+    follower, loser = figure_8(22)
+    assert follower.destroy(2)
+    assert choose(follower, loser) == whole(follower.log)
 
 
 def test_a_damaged_entry_is_never_taken_from_a_leader_that_was_cut_off() -> None:
@@ -296,14 +341,43 @@ class History:
             self.committed = max(self.committed, leader.log[:agreed], key=len)
 
 
+@settings(max_examples=100 * EFFORT, deadline=None)
+@given(st.integers(0, 1 << 32))
+def test_a_further_disk_never_loses_an_entry_that_is_known_to_be_committed(seed: int) -> None:
+    """Each leader continues any part of any log. That includes all logs of Raft, and figure 8 is frequent."""
+    chance = random.Random(seed)
+    logs = [[GENESIS]]
+    for term in range(2, 6):
+        log = chance.choice(logs)
+        log = log[: chance.randint(1, len(log))]
+        logs.append([*log, *(big(len(log) + at, term) for at in range(1, chance.randint(2, 6)))])
+    committed = chance.choice(logs)
+    nodes = [Node(number) for number in range(3)]
+    for node in nodes:
+        node.term = 6
+        log = chance.choice([committed, *logs])
+        for one in log[1 : chance.randint(1, len(log) + 2)]:
+            if one in committed and chance.random() < 0.5:
+                node.commit = one.index
+            node.write(one)
+        if chance.random() < 0.3:
+            node.destroy(chance.randint(1, len(node.log)))
+    remains = [node.remains() for node in nodes]
+    together = choose_log(remains, ()).entries
+    for left in remains:
+        alone = choose_log([left], ())
+        known = alone.entries[: max(one.index for one in alone.ids() & {START, *left.committed.values()})]
+        assert together[: len(known)] == known
+
+
 @settings(max_examples=15 * EFFORT, deadline=None)
 @given(st.integers(0, 1 << 32))
 def test_what_a_minority_has_is_found(seed: int) -> None:
     history = History(random.Random(seed))
     left = history.chance.sample(history.nodes, 2)
-    winner = max(left, key=lambda node: node.last)
+    known = max((node.log[: node.commit] for node in left), key=len)
+    winner = max((node for node in left if node.log[: len(known)] == known), key=lambda node: node.last)
     assert choose(*left) == whole(winner.log)
-    assert not set(history.committed) & {*left[0].log, *left[1].log} - set(winner.log)
     for node in left:
         node.flip(history.chance)
     assert choose(*left) == whole(winner.log)
