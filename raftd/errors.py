@@ -387,10 +387,10 @@ class IncarnationLost(Refused):
 
 
 class OldCopy(IncarnationLost):
-    """The data directory is an old copy: the cluster has seen a higher incarnation of this store. The node stops.
+    """The data directory is an old copy: it lacks a start of its store that the cluster has seen. The node stops.
 
-    A node writes each new incarnation to its data directory before it sends it. So the original directory contains the
-    highest incarnation that the cluster has seen. A directory with a lower one is an old copy.
+    A node writes each start and each new incarnation to its data directory before it sends them. So the original
+    directory contains all that the cluster has seen.
     """
 
     code = "old_copy"

@@ -17,6 +17,8 @@ from pathlib import Path
 from typing import TypeVar
 
 from raftd.addresses import connection_port, node_port
+from raftd.filesystem import RealFileSystem
+from raftd.storage.identity import read_identity, read_incarnation, write_incarnation
 
 T = TypeVar("T")
 
@@ -120,7 +122,7 @@ def no_free_descriptor() -> Iterator[None]:
 def put_back(saved: Path, data: Path) -> None:
     """Restore a data directory from an old copy, as from a file system snapshot.
 
-    The inode numbers stay the same, so the node cannot use them to detect the copy.
+    The node cannot detect the copy by its inodes.
     """
     for path in data.iterdir():
         if path.is_dir():
@@ -128,3 +130,6 @@ def put_back(saved: Path, data: Path) -> None:
         elif path.name != "identity.json":
             path.unlink()
     shutil.copytree(saved, data, dirs_exist_ok=True, ignore=shutil.ignore_patterns("identity.json"))
+    fs = RealFileSystem()
+    store_id = read_identity(fs, str(data)).store_id
+    write_incarnation(fs, str(data), store_id, read_incarnation(fs, str(data), store_id))

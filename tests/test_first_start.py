@@ -15,6 +15,7 @@ from raftd.config import Config
 from raftd.errors import ConfigError, Unavailable, WrongIdentity
 from raftd.services.waiting import WaitingServer
 from raftd.storage.errors import LostStore
+from raftd.storage.starts import Start
 from raftd.transport.base import LocalNode, RemoteNode
 from raftd.transport.caller import Caller
 from raftd.transport.faults import FaultTable
@@ -51,7 +52,12 @@ class Machines:
         return LocalNode(CLUSTER, number, f"n{number}", "", self.addresses[number - 1])
 
     def member(
-        self, number: int, *, knows: dict[int, int] | None = None, stores: tuple[int, ...] = (1, 2, 3)
+        self,
+        number: int,
+        *,
+        knows: dict[int, Start] | None = None,
+        stores: tuple[int, ...] = (1, 2, 3),
+        removed: tuple[int, ...] = (),
     ) -> WaitingServer:
         """Return a member that knows these starts, and that names these stores as members."""
         members = [RemoteNode(f"n{store}", store, self.addresses[store % PORTS - 1]) for store in stores]
@@ -60,8 +66,9 @@ class Machines:
         return WaitingServer(
             address,
             self.local(number),
-            lambda store: starts.get(store, 0),
+            lambda store: starts.get(store, Start()),
             lambda: members,
+            removed,
             Unavailable("it waits"),
         )
 
@@ -105,7 +112,7 @@ def test_all_members_start_when_the_last_one_is_up(
 
 def test_a_store_that_another_member_remembers_is_not_created_again(machines: Machines) -> None:
     async def scenario() -> None:
-        async with serving(machines.member(2), machines.member(3, knows={1: 4})):
+        async with serving(machines.member(2), machines.member(3, knows={1: Start(4)})):
             with pytest.raises(LostStore, match="n3 knows start 4 of this node") as caught:
                 await asyncio.wait_for(machines.start(1), 30)
             assert "raftctl node replace n1" in caught.value.try_
@@ -143,7 +150,7 @@ def test_an_answer_of_another_store_does_not_count(machines: Machines, tmp_path:
         caller = Caller(machines.local(1), FaultTable("n1", tmp_path / "faults", False))
         async with serving(machines.member(2)):
             with pytest.raises(WrongIdentity, match=r"n1 calls store 0000000000000003 .* this is n2"):
-                await ask_latest_start(caller, RemoteNode("n3", 3, machines.addresses[1]), 1, 30)
+                await ask_latest_start(caller, RemoteNode("n3", 3, machines.addresses[1]), 30)
         await caller.close()
 
     asyncio.run(scenario())

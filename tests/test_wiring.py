@@ -22,9 +22,9 @@ from raftd.encryption import Encryption, Owner
 from raftd.errors import (
     ConfigError,
     DiskFull,
+    OldCopy,
     PeerUnreachable,
     StoreRemoved,
-    StoreTwice,
     Unavailable,
     WrongIdentity,
 )
@@ -314,6 +314,7 @@ def test_an_old_copy_of_a_data_directory_ends_itself(tmp_path: Path) -> None:
         async with running(config) as (server, _):
             await eventually(lambda: server.slots_ready, 30, "an even later incarnation is recorded")
         counter.write_bytes(old)
+        put_back(shutil.copytree(config.data_dir, tmp_path / "saved"), config.data_dir)
         ended: list[BaseException] = []
         server = Server(config, opened(config), ended.append)
         await server.start()
@@ -396,8 +397,8 @@ def test_a_copy_that_is_one_start_old_ends_and_cannot_start_again(tmp_path: Path
             await server.start()
             await eventually(lambda: ended, 30, "it is refused")
             await asyncio.wait_for(server.stop(), 30)
-            assert isinstance(ended[0], StoreTwice)
-            with pytest.raises(Condemned, match="is a copy of the other"):
+            assert isinstance(ended[0], OldCopy)
+            with pytest.raises(Condemned, match="is an old copy"):
                 opened(second)
 
     run(scenario())

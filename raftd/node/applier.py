@@ -16,7 +16,7 @@ from raftd.codec.log import decode_batch, decode_conf_change, decode_genesis, to
 from raftd.node.clock import Clock, ClusterClock
 from raftd.node.protocols import Received
 from raftd.node.requests import Proposer
-from raftd.raft.membership import LEAVE_JOINT, ConfChange
+from raftd.raft.membership import LEAVE_JOINT, ConfChange, next_configuration
 from raftd.raft.raw_node import RawNode
 from raftd.raft.types import Configuration, Entry, EntryType, entry_bytes
 from raftd.scheduler.machine import StateMachine
@@ -35,6 +35,22 @@ class Core(Protocol):
 
     def apply_conf_change(self, change: ConfChange) -> Configuration:
         """Apply a change, and return the configuration after it."""
+
+
+class OfflineCore:
+    """Computes the configuration from the log of a node that does not run."""
+
+    def __init__(self, configuration: Configuration) -> None:
+        self.configuration = configuration
+
+    def apply_configuration(self, configuration: Configuration) -> None:
+        """See ``Core``."""
+        self.configuration = configuration
+
+    def apply_conf_change(self, change: ConfChange) -> Configuration:
+        """See ``Core``."""
+        self.configuration = next_configuration(self.configuration, change)
+        return self.configuration
 
 
 class Applier:

@@ -16,11 +16,13 @@ from typing import Any, Protocol
 from raftd.codec.log import decode_genesis, registrations
 from raftd.codec.snapshot import decode_snapshot, encode_snapshot
 from raftd.errors import RaftdError, ShuttingDown, StorageError, Unavailable, UnknownFormat
-from raftd.node.applier import Applier
+from raftd.node.applier import Applier, OfflineCore
+from raftd.node.clock import ClusterClock, SystemClock
 from raftd.node.members import Members, MemberView
 from raftd.node.protocols import Received, SnapshotFile
 from raftd.raft.messages import InstallSnapshot
 from raftd.raft.types import Configuration, Entry, EntryType, NodeId, Snapshot
+from raftd.scheduler.machine import StateMachine
 from raftd.scheduler.state import State
 from raftd.storage.directory import DataDirectory
 from raftd.storage.errors import DamagedLog
@@ -473,6 +475,20 @@ def load_initial_state(directory: DataDirectory) -> InitialState:
         snapshot.configuration,
         snapshot,
         Members(lambda: state).all(),
+    )
+
+
+def committed_state(start: InitialState, entries: Iterable[Entry], commit_index: int) -> InitialState:
+    """Return the state and the members after the committed entries of a log. This changes ``start.state``."""
+    core = OfflineCore(start.configuration)
+    applier = Applier(StateMachine(start.state), ClusterClock(SystemClock()), start.applied)
+    applier.bind(core)
+    for entry in entries:
+        if applier.last_applied < entry.index <= commit_index:
+            applier.apply(entry)
+    applied = applier.last_applied, applier.last_applied_term
+    return InitialState(
+        start.state, applied, core.configuration, start.snapshot, Members(lambda: start.state).all()
     )
 
 

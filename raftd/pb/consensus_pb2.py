@@ -25,7 +25,7 @@ _sym_db = _symbol_database.Default()
 from raftd.pb import scheduler_pb2 as raftd_dot_pb_dot_scheduler__pb2
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x18raftd/pb/consensus.proto\x12\x08raftd.v1\x1a\x18raftd/pb/scheduler.proto\"\xe9\x01\n\nPeerHeader\x12\x12\n\ncluster_id\x18\x01 \x01(\x06\x12\x17\n\x0fsender_store_id\x18\x02 \x01(\x06\x12\x13\n\x0bsender_name\x18\x03 \x01(\t\x12\x1a\n\x12sender_incarnation\x18\x04 \x01(\x04\x12\x19\n\x11receiver_store_id\x18\x05 \x01(\x06\x12\x15\n\rreceiver_name\x18\x06 \x01(\t\x12\x16\n\x0esender_address\x18\x07 \x01(\t\x12\x14\n\x0csender_start\x18\x08 \x01(\x06\x12\x1d\n\x15incarnation_is_latest\x18\t \x01(\x08\"x\n\rSnapshotChunk\x12$\n\x06header\x18\x01 \x01(\x0b\x32\x14.raftd.v1.PeerHeader\x12\x14\n\x0c\x61nnouncement\x18\x02 \x01(\x0c\x12\x0e\n\x06offset\x18\x03 \x01(\x04\x12\x0c\n\x04\x64\x61ta\x18\x04 \x01(\x0c\x12\r\n\x05\x63rc32\x18\x05 \x01(\x07\"\x12\n\x10SnapshotReceived\"\x12\n\x10ReadIndexRequest\"\"\n\x11ReadIndexResponse\x12\r\n\x05index\x18\x01 \x01(\x04\"6\n\x10ShareKeysRequest\x12\x0c\n\x04keys\x18\x01 \x01(\x0c\x12\x14\n\x0c\x63\x65rtificates\x18\x02 \x01(\x0c\"\x13\n\x11ShareKeysResponse\"=\n\x0bStateDigest\x12\r\n\x05index\x18\x01 \x01(\x04\x12\x0f\n\x07version\x18\x02 \x01(\t\x12\x0e\n\x06\x64igest\x18\x03 \x01(\x0c\"&\n\x12LatestStartRequest\x12\x10\n\x08store_id\x18\x01 \x01(\x06\"R\n\x13LatestStartResponse\x12\x13\n\x0bincarnation\x18\x01 \x01(\x04\x12&\n\x07members\x18\x02 \x03(\x0b\x32\x15.raftd.v1.KnownMember\">\n\x0bKnownMember\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\x10\n\x08store_id\x18\x02 \x01(\x06\x12\x0f\n\x07\x61\x64\x64ress\x18\x03 \x01(\t2\xaa\x03\n\tConsensus\x12\x36\n\x06Stream\x12\x18.raftd.v1.ConnectRequest\x1a\x10.raftd.v1.Ticket0\x01\x12H\n\x0fInstallSnapshot\x12\x17.raftd.v1.SnapshotChunk\x1a\x1a.raftd.v1.SnapshotReceived(\x01\x12G\n\x0cGetReadIndex\x12\x1a.raftd.v1.ReadIndexRequest\x1a\x1b.raftd.v1.ReadIndexResponse\x12M\n\x0eGetLatestStart\x12\x1c.raftd.v1.LatestStartRequest\x1a\x1d.raftd.v1.LatestStartResponse\x12\x44\n\tShareKeys\x12\x1a.raftd.v1.ShareKeysRequest\x1a\x1b.raftd.v1.ShareKeysResponse\x12=\n\rCompareStates\x12\x15.raftd.v1.StateDigest\x1a\x15.raftd.v1.StateDigestb\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x18raftd/pb/consensus.proto\x12\x08raftd.v1\x1a\x18raftd/pb/scheduler.proto\"\x93\x02\n\nPeerHeader\x12\x12\n\ncluster_id\x18\x01 \x01(\x06\x12\x17\n\x0fsender_store_id\x18\x02 \x01(\x06\x12\x13\n\x0bsender_name\x18\x03 \x01(\t\x12\x1a\n\x12sender_incarnation\x18\x04 \x01(\x04\x12\x19\n\x11receiver_store_id\x18\x05 \x01(\x06\x12\x15\n\rreceiver_name\x18\x06 \x01(\t\x12\x16\n\x0esender_address\x18\x07 \x01(\t\x12\x14\n\x0csender_start\x18\x08 \x01(\x06\x12\x1d\n\x15incarnation_is_latest\x18\t \x01(\x08\x12\x18\n\x0bshown_start\x18\n \x01(\x06H\x00\x88\x01\x01\x42\x0e\n\x0c_shown_start\"x\n\rSnapshotChunk\x12$\n\x06header\x18\x01 \x01(\x0b\x32\x14.raftd.v1.PeerHeader\x12\x14\n\x0c\x61nnouncement\x18\x02 \x01(\x0c\x12\x0e\n\x06offset\x18\x03 \x01(\x04\x12\x0c\n\x04\x64\x61ta\x18\x04 \x01(\x0c\x12\r\n\x05\x63rc32\x18\x05 \x01(\x07\"\x12\n\x10SnapshotReceived\"\x12\n\x10ReadIndexRequest\"\"\n\x11ReadIndexResponse\x12\r\n\x05index\x18\x01 \x01(\x04\"6\n\x10ShareKeysRequest\x12\x0c\n\x04keys\x18\x01 \x01(\x0c\x12\x14\n\x0c\x63\x65rtificates\x18\x02 \x01(\x0c\"\x13\n\x11ShareKeysResponse\"=\n\x0bStateDigest\x12\r\n\x05index\x18\x01 \x01(\x04\x12\x0f\n\x07version\x18\x02 \x01(\t\x12\x0e\n\x06\x64igest\x18\x03 \x01(\x0c\"&\n\x12LatestStartRequest\x12\x10\n\x08store_id\x18\x01 \x01(\x06\"y\n\x13LatestStartResponse\x12\x13\n\x0bincarnation\x18\x01 \x01(\x04\x12&\n\x07members\x18\x02 \x03(\x0b\x32\x15.raftd.v1.KnownMember\x12\r\n\x05start\x18\x03 \x01(\x06\x12\x16\n\x0eremoved_stores\x18\x04 \x03(\x06\">\n\x0bKnownMember\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\x10\n\x08store_id\x18\x02 \x01(\x06\x12\x0f\n\x07\x61\x64\x64ress\x18\x03 \x01(\t2\xaa\x03\n\tConsensus\x12\x36\n\x06Stream\x12\x18.raftd.v1.ConnectRequest\x1a\x10.raftd.v1.Ticket0\x01\x12H\n\x0fInstallSnapshot\x12\x17.raftd.v1.SnapshotChunk\x1a\x1a.raftd.v1.SnapshotReceived(\x01\x12G\n\x0cGetReadIndex\x12\x1a.raftd.v1.ReadIndexRequest\x1a\x1b.raftd.v1.ReadIndexResponse\x12M\n\x0eGetLatestStart\x12\x1c.raftd.v1.LatestStartRequest\x1a\x1d.raftd.v1.LatestStartResponse\x12\x44\n\tShareKeys\x12\x1a.raftd.v1.ShareKeysRequest\x1a\x1b.raftd.v1.ShareKeysResponse\x12=\n\rCompareStates\x12\x15.raftd.v1.StateDigest\x1a\x15.raftd.v1.StateDigestb\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
@@ -33,27 +33,27 @@ _builder.BuildTopDescriptorsAndMessages(DESCRIPTOR, 'raftd.pb.consensus_pb2', _g
 if not _descriptor._USE_C_DESCRIPTORS:
   DESCRIPTOR._loaded_options = None
   _globals['_PEERHEADER']._serialized_start=65
-  _globals['_PEERHEADER']._serialized_end=298
-  _globals['_SNAPSHOTCHUNK']._serialized_start=300
-  _globals['_SNAPSHOTCHUNK']._serialized_end=420
-  _globals['_SNAPSHOTRECEIVED']._serialized_start=422
-  _globals['_SNAPSHOTRECEIVED']._serialized_end=440
-  _globals['_READINDEXREQUEST']._serialized_start=442
-  _globals['_READINDEXREQUEST']._serialized_end=460
-  _globals['_READINDEXRESPONSE']._serialized_start=462
-  _globals['_READINDEXRESPONSE']._serialized_end=496
-  _globals['_SHAREKEYSREQUEST']._serialized_start=498
-  _globals['_SHAREKEYSREQUEST']._serialized_end=552
-  _globals['_SHAREKEYSRESPONSE']._serialized_start=554
-  _globals['_SHAREKEYSRESPONSE']._serialized_end=573
-  _globals['_STATEDIGEST']._serialized_start=575
-  _globals['_STATEDIGEST']._serialized_end=636
-  _globals['_LATESTSTARTREQUEST']._serialized_start=638
-  _globals['_LATESTSTARTREQUEST']._serialized_end=676
-  _globals['_LATESTSTARTRESPONSE']._serialized_start=678
-  _globals['_LATESTSTARTRESPONSE']._serialized_end=760
-  _globals['_KNOWNMEMBER']._serialized_start=762
-  _globals['_KNOWNMEMBER']._serialized_end=824
-  _globals['_CONSENSUS']._serialized_start=827
-  _globals['_CONSENSUS']._serialized_end=1253
+  _globals['_PEERHEADER']._serialized_end=340
+  _globals['_SNAPSHOTCHUNK']._serialized_start=342
+  _globals['_SNAPSHOTCHUNK']._serialized_end=462
+  _globals['_SNAPSHOTRECEIVED']._serialized_start=464
+  _globals['_SNAPSHOTRECEIVED']._serialized_end=482
+  _globals['_READINDEXREQUEST']._serialized_start=484
+  _globals['_READINDEXREQUEST']._serialized_end=502
+  _globals['_READINDEXRESPONSE']._serialized_start=504
+  _globals['_READINDEXRESPONSE']._serialized_end=538
+  _globals['_SHAREKEYSREQUEST']._serialized_start=540
+  _globals['_SHAREKEYSREQUEST']._serialized_end=594
+  _globals['_SHAREKEYSRESPONSE']._serialized_start=596
+  _globals['_SHAREKEYSRESPONSE']._serialized_end=615
+  _globals['_STATEDIGEST']._serialized_start=617
+  _globals['_STATEDIGEST']._serialized_end=678
+  _globals['_LATESTSTARTREQUEST']._serialized_start=680
+  _globals['_LATESTSTARTREQUEST']._serialized_end=718
+  _globals['_LATESTSTARTRESPONSE']._serialized_start=720
+  _globals['_LATESTSTARTRESPONSE']._serialized_end=841
+  _globals['_KNOWNMEMBER']._serialized_start=843
+  _globals['_KNOWNMEMBER']._serialized_end=905
+  _globals['_CONSENSUS']._serialized_start=908
+  _globals['_CONSENSUS']._serialized_end=1334
 # @@protoc_insertion_point(module_scope)

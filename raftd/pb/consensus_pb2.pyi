@@ -35,6 +35,7 @@ class PeerHeader(_message.Message):
     SENDER_ADDRESS_FIELD_NUMBER: _builtins.int
     SENDER_START_FIELD_NUMBER: _builtins.int
     INCARNATION_IS_LATEST_FIELD_NUMBER: _builtins.int
+    SHOWN_START_FIELD_NUMBER: _builtins.int
     cluster_id: _builtins.int
     sender_store_id: _builtins.int
     sender_name: _builtins.str
@@ -49,6 +50,10 @@ class PeerHeader(_message.Message):
     """Whether sender_incarnation is the latest one. Old versions of raftd do not set this field: they always send the
     incarnation with which their process started.
     """
+    shown_start: _builtins.int
+    """Ticket.known_start of this connection if the sender's data directory contains that start, otherwise 0. Version
+    0.2.0 does not set this field, and does not record sender_start in its data directory.
+    """
     def __init__(
         self,
         *,
@@ -61,12 +66,15 @@ class PeerHeader(_message.Message):
         sender_address: _builtins.str = ...,
         sender_start: _builtins.int = ...,
         incarnation_is_latest: _builtins.bool = ...,
+        shown_start: _builtins.int | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_shown_start", b"_shown_start", "shown_start", b"shown_start"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["cluster_id", b"cluster_id", "incarnation_is_latest", b"incarnation_is_latest", "receiver_name", b"receiver_name", "receiver_store_id", b"receiver_store_id", "sender_address", b"sender_address", "sender_incarnation", b"sender_incarnation", "sender_name", b"sender_name", "sender_start", b"sender_start", "sender_store_id", b"sender_store_id"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_shown_start", b"_shown_start", "cluster_id", b"cluster_id", "incarnation_is_latest", b"incarnation_is_latest", "receiver_name", b"receiver_name", "receiver_store_id", b"receiver_store_id", "sender_address", b"sender_address", "sender_incarnation", b"sender_incarnation", "sender_name", b"sender_name", "sender_start", b"sender_start", "sender_store_id", b"sender_store_id", "shown_start", b"shown_start"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    def WhichOneof(self, oneof_group: _Never) -> None: ...
+    _WhichOneofReturnType__shown_start: _TypeAlias = _typing.Literal["shown_start"]  # noqa: Y015
+    _WhichOneofArgType__shown_start: _TypeAlias = _typing.Literal["_shown_start", b"_shown_start"]  # noqa: Y015
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__shown_start) -> _WhichOneofReturnType__shown_start | None: ...
 
 Global___PeerHeader: _TypeAlias = PeerHeader  # noqa: Y015
 
@@ -248,21 +256,31 @@ class LatestStartResponse(_message.Message):
 
     INCARNATION_FIELD_NUMBER: _builtins.int
     MEMBERS_FIELD_NUMBER: _builtins.int
+    START_FIELD_NUMBER: _builtins.int
+    REMOVED_STORES_FIELD_NUMBER: _builtins.int
     incarnation: _builtins.int
     """of the latest start of this store that the member knows; 0 if it knows none"""
+    start: _builtins.int
+    """the random number of that start; 0 if it knows none"""
     @_builtins.property
     def members(self) -> _containers.RepeatedCompositeFieldContainer[Global___KnownMember]:
         """the members of the cluster that it knows, itself included"""
+
+    @_builtins.property
+    def removed_stores(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
+        """the stores whose removal it knows to be committed"""
 
     def __init__(
         self,
         *,
         incarnation: _builtins.int = ...,
         members: _abc.Iterable[Global___KnownMember] | None = ...,
+        start: _builtins.int = ...,
+        removed_stores: _abc.Iterable[_builtins.int] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["incarnation", b"incarnation", "members", b"members"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["incarnation", b"incarnation", "members", b"members", "removed_stores", b"removed_stores", "start", b"start"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -162,18 +162,22 @@ class Ticket(_message.Message):
 
     PORT_FIELD_NUMBER: _builtins.int
     SECRET_FIELD_NUMBER: _builtins.int
+    KNOWN_START_FIELD_NUMBER: _builtins.int
     port: _builtins.int
     secret: _builtins.bytes
     """valid once"""
+    known_start: _builtins.int
+    """Only in Consensus.Stream: the number of the caller's latest start that this node knows; 0 if it knows none."""
     def __init__(
         self,
         *,
         port: _builtins.int = ...,
         secret: _builtins.bytes = ...,
+        known_start: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["port", b"port", "secret", b"secret"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["known_start", b"known_start", "port", b"port", "secret", b"secret"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -38,7 +38,6 @@ from raftd.errors import (
     RaftdError,
     Refused,
     StoreRemoved,
-    StoreTwice,
     Unauthenticated,
     WrongIdentity,
 )
@@ -649,9 +648,9 @@ class Identity:
         """Refuse a sender; log each reason once."""
         self._raise(WrongIdentity(reason, try_="check which data directory each node uses"))
 
-    def refuse_copy(self, kind: type[OldCopy | StoreTwice], reason: str) -> Never:
-        """Refuse a sender because two processes use copies of one store."""
-        self._raise(kind(reason, try_=COPIED))
+    def refuse_copy(self, reason: str) -> Never:
+        """Refuse a sender because its data directory is an old copy."""
+        self._raise(OldCopy(reason, try_=COPIED))
 
     def _raise(self, error: RaftdError) -> Never:
         self._log.once(logging.ERROR, f"refused a peer: {error.message}")

@@ -1,6 +1,7 @@
 """Receives Raft's messages and snapshots from other nodes, checks their sender, and passes them to the node's loop.
 
-This module also detects copies of data directories: two processes that use the same store.
+This module also refuses copies of data directories: senders that lack the latest start that this node knows of their
+store (``raftd.storage.starts``).
 
 Messages are also accepted from senders that this node does not know as members: its list of members may be old (the
 paper, §6), and a node that is just joining has none. The Raft core accepts requests from any sender, but replies only
@@ -10,15 +11,14 @@ from members.
 from __future__ import annotations
 
 import asyncio
-from collections import OrderedDict
 from collections.abc import AsyncIterator, Callable, Iterable, Sequence
 from functools import partial
-from typing import TYPE_CHECKING, Never, Protocol
+from typing import TYPE_CHECKING, Protocol
 from zlib import crc32
 
 from raftd.codec.digest import DIGEST, StateDigest
 from raftd.codec.peer import decode_announcement, decode_batch
-from raftd.errors import DeadlinePassed, InvalidRequest, OldCopy, PeerUnreachable, StoreRemoved, StoreTwice
+from raftd.errors import DeadlinePassed, InvalidRequest, PeerUnreachable, StoreRemoved
 from raftd.pb import consensus_pb2 as pb
 from raftd.pb.consensus_pb2_grpc import ConsensusServicer
 from raftd.pb.scheduler_pb2 import ConnectRequest
@@ -28,6 +28,7 @@ from raftd.services.auth import Identity, Stores
 from raftd.services.certified import required_keys
 from raftd.services.status import Context, remaining_s, served
 from raftd.storage.errors import StorageFailed
+from raftd.storage.starts import Start, Starts
 from raftd.transport.base import CallerIdentity, LocalNode, RemoteNode, caller_identity, hex_id
 from raftd.transport.connection import Connection, ConnectionServer
 from raftd.transport.faults import FaultTable
@@ -41,12 +42,6 @@ IDLE_S = 30.0
 
 LEAVING_S = 1.0
 """If a sender is removed while its connection is open, its messages are still accepted for this long."""
-
-SENDERS_KEPT = 256
-"""This node keeps the latest message header of this many senders, to detect copies of their data directories.
-
-A cluster has fewer nodes; the limit protects the memory if many other processes connect.
-"""
 
 
 class Intake(Protocol):
@@ -82,6 +77,10 @@ class Records(Stores, Protocol):
     def latest_incarnation(self, name: str, store_id: NodeId) -> int:
         """Return the highest incarnation (start number) that this store has registered under this name; 0 if none."""
 
+    @property
+    def removed_stores(self) -> frozenset[NodeId]:
+        """The stores that were removed from the cluster."""
+
     def known_members(self) -> Sequence[RemoteNode]:
         """Return the members of the cluster, this node included."""
         ...
@@ -91,17 +90,6 @@ class Records(Stores, Protocol):
 
         As long as the value is the same, the store need not be checked again.
         """
-
-
-class Starts(Protocol):
-    """The latest start of every other store, on disk (``raftd.storage.starts.LatestStarts``)."""
-
-    def latest(self, store_id: NodeId) -> int:
-        """Return the incarnation of the latest known start of a store; 0 if there is none."""
-        ...
-
-    def note(self, store_id: NodeId, incarnation: int) -> None:
-        """Remember a start durably. Raises ``StorageFailed``."""
 
 
 class ConsensusService(ConsensusServicer):
@@ -154,8 +142,6 @@ class ConsensusService(ConsensusServicer):
         self._connections = connections
         self._stream_ended = stream_ended
         self._idle_s = idle_s
-        self._senders: OrderedDict[NodeId, pb.PeerHeader] = OrderedDict()
-        """For each store, the latest header that a node with this store has sent."""
 
     @served
     async def Stream(  # type: ignore[override]  # gRPC also takes a coroutine that writes, which the stubs omit
@@ -163,11 +149,11 @@ class ConsensusService(ConsensusServicer):
     ) -> None:
         """Receive batches until the connection ends; see consensus.proto."""
         sender = caller_identity(context.invocation_metadata() or ())
-        # Read the registered incarnation first. The sender creates its messages later, with the incarnation from its
-        # data directory. That is lower than ``registered`` only if the directory is an old copy.
-        registered = self._latest_start(sender.name, sender.store_id)
-        async with self._connections.accept(context) as connection:
-            accepts = partial(self._accepts, sender.store_id, registered)
+        # Read the known start first. The sender creates its header later, from its data directory. So the header lacks
+        # this start only if the directory is an old copy, and not because the header was delayed.
+        known = self._latest_start(sender.name, sender.store_id)
+        async with self._connections.accept(context, known.number) as connection:
+            accepts = partial(self._accepts, sender.store_id, known)
             incoming = _Incoming(connection, accepts, self._knowledge, self._take)
             try:
                 await connection.ended
@@ -176,26 +162,44 @@ class ConsensusService(ConsensusServicer):
         if incoming.error is not None:
             raise incoming.error
 
-    def _accepts(self, caller: NodeId, registered: int, header: pb.PeerHeader) -> bool:
-        """Check the sender of a batch. Return False if the sender has restarted since it opened this connection.
+    def _accepts(self, caller: NodeId, known: Start, header: pb.PeerHeader) -> bool:
+        """Check the sender of a batch, and record its start.
+
+        Return False if this node has heard of another start of the store since the call began. If the sender still
+        runs, it connects again, and must show that start.
 
         Args:
             caller: the store that has opened the connection. In an encrypted cluster, its certificate has shown this.
-            registered: the incarnation with which the sender had registered when the call began.
+            known: the start that the sender had to show: the latest one when the call began.
             header: the header of the batch, which names the sender.
         """
-        self._check_caller(caller, header)
-        if _is_older(header, registered):
-            self._refuse_old_copy(header, registered)
-        if self._is_outdated(header):
+        sender = self._check_identity(caller, header)
+        if _lacks(header, known):
+            self._identity.refuse_copy(
+                f"the data directory of {_describe_sender(header)} at {header.sender_address} is an old copy, or was "
+                f"created again: it lacks a start that {self._local.name} knows (incarnation {known.incarnation})"
+            )
+        latest = self._latest_start(sender.name, sender.store_id)
+        if _lacks(header, latest):
             return False
-        self._check(header)
+        if header.incarnation_is_latest:
+            number = header.sender_start if header.HasField("shown_start") else latest.number
+            try:
+                self._starts.note(sender.store_id, Start(header.sender_incarnation, number))
+            except StorageFailed as error:
+                # If this node answered without a record, and then restarted, it would not know of this start.
+                why = f"{self._local.name} cannot record the start of {_describe_sender(header)}: {error.message}"
+                raise PeerUnreachable(why) from error
+        self._identity.note(sender)
+        # Remember the sender's address, because the member list may have an old one. A member that has moved cannot
+        # register its new address before it knows the leader, and the leader cannot reach it at the old address.
+        self._learn(RemoteNode(sender.name, sender.store_id, header.sender_address))
         return True
 
     def _knowledge(self, header: pb.PeerHeader) -> object:
         """Return a value that changes whenever ``_accepts`` may give another result."""
         store_id = header.sender_store_id
-        return self._stores.knowledge(header.sender_name, store_id), self._senders.get(store_id)
+        return self._stores.knowledge(header.sender_name, store_id), self._starts.latest(store_id)
 
     def _take(self, header: pb.PeerHeader, messages: Sequence[Message]) -> None:
         for message in messages:
@@ -212,11 +216,12 @@ class ConsensusService(ConsensusServicer):
         first = await self._next(chunks)
         if first is None:
             raise InvalidRequest("the snapshot has no chunks")
-        self._check_caller(caller_identity(context.invocation_metadata() or ()).store_id, first.header)
-        self._check(first.header)
-        if self._is_outdated(first.header):
+        # This call has no ticket. The sender shows its start on its connection for messages.
+        if not self._accepts(
+            caller_identity(context.invocation_metadata() or ()).store_id, Start(), first.header
+        ):
             raise PeerUnreachable(
-                f"{first.header.sender_name} has restarted since it began to send this snapshot"
+                f"this snapshot is not from the latest known start of {first.header.sender_name}"
             )
         announcement = _announcement(first)
         size_bytes = announcement.snapshot.size_bytes
@@ -271,7 +276,9 @@ class ConsensusService(ConsensusServicer):
         """Return the latest start of a store that this node knows; see consensus.proto."""
         known = self._stores.known_members()
         name = next((member.name for member in known if member.store_id == request.store_id), "")
-        return latest_start_response(self._latest_start(name, request.store_id), known)
+        return latest_start_response(
+            self._latest_start(name, request.store_id), known, self._stores.removed_stores
+        )
 
     @served
     async def ShareKeys(self, request: pb.ShareKeysRequest, context: Context) -> pb.ShareKeysResponse:
@@ -279,31 +286,17 @@ class ConsensusService(ConsensusServicer):
         required_keys(self._signing_keys).accept(request)
         return pb.ShareKeysResponse()
 
-    def _latest_start(self, name: str, store_id: NodeId) -> int:
-        """Return the highest incarnation of a store that this node has heard of, or that has registered in the log."""
-        return max(self._stores.latest_incarnation(name, store_id), self._starts.latest(store_id))
+    def _latest_start(self, name: str, store_id: NodeId) -> Start:
+        """Return the latest start of a store that this node has heard of, or that has registered in the log."""
+        heard = self._starts.latest(store_id)
+        return Start(max(heard.incarnation, self._stores.latest_incarnation(name, store_id)), heard.number)
 
-    def _is_outdated(self, header: pb.PeerHeader) -> bool:
-        """Return whether the sender has registered with a later incarnation than the one in the header."""
-        return _is_older(header, self._latest_start(header.sender_name, header.sender_store_id))
-
-    def _refuse_old_copy(self, header: pb.PeerHeader, latest: int) -> Never:
-        """Refuse a sender whose store was already started with a higher incarnation."""
-        self._identity.refuse_copy(
-            OldCopy,
-            f"{_describe_sender(header)} uses incarnation {header.sender_incarnation} at {header.sender_address}, "
-            f"but this store was started with incarnation {latest} before: its data directory is an old copy, or was "
-            "created again",
-        )
-
-    def _check_caller(self, caller: NodeId, header: pb.PeerHeader) -> None:
-        """Refuse messages in the name of another store than the one that has made the call."""
+    def _check_identity(self, caller: NodeId, header: pb.PeerHeader) -> CallerIdentity:
+        """Return the sender in a header. Refuse it if it is not the caller, or does not belong to the cluster."""
         if header.sender_store_id != caller:
             self._identity.refuse(
                 f"store {hex_id(caller)} sends messages in the name of {_describe_sender(header)}"
             )
-
-    def _check(self, header: pb.PeerHeader) -> None:
         sender = CallerIdentity(
             header.sender_name, header.sender_store_id, header.cluster_id, header.receiver_store_id
         )
@@ -313,49 +306,7 @@ class ConsensusService(ConsensusServicer):
                 f"{sender.name} uses the same store as this node, {hex_id(sender.store_id)}: one of the two data "
                 "directories is a copy"
             )
-        self._check_process(header)
-        self._identity.note(sender)
-        # Remember the sender's address, because the member list may have an old one. A member that has moved cannot
-        # register its new address before it knows the leader, and the leader cannot reach it at the old address.
-        self._learn(RemoteNode(sender.name, sender.store_id, header.sender_address))
-
-    def _check_process(self, header: pb.PeerHeader) -> None:
-        """Refuse a sender that uses a copy of a data directory.
-
-        Two processes then use the same store. Usually one of them has a lower incarnation (start number), and is
-        refused. If both have the same incarnation, they still differ in the random number that each process chooses at
-        its start.
-        """
-        store_id, incarnation = header.sender_store_id, header.sender_incarnation
-        latest = self._senders.get(store_id)
-        sender = _describe_sender(header)
-        if latest is not None and not _same_process(header, latest):
-            if incarnation < latest.sender_incarnation:
-                self._identity.refuse_copy(
-                    OldCopy,
-                    f"{sender} uses incarnation {incarnation} at {header.sender_address}, but another process has used "
-                    f"incarnation {latest.sender_incarnation} of this store at {latest.sender_address}: one of the two "
-                    "data directories is a copy of the other",
-                )
-            if incarnation == latest.sender_incarnation:
-                self._identity.refuse_copy(
-                    StoreTwice,
-                    f"{sender} uses incarnation {incarnation} at {header.sender_address}, and another process uses the "
-                    f"same one at {latest.sender_address}: one of the two data directories is a copy of the other",
-                )
-        if header.incarnation_is_latest:
-            try:
-                self._starts.note(store_id, incarnation)
-            except StorageFailed as error:
-                # If this node answered without a record, and then restarted, it would not know of this start.
-                why = f"{self._local.name} cannot record the start of {sender}: {error.message}"
-                raise PeerUnreachable(why) from error
-        # Keep the latest header. An old one can arrive late, if the process has opened a new stream or has restarted.
-        if latest is None or incarnation >= latest.sender_incarnation:
-            self._senders[store_id] = header
-        self._senders.move_to_end(store_id)
-        if len(self._senders) > SENDERS_KEPT:
-            self._senders.popitem(last=False)
+        return sender
 
 
 class _Incoming:
@@ -435,29 +386,29 @@ class _Incoming:
         self._connection.close()
 
 
-def latest_start_response(incarnation: int, members: Iterable[RemoteNode]) -> pb.LatestStartResponse:
+def latest_start_response(
+    start: Start, members: Iterable[RemoteNode], removed: Iterable[NodeId]
+) -> pb.LatestStartResponse:
     """Return the answer to ``GetLatestStart``."""
     known = [pb.KnownMember(name=one.name, store_id=one.store_id, address=one.address) for one in members]
-    return pb.LatestStartResponse(incarnation=incarnation, members=known)
+    return pb.LatestStartResponse(
+        incarnation=start.incarnation, start=start.number, members=known, removed_stores=removed
+    )
 
 
 def _describe_sender(header: pb.PeerHeader) -> str:
     return f"{header.sender_name} (store {hex_id(header.sender_store_id)})"
 
 
-def _is_older(header: pb.PeerHeader, incarnation: int) -> bool:
-    """Return whether the sender uses a lower incarnation than ``incarnation``.
+def _lacks(header: pb.PeerHeader, start: Start) -> bool:
+    """Return whether the sender has not shown that its data directory contains this start of its store.
 
-    Old versions of raftd do not send their latest incarnation. For them, the result is always False.
+    The incarnations are compared, too, because the log has no numbers of starts, and version 0.2.0 records none. Still
+    older versions do not send their latest incarnation. For them, the result is always False.
     """
-    return header.incarnation_is_latest and header.sender_incarnation < incarnation
-
-
-def _same_process(one: pb.PeerHeader, other: pb.PeerHeader) -> bool:
-    if one.sender_start and other.sender_start:
-        return one.sender_start == other.sender_start
-    # Old versions of raftd do not send ``sender_start``, the random number that each process chooses at its start.
-    return one.sender_address == other.sender_address
+    if header.HasField("shown_start") and start.number not in (0, header.sender_start, header.shown_start):
+        return True
+    return header.incarnation_is_latest and header.sender_incarnation < start.incarnation
 
 
 def _announcement(chunk: pb.SnapshotChunk) -> InstallSnapshot:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator, Callable, Sequence
+from collections.abc import AsyncIterator, Callable, Collection, Sequence
 from typing import Any
 
 import grpc
@@ -13,6 +13,7 @@ from raftd.services.auth import AttemptId, TokenInterceptor
 from raftd.services.consensus import latest_start_response
 from raftd.services.server import Ports
 from raftd.services.status import Context, abort_with
+from raftd.storage.starts import Start
 from raftd.transport.base import LocalNode, RemoteNode, caller_identity, hex_id
 from raftd.transport.member_calls import LATEST_START
 
@@ -26,8 +27,9 @@ class WaitingServer:
     Args:
         listen: ``host:port``.
         local: this node.
-        latest: returns the incarnation of the latest start of a store that this node knows.
+        latest: returns the latest start of a store that this node knows.
         members: returns the members of the cluster that this node knows.
+        removed: the stores that this node knows to be removed.
         refusal: the error for all other calls: why this node waits.
 
     Raises:
@@ -42,13 +44,15 @@ class WaitingServer:
         self,
         listen: str,
         local: LocalNode,
-        latest: Callable[[int], int],
+        latest: Callable[[int], Start],
         members: Callable[[], Sequence[RemoteNode]],
+        removed: Collection[int],
         refusal: Unavailable,
     ) -> None:
         self._local = local
         self._latest = latest
         self._members = members
+        self._removed = removed
         self._refusal = refusal
         self.was_called_by_itself = False
         handlers = (_Handlers(self._answer, self._refuse),)
@@ -76,7 +80,9 @@ class WaitingServer:
             await abort_with(context, WrongIdentity(f"{caller.name} calls {wanted}; this is {own}"))
         self.was_called_by_itself |= caller.store_id == local.store_id
         store_id = pb.LatestStartRequest.FromString(request).store_id
-        return latest_start_response(self._latest(store_id), self._members()).SerializeToString()
+        return latest_start_response(
+            self._latest(store_id), self._members(), self._removed
+        ).SerializeToString()
 
     async def _refuse(self, _: AsyncIterator[bytes], context: Context) -> None:
         await abort_with(context, self._refusal)

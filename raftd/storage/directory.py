@@ -6,6 +6,8 @@
     DATA/identity.json      cluster, store id and name of the node; written last by init
     DATA/incarnation.json   how often the store was started, in which directory, and whether it was stopped normally;
                             the store cannot be started without this file
+    DATA/own-starts.json    the random numbers of all starts of this store
+    DATA/starts.json        the latest start of every other store
     DATA/condemned.json     exists if the cluster has refused this store for good; contains the reason
     DATA/log/               the write-ahead log
     DATA/log-end            where the log ended when this node last acknowledged something; if the log ends earlier at
@@ -28,6 +30,7 @@ from __future__ import annotations
 import errno
 import json
 import os
+import secrets
 import sys
 import threading
 from collections.abc import Callable, Sequence
@@ -66,7 +69,7 @@ from raftd.storage.identity import (
 )
 from raftd.storage.recovery import Recovered
 from raftd.storage.snapshots import SnapshotStore, open_snapshots
-from raftd.storage.starts import LatestStarts
+from raftd.storage.starts import Starts
 from raftd.storage.thread import LogStore
 from raftd.storage.wal import DEFAULT_SEGMENT_BYTES, Wal, create_log, open_log
 
@@ -142,6 +145,7 @@ class OpenDirectory:
         path: the path of the directory.
         identity: the identity of the node.
         incarnation: the current incarnation (a number that grows with each start).
+        start: the random number of this start.
     """
 
     def __init__(self, fs: FileSystem, path: str, lock: Lock, identity: Identity, incarnation: int) -> None:
@@ -153,6 +157,7 @@ class OpenDirectory:
         self.path = path
         self.identity = identity
         self.incarnation = incarnation
+        self.start = secrets.randbits(64)
 
     def next_incarnation(self) -> int:
         """Increase the incarnation durably and return it. Raises ``StorageFailed`` and ``Condemned``."""
@@ -224,7 +229,7 @@ class DataDirectory(OpenDirectory):
         recovered: the content of the log.
         log: the log on disk, for the storage thread.
         snapshots: the snapshots on disk. The newest one replaces the entries that were deleted from the log.
-        starts: the latest starts of other stores.
+        starts: all starts of this store, and the latest starts of other stores.
         is_unconfirmed: whether the directory is a copy, and the other members have not confirmed yet that it has the
             latest start of its store. Then ``incarnation`` is that of the original's last start.
     """
@@ -244,7 +249,7 @@ class DataDirectory(OpenDirectory):
         self.recovered = recovered
         self.log = log
         self.snapshots = snapshots
-        self.starts = LatestStarts(fs, path)
+        self.starts = Starts(fs, path, incarnation)
         self.is_unconfirmed = False
 
     @classmethod
@@ -345,6 +350,7 @@ class DataDirectory(OpenDirectory):
 
         ``open`` does this, unless the directory is a copy (``is_unconfirmed``). Raises ``StorageFailed``.
         """
+        self.starts.begin(self.start)
         # This also syncs the directory. So the names of all files in it are durable, even if an earlier process did not
         # sync them.
         self.next_incarnation()

@@ -9,6 +9,7 @@ the other fields, so that manual edits are detected.
 from __future__ import annotations
 
 import json
+from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Any
 from zlib import crc32
@@ -89,22 +90,29 @@ class Incarnation:
             first start.
         stopped: whether the node was stopped normally and has written everything. Then a copy of the directory is
             complete.
+        own_inode: the inode of ``incarnation.json`` itself when it was written; None if it was not recorded. Each write
+            creates a new file. So if an older copy is put back into the directory, the file has another inode.
     """
 
     number: int
     inodes: tuple[Inode, ...] | None = None
     stopped: bool = False
+    own_inode: Inode | None = None
 
 
 def write_incarnation(fs: FileSystem, directory: str, store_id: int, incarnation: Incarnation) -> None:
-    """Write the incarnation durably. Raises ``OSError``."""
+    """Write the incarnation durably, with the inode of the new file. Raises ``OSError``."""
     fields = {
         "store_id": f"{store_id:016x}",
         "incarnation": incarnation.number,
         "inodes": incarnation.inodes,
         "stopped": incarnation.stopped,
     }
-    replace_file(fs, directory, INCARNATION_FILE, seal(fields))
+    replace_file(fs, directory, INCARNATION_FILE, lambda temp: seal({**fields, "own_inode": fs.inode(temp)}))
+    path = f"{directory}/{INCARNATION_FILE}"
+    if unseal(path, fs.read(path))["own_inode"] != list(fs.inode(path)):
+        # Some FUSE file systems compute the inode from the path. The next start would take the file for a copy.
+        replace_file(fs, directory, INCARNATION_FILE, seal(fields))
 
 
 def read_incarnation(fs: FileSystem, directory: str, store_id: int) -> Incarnation:
@@ -129,9 +137,10 @@ def read_incarnation(fs: FileSystem, directory: str, store_id: int) -> Incarnati
     inodes = fields.get("inodes")  # files of older versions have no inodes
     try:
         known = None if inodes is None else tuple(Inode(*map(int, one)) for one in inodes)
+        own = Inode(*map(int, fields["own_inode"])) if "own_inode" in fields else None
     except (TypeError, ValueError) as error:
         raise DamagedLog(path, 0, f"invalid inodes: {error}") from error
-    return Incarnation(incarnation, known, fields.get("stopped") is True)
+    return Incarnation(incarnation, known, fields.get("stopped") is True, own)
 
 
 def find_inodes(fs: FileSystem, directory: str) -> tuple[Inode, ...]:
@@ -160,7 +169,8 @@ def is_copy(fs: FileSystem, directory: str, identity: Identity, last: Incarnatio
     if last.inodes is None:
         return False
     found = find_inodes(fs, directory)
-    if len(found) == len(last.inodes) and all(map(_is_same, found, last.inodes)):
+    is_put_back = last.own_inode and not _is_same(last.own_inode, fs.inode(f"{directory}/{INCARNATION_FILE}"))
+    if len(found) == len(last.inodes) and all(map(_is_same, found, last.inodes)) and not is_put_back:
         return False
     if not (moved and last.stopped):
         store = f"node {identity.name}, store {identity.store_id:016x}"
@@ -223,14 +233,17 @@ def check_identity(
         )
 
 
-def replace_file(fs: FileSystem, directory: str, name: str, data: bytes) -> None:
-    """Replace the content of a small file atomically and durably. Raises ``OSError``."""
+def replace_file(fs: FileSystem, directory: str, name: str, data: bytes | Callable[[str], bytes]) -> None:
+    """Replace the content of a small file atomically and durably. Raises ``OSError``.
+
+    ``data`` is the content, or a function that returns it for the temporary path of the new file.
+    """
     temp = f"{directory}/{name}.tmp"
     if fs.exists(temp):
         fs.unlink(temp)
     file = fs.create(temp)
     try:
-        file.pwrite(data, 0)
+        file.pwrite(data(temp) if callable(data) else data, 0)
         file.sync()
     finally:
         file.close()

@@ -1,59 +1,103 @@
-"""The latest start of every other store that this node has heard from.
+"""The starts of this store, and the latest start of every other store that this node has heard from.
 
-The file ``starts.json`` has the highest incarnation (start number) of each store. It is durable before this node
-answers a message of that start. So a node that runs in a copy of its data directory can ask the other members whether
-the original was started later (``raftd.wiring.moving``).
+Each start of a store has a random number. ``own-starts.json`` has all numbers of this store, and each is durable before
+a message contains it. ``starts.json`` has the latest start of each other store, and is durable before this node handles
+a message of that start. So the original directory of a store contains every start that a member knows. A directory that
+lacks one is an old copy, however often it is started (docs/raft.md, "An old copy has no vote").
+
+The own starts have a file of their own, because version 0.2.0 would drop them from the files that it knows. A node may
+go back to that version during an upgrade.
 """
 
 from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import NamedTuple
 
 from raftd.filesystem import FileSystem
 from raftd.storage.errors import DamagedLog, StorageFailed
 from raftd.storage.identity import replace_file, seal, unseal
 
 STARTS_FILE = "starts.json"
+OWN_STARTS_FILE = "own-starts.json"
 
 
-class LatestStarts:
-    """Remembers the latest start of other stores. Use it from one thread.
+class Start(NamedTuple):
+    """What a member knows about the latest start of a store.
+
+    Attributes:
+        incarnation: the highest incarnation; 0 if it knows none.
+        number: the random number of the start; 0 if it knows none. Version 0.2.0 does not record these numbers.
+    """
+
+    incarnation: int = 0
+    number: int = 0
+
+
+class Starts:
+    """The starts that a data directory knows. Use it from one thread.
 
     Args:
         fs: the file system.
         directory: the data directory.
+        incarnation: the incarnation that was last written in this directory.
 
     Raises:
-        DamagedLog: the file is damaged.
-        OSError: the file cannot be read.
+        DamagedLog: a file is damaged.
+        OSError: a file cannot be read.
+
+    Attributes:
+        own: the numbers of all starts of this store, and the incarnation with which each began.
     """
 
-    def __init__(self, fs: FileSystem, directory: str) -> None:
+    def __init__(self, fs: FileSystem, directory: str, incarnation: int) -> None:
         self._fs = fs
         self._directory = directory
-        self._latest: dict[int, int] = {}
-        path = f"{directory}/{STARTS_FILE}"
-        if fs.exists(path):
-            try:
-                starts = unseal(path, fs.read(path))["starts"]
-                self._latest = {int(store, 16): int(incarnation) for store, incarnation in starts.items()}
-            except (KeyError, ValueError, TypeError, AttributeError) as error:
-                raise DamagedLog(path, 0, f"invalid starts: {error}") from error
+        self._incarnation = incarnation
+        self._incarnations = self._read(STARTS_FILE, "starts")
+        self._numbers = self._read(STARTS_FILE, "numbers")
+        # A start with a higher incarnation has crashed before it sent anything. Or a copy that does not have this file
+        # was put back over the directory: then the start does not belong to the other files.
+        own = self._read(OWN_STARTS_FILE, "starts")
+        self.own = {number: first for number, first in own.items() if first <= incarnation}
 
-    def latest(self, store_id: int) -> int:
-        """Return the incarnation of the latest known start of a store; 0 if there is none."""
-        return self._latest.get(store_id, 0)
+    def begin(self, number: int) -> None:
+        """Record a start of this store durably, before its incarnation is written. Raises ``StorageFailed``."""
+        self.own[number] = self._incarnation + 1
+        self._write(OWN_STARTS_FILE, starts=self.own)
 
-    def note(self, store_id: int, incarnation: int) -> None:
-        """Remember a start durably. This waits for the disk only if the start is new.
+    def lacks(self, known: Start) -> bool:
+        """Return whether this directory, which has not begun a new start, is older than a start of its store."""
+        return known.incarnation > self._incarnation or (known.number != 0 and known.number not in self.own)
+
+    def latest(self, store_id: int) -> Start:
+        """Return the latest known start of another store."""
+        return Start(self._incarnations.get(store_id, 0), self._numbers.get(store_id, 0))
+
+    def note(self, store_id: int, start: Start) -> None:
+        """Remember the latest start of another store durably. This waits for the disk only if the start is new.
 
         Raises:
             StorageFailed: the file cannot be written, for example because the disk is full.
         """
-        if incarnation <= self.latest(store_id):
+        if start == self.latest(store_id):
             return
-        latest = {**self._latest, store_id: incarnation}
-        starts = {f"{store:016x}": number for store, number in sorted(latest.items())}
+        incarnations = {**self._incarnations, store_id: start.incarnation}
+        numbers = {**self._numbers, store_id: start.number}
+        self._write(STARTS_FILE, starts=incarnations, numbers=numbers)
+        self._incarnations, self._numbers = incarnations, numbers
+
+    def _read(self, name: str, table: str) -> dict[int, int]:
+        path = f"{self._directory}/{name}"
+        fields = unseal(path, self._fs.read(path)) if self._fs.exists(path) else {}
         try:
-            replace_file(self._fs, self._directory, STARTS_FILE, seal({"starts": starts}))
+            return {int(key, 16): int(value) for key, value in fields.get(table, {}).items()}
+        except (ValueError, TypeError, AttributeError) as error:
+            raise DamagedLog(path, 0, f"invalid {table}: {error}") from error
+
+    def _write(self, name: str, **tables: Mapping[int, int]) -> None:
+        fields = {table: {f"{key:016x}": rows[key] for key in rows} for table, rows in tables.items()}
+        try:
+            replace_file(self._fs, self._directory, name, seal(fields))
         except OSError as error:
-            raise StorageFailed(f"writing {self._directory}/{STARTS_FILE}", error) from error
-        self._latest = latest
+            raise StorageFailed(f"writing {self._directory}/{name}", error) from error

@@ -5,7 +5,7 @@ Calls of clients do not have these headers. That is how a node distinguishes the
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Container, Iterable, Mapping
 
 import grpc
 from msgspec import Struct
@@ -51,6 +51,7 @@ class LocalNode(Struct, frozen=True):
         start: a random number that this process chose when it started, so that others notice a restart; 0 if unknown.
         encryption: encrypts the connections to other nodes; None if the cluster is not encrypted.
         attempt_key: the key for the tokens of attempts. Empty if this node has the cluster's token, which contains it.
+        own_starts: the numbers of all starts in the data directory of a member; only needed for Raft's connections.
     """
 
     cluster_id: int
@@ -61,6 +62,7 @@ class LocalNode(Struct, frozen=True):
     start: int = 0
     encryption: Encryption | None = None
     attempt_key: str = ""
+    own_starts: Container[int] = ()
 
 
 class RemoteNode(Struct, frozen=True):

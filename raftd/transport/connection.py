@@ -83,6 +83,7 @@ class Connection(asyncio.Protocol):
         ended: done when the connection is closed.
         is_full: whether too much data waits to be sent. Then wait for ``drain`` or ``on_room`` before the next write.
         on_room: called when the connection is no longer full.
+        known_start: at the end that connects, ``Ticket.known_start``.
     """
 
     def __init__(
@@ -93,6 +94,7 @@ class Connection(asyncio.Protocol):
         self.ended: asyncio.Future[None] = asyncio.get_running_loop().create_future()
         self.is_full = False
         self.on_room: Callable[[], None] = lambda: None
+        self.known_start = 0
         self._tls = tls
         self._secured: asyncio.Future[None] = asyncio.get_running_loop().create_future()
         """Done when the connection is encrypted, or open if it is not to be encrypted."""
@@ -259,6 +261,7 @@ async def connect(
 
     tls = None if encryption is None else Tls(encryption.connecting, encryption.name(store_id))
     connection = Connection(confirm, tls=tls)
+    connection.known_start = ticket.known_start
     host = split_address(address)[0]
     why = "the connection is closed at once"
     try:
@@ -378,17 +381,20 @@ class ConnectionServer:
             connection.close()
 
     @asynccontextmanager
-    async def accept(self, context: grpc.aio.ServicerContext[Any, Ticket]) -> AsyncIterator[Connection]:
+    async def accept(
+        self, context: grpc.aio.ServicerContext[Any, Ticket], known_start: int = 0
+    ) -> AsyncIterator[Connection]:
         """Give the caller a ticket, wait until it has connected, and close the connection at the end of the block.
 
         No frame arrives before the first ``await`` in the block. Set ``Connection.receive`` until then.
+        ``known_start`` is sent in the ticket.
         """
         secret = os.urandom(SECRET_BYTES)
         arriving: asyncio.Future[Connection] = asyncio.get_running_loop().create_future()
         names = frozenset() if self._encryption is None else names_of_caller(context)
         self._expected[secret] = arriving, names
         try:
-            await context.write(Ticket(port=self._ticket_port, secret=secret))
+            await context.write(Ticket(port=self._ticket_port, secret=secret, known_start=known_start))
             connection = await arriving
             connection.limit_bytes = MAX_MESSAGE_BYTES
             connection.write(b"")  # the client sends nothing before it gets this confirmation

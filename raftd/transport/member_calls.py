@@ -118,24 +118,30 @@ class PeerCalls:
 LATEST_START = "/raftd.v1.Consensus/GetLatestStart"
 
 
-async def ask_latest_start(
-    caller: Caller, remote: RemoteNode, store_id: int, timeout_s: float
-) -> tuple[int, tuple[RemoteNode, ...]]:
-    """Ask a member for the latest start of a store that it knows.
+@dataclass(frozen=True, slots=True)
+class StartReport:
+    """What a member knows about the latest start of a store; see ``LatestStartResponse`` in consensus.proto."""
 
-    Returns:
-        The incarnation of that start, 0 if the member knows none; and the members of the cluster that it knows.
+    incarnation: int
+    start: int
+    members: tuple[RemoteNode, ...]
+    removed_stores: frozenset[int]
+
+
+async def ask_latest_start(caller: Caller, remote: RemoteNode, timeout_s: float) -> StartReport:
+    """Ask a member for the latest start of this node's store that it knows, and for the members.
 
     Raises:
         RaftdError: it does not answer, or refuses.
     """
-    request = consensus_pb2.LatestStartRequest(store_id=store_id).SerializeToString()
+    request = consensus_pb2.LatestStartRequest(store_id=caller.local.store_id).SerializeToString()
     try:
         answer = await caller.unary_on_new_connection(remote, LATEST_START, request, timeout_s)
     except CallFailed as failed:
         raise failed.error() from None
     found = consensus_pb2.LatestStartResponse.FromString(answer)
-    return found.incarnation, tuple(RemoteNode(one.name, one.store_id, one.address) for one in found.members)
+    members = tuple(RemoteNode(one.name, one.store_id, one.address) for one in found.members)
+    return StartReport(found.incarnation, found.start, members, frozenset(found.removed_stores))
 
 
 ASK_TIMEOUT_S = 5.0

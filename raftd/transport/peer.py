@@ -47,8 +47,10 @@ _CONNECTION_LOST = "connection lost"
 """Replaces gRPC's reason for a lost connection. A reason is logged only if it is new, and gRPC's text often changes."""
 
 
-def peer_header(local: LocalNode, incarnation: int, remote: RemoteNode) -> pb.PeerHeader:
-    """Return the header of a batch from this node to ``remote``."""
+def peer_header(
+    local: LocalNode, incarnation: int, remote: RemoteNode, known_start: int = 0
+) -> pb.PeerHeader:
+    """Return the header of a batch from this node to ``remote``, which has asked for the start ``known_start``."""
     return pb.PeerHeader(
         cluster_id=local.cluster_id,
         sender_store_id=local.store_id,
@@ -59,6 +61,7 @@ def peer_header(local: LocalNode, incarnation: int, remote: RemoteNode) -> pb.Pe
         sender_address=local.address,
         sender_start=local.start,
         incarnation_is_latest=True,
+        shown_start=known_start if known_start in local.own_starts else 0,
     )
 
 
@@ -136,7 +139,7 @@ class PeerSender:
             self._probe_wanted = True
             self._wake.set()
         elif not self._queue:
-            self._connection.write(self._batch(()))
+            self._write(self._connection, ())
 
     async def close(self) -> None:
         """Close the connection without sending the queue."""
@@ -200,25 +203,25 @@ class PeerSender:
         self._connection = connection
         connection.on_room = partial(self._write_to, connection)
         if self._probe_wanted and not self._queue:
-            connection.write(self._batch(()))
+            self._write(connection, ())
         self._probe_wanted = False
         self._write_to(connection)
 
     def _write_to(self, connection: Connection) -> None:
         while self._queue and not connection.is_full:
             if batch := self._take():
-                connection.write(self._batch(batch))
+                self._write(connection, batch)
 
-    def _batch(self, messages: Sequence[Message]) -> bytes:
-        """Encode a batch of messages. Add a header if this node's incarnation has changed since the last batch."""
+    def _write(self, connection: Connection, messages: Sequence[Message]) -> None:
+        """Send a batch of messages. Add a header if this node's incarnation has changed since the last batch."""
         # Always send the latest incarnation (the number of this start). If the receiver already knows a higher one, it
         # refuses this node as an old copy of the data directory.
         incarnation = self._incarnation()
-        if incarnation == self._sent_incarnation:
-            return encode_batch(None, messages)
-        self._sent_incarnation = incarnation
-        header = peer_header(self._local, incarnation, self._remote)
-        return encode_batch(header, messages)
+        header = None
+        if incarnation != self._sent_incarnation:
+            self._sent_incarnation = incarnation
+            header = peer_header(self._local, incarnation, self._remote, connection.known_start)
+        connection.write(encode_batch(header, messages))
 
     def _take(self) -> list[Message]:
         """Take one or more messages from the queue, up to about 1 MiB. Drop them if a test has cut the network."""

@@ -10,15 +10,16 @@ that all members can wait for each other.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 
 from raftd.config import Config, parse_member
 from raftd.errors import RaftdError, StoreRemoved, Unavailable, WrongIdentity
 from raftd.services.waiting import WaitingServer
+from raftd.storage.starts import Start
 from raftd.transport.base import LocalNode, RemoteNode
 from raftd.transport.caller import Caller
 from raftd.transport.faults import FaultTable
-from raftd.transport.member_calls import ask_latest_start
+from raftd.transport.member_calls import StartReport, ask_latest_start
 from raftd.wiring.parts import FAULTS_FILE
 
 _PAUSE_S = 0.3
@@ -30,9 +31,10 @@ async def ask_members(
     local: LocalNode,
     members: Sequence[RemoteNode],
     *,
-    latest: Callable[[int], int],
+    removed_stores: Iterable[int] = (),
+    latest: Callable[[int], Start],
     why: str,
-    check: Callable[[RemoteNode, int, Sequence[RemoteNode]], None],
+    check: Callable[[RemoteNode, Start, Sequence[RemoteNode]], None],
     on_missing: Callable[[Mapping[str, str]], None],
 ) -> None:
     """Return when all members have answered. Until then, ask again and again.
@@ -41,6 +43,8 @@ async def ask_members(
         config: the settings of the node.
         local: this node.
         members: the members that are known, this node included. Members that they name are asked, too.
+        removed_stores: the stores that are known to be removed. They are not asked, and neither are those that an
+            answer calls removed: a node that was down during a removal still names the removed member.
         latest: returns the latest start of a store that this node knows, for the same question of others.
         why: why this node waits, for the error that other callers get.
         check: called with each member that has answered, the latest start that it knows, and the members that it knows.
@@ -55,25 +59,27 @@ async def ask_members(
     addresses = {store: address for _, store, address in (parse_member("peers", one) for one in config.peers)}
     addresses[local.store_id] = config.address
     refusal = Unavailable(f"{local.name} {why}", try_="start the other members")
-    server = WaitingServer(config.listen, local, latest, lambda: tuple(known.values()), refusal)
+    removed = set(removed_stores)
+    server = WaitingServer(config.listen, local, latest, lambda: tuple(known.values()), removed, refusal)
     caller = Caller(local, FaultTable(local.name, config.data_dir / FAULTS_FILE, config.fault_injection))
     confirmed: set[int] = set()
     await server.start()
     try:
-        while waiting := [one for store_id, one in known.items() if store_id not in confirmed]:
+        while waiting := [one for store_id, one in known.items() if store_id not in confirmed | removed]:
             reasons: dict[str, str] = {}
             for one in waiting:
                 remote = RemoteNode(one.name, one.store_id, addresses.get(one.store_id, one.address))
                 try:
-                    start, others = await _ask(caller, remote, server)
+                    answer = await _ask(caller, remote, server)
                 except StoreRemoved:
                     raise
                 except RaftdError as error:
                     reasons[one.name] = error.message
                 else:
-                    check(remote, start, others)
+                    check(remote, Start(answer.incarnation, answer.start), answer.members)
                     confirmed.add(one.store_id)
-                    known.update({other.store_id: other for other in others if other.store_id not in known})
+                    removed |= answer.removed_stores
+                    known |= {new.store_id: new for new in answer.members if new.store_id not in known}
             on_missing(reasons)
             await asyncio.sleep(_PAUSE_S if reasons else 0)
     finally:
@@ -81,9 +87,7 @@ async def ask_members(
         await caller.close()
 
 
-async def _ask(
-    caller: Caller, remote: RemoteNode, server: WaitingServer
-) -> tuple[int, tuple[RemoteNode, ...]]:
+async def _ask(caller: Caller, remote: RemoteNode, server: WaitingServer) -> StartReport:
     """Return the latest start of this node's store that a member knows, and the members that it knows.
 
     Raises:
@@ -91,8 +95,8 @@ async def _ask(
     """
     # Ask twice. When the first answer arrives, the member has read the messages that an earlier start of this store had
     # sent to it, even if its machine was suspended until now.
-    await ask_latest_start(caller, remote, caller.local.store_id, _ANSWER_S)
-    answer = await ask_latest_start(caller, remote, caller.local.store_id, _ANSWER_S)
+    await ask_latest_start(caller, remote, _ANSWER_S)
+    answer = await ask_latest_start(caller, remote, _ANSWER_S)
     if remote.store_id == caller.local.store_id and not server.was_called_by_itself:
         raise WrongIdentity(f"the address of this node, {remote.address}, leads to another process")
     return answer

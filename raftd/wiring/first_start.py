@@ -31,6 +31,7 @@ from collections.abc import Mapping, Sequence
 from raftd.config import Config, parse_member
 from raftd.errors import ConfigError
 from raftd.storage.errors import LostStore
+from raftd.storage.starts import Start
 from raftd.transport.base import RemoteNode
 from raftd.wiring.earlier_starts import ask_members
 from raftd.wiring.local import local_node
@@ -59,9 +60,11 @@ async def confirm_first_start(config: Config, founders: Sequence[str]) -> None:
     local = local_node(config, config.cluster_id, own.store_id, own.name)
     reported: set[str] = set()
 
-    def check(remote: RemoteNode, known: int, others: Sequence[RemoteNode]) -> None:
-        if known:
-            raise LostStore(config.data_dir, own.name, f"{remote.name} knows start {known} of this node")
+    def check(remote: RemoteNode, known: Start, others: Sequence[RemoteNode]) -> None:
+        if known.incarnation:
+            raise LostStore(
+                config.data_dir, own.name, f"{remote.name} knows start {known.incarnation} of this node"
+            )
         present = {one.store_id for one in others}
         gone = [one.name for one in members if one.store_id not in present]
         if present and gone:  # a member that has just started names no members yet
@@ -78,7 +81,7 @@ async def confirm_first_start(config: Config, founders: Sequence[str]) -> None:
         config,
         local,
         members,
-        latest=lambda _: 0,
+        latest=lambda _: Start(),
         why="waits until all members of the new cluster are up",
         check=check,
         on_missing=report,

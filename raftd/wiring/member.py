@@ -10,6 +10,8 @@ from contextlib import AsyncExitStack
 from functools import partial
 from pathlib import Path
 
+from msgspec.structs import replace
+
 from raftd.blobs.cleanup import Cleanup
 from raftd.blobs.replicate import Upkeep
 from raftd.config import Config, parse_member
@@ -110,7 +112,7 @@ class Server:
         self._started = AsyncExitStack()
         self._handing_over = True
         self._parts = parts = Parts(config, directory, fatal)
-        self._local = parts.local
+        self._local = replace(parts.local, own_starts=directory.starts.own)
         self._clock = SystemClock()
         self._cluster_clock = ClusterClock(self._clock)
         self._network = Network(self._local, self._incarnation, parts.faults)

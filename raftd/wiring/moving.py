@@ -11,9 +11,10 @@ import logging
 from collections.abc import Mapping
 
 from raftd.config import Config
-from raftd.node.snapshots import load_initial_state, registered_incarnations
+from raftd.node.snapshots import committed_state, load_initial_state, registered_incarnations
 from raftd.storage.directory import DataDirectory
-from raftd.storage.errors import UnconfirmedCopy
+from raftd.storage.errors import START_MOVED, UnconfirmedCopy
+from raftd.storage.starts import Start
 from raftd.transport.base import RemoteNode
 from raftd.wiring.earlier_starts import ask_members
 from raftd.wiring.local import local_node
@@ -38,13 +39,15 @@ async def confirm_copy(config: Config, directory: DataDirectory, timeout_s: floa
     """
     identity = directory.identity
     local = local_node(config, identity.cluster_id, identity.store_id, identity.name)
-    start = load_initial_state(directory)
-    registered = registered_incarnations(directory.recovered.entries)
+    recovered = directory.recovered
+    committed = committed_state(load_initial_state(directory), recovered.entries, recovered.hard_state.commit)
+    registered = registered_incarnations(recovered.entries)
     missing: Mapping[str, str] = {}
 
-    def latest(store_id: int) -> int:
-        known = [node.incarnation for node in start.state.nodes.values() if node.store_id == store_id]
-        return max(directory.starts.latest(store_id), registered.get(store_id, 0), *known, 0)
+    def latest(store_id: int) -> Start:
+        heard = directory.starts.latest(store_id)
+        known = [node.incarnation for node in committed.state.nodes.values() if node.store_id == store_id]
+        return Start(max(heard.incarnation, registered.get(store_id, 0), *known), heard.number)
 
     def note_missing(reasons: Mapping[str, str]) -> None:
         nonlocal missing
@@ -57,7 +60,8 @@ async def confirm_copy(config: Config, directory: DataDirectory, timeout_s: floa
             await ask_members(
                 config,
                 local,
-                [RemoteNode(one.name, one.store_id, one.address) for one in start.members],
+                [RemoteNode(one.name, one.store_id, one.address) for one in committed.members],
+                removed_stores=committed.state.removed_stores,
                 latest=latest,
                 why="waits until the other members have confirmed its copied data directory",
                 check=lambda remote, known, _: _check(directory, remote, known),
@@ -68,18 +72,18 @@ async def confirm_copy(config: Config, directory: DataDirectory, timeout_s: floa
         raise UnconfirmedCopy(
             f"the data directory of {identity.name} is a copy, and some members have not confirmed that it is "
             f"complete: {silent}",
-            try_="start all other members, then this one again with --moved. If one of them is lost for good: "
-            "raftctl node replace NODE",
+            try_=f"start all other members, then {START_MOVED} again. If one of them is lost for good, replace that "
+            "one first: raftctl node replace NODE. If too few members can start for that: raftd recover",
         ) from None
 
 
-def _check(directory: DataDirectory, remote: RemoteNode, known: int) -> None:
+def _check(directory: DataDirectory, remote: RemoteNode, known: Start) -> None:
     """Raise ``UnconfirmedCopy`` if a member knows a later start than the copy does."""
-    if known > directory.incarnation:
+    if directory.starts.lacks(known):
         raise UnconfirmedCopy(
             f"{directory.path} is an old copy of the data directory of {directory.identity.name}: the copy was made "
-            f"after start {directory.incarnation} of this store, and {remote.name} knows start {known}. So votes and "
-            "entries may be missing in it",
+            f"after start {directory.incarnation} of this store, and lacks a start that {remote.name} knows. So votes "
+            "and entries may be missing in it",
             try_="start the node in the original directory. If that is gone, replace the node: "
             "raftctl node replace NODE",
         )

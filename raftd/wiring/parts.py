@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import logging
-import secrets
 import time
 from collections.abc import Callable, Sequence
 from contextlib import AsyncExitStack
@@ -59,6 +58,10 @@ class Directory(Protocol):
     def incarnation(self) -> int:
         """The current incarnation: a number that grows at each start, and each time this node's lease has run out."""
 
+    @property
+    def start(self) -> int:
+        """The random number of this start."""
+
     def next_incarnation(self) -> int:
         """Increase the incarnation by one, durably, and return it."""
 
@@ -95,7 +98,7 @@ class Parts:
         self.fatal = fatal
         self.started_at_ms = time.time_ns() // 1_000_000
         self.local = local_node(
-            config, identity.cluster_id, identity.store_id, identity.name, secrets.randbits(64)
+            config, identity.cluster_id, identity.store_id, identity.name, directory.start
         )
         self.registry = registry.load()
         self._allow = self.registry.opt_in_kinds if ALLOW_ALL in config.allow else config.allow

@@ -124,7 +124,7 @@ def test_an_old_copy_of_a_data_directory_is_refused(cluster: ClusterFactory) -> 
         return bool(made.nodes()[victim]["process"] != "running")
 
     wait_until(halted, 30, "the node on the copy stops")
-    assert "data directory is an old copy" in made.run("node", "logs", victim).stdout
+    assert "is an old copy" in made.run("node", "logs", victim).stdout
     made.run("submit", "noop", "--wait")
 
     put_back(data.with_name("latest"), data)

@@ -213,8 +213,8 @@ MUTANTS = (
         (
             Edit(
                 "raftd/storage/identity.py",
-                "        file.pwrite(data, 0)\n        file.sync()\n",
-                "        file.pwrite(data, 0)\n",
+                "else data, 0)\n        file.sync()\n",
+                "else data, 0)\n",
             ),
         ),
         checks=WHERE,

@@ -474,43 +474,4 @@ MUTANTS = (
         checks=WHERE,
         tests=("tests/node/test_own_membership.py",),
     ),
-    Mutant(
-        "accept messages from an older copy of a store",
-        "only the newest incarnation of a store is accepted",
-        (
-            Edit(
-                "raftd/services/consensus.py",
-                "if incarnation < latest.sender_incarnation:",
-                "if False:",
-            ),
-        ),
-        checks=(TESTS,),
-        tests=("tests/transport/test_copies.py",),
-    ),
-    Mutant(
-        "forget stale incarnations after a restart",
-        "an old copy gets no vote counted, also from nodes that have restarted",
-        (
-            Edit(
-                "raftd/services/consensus.py",
-                "header.incarnation_is_latest and header.sender_incarnation < incarnation",
-                "False",
-            ),
-        ),
-        checks=(TESTS,),
-        tests=("tests/transport/test_copies.py",),
-    ),
-    Mutant(
-        "accept messages from two processes of one store",
-        "only one process of an incarnation is accepted",
-        (
-            Edit(
-                "raftd/services/consensus.py",
-                "return one.sender_start == other.sender_start",
-                "return True",
-            ),
-        ),
-        checks=(TESTS,),
-        tests=("tests/transport/test_copies.py",),
-    ),
 )

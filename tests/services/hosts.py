@@ -27,28 +27,22 @@ from raftd.services.auth import AttemptCheck, AttemptId, InvitationCheck, accept
 from raftd.services.forwarding import Forwarder
 from raftd.services.server import ServerHost, Services
 from raftd.services.status import remaining_s, served
-from raftd.storage.errors import StorageFailed
+from raftd.storage.starts import Starts
 from raftd.transport.base import LocalNode, RemoteNode
 from raftd.transport.caller import Caller
 from raftd.transport.faults import FaultTable
+from tests.sim.disk import SimulatedDisk
 
 CLUSTER = 0xC1
 TOKEN = "open sesame"
 Context = grpc.aio.ServicerContext[Any, Any]
 
 
-class FakeStarts(dict[int, int]):
-    """The latest starts of other stores, in memory. If `refusal` is set, they cannot be recorded."""
-
-    refusal: StorageFailed | None = None
-
-    def latest(self, store_id: int) -> int:
-        return self.get(store_id, 0)
-
-    def note(self, store_id: int, incarnation: int) -> None:
-        if self.refusal is not None:
-            raise self.refusal
-        self[store_id] = max(incarnation, self.latest(store_id))
+def no_starts(disk: SimulatedDisk | None = None) -> Starts:
+    """Return the starts of a new data directory on a simulated disk."""
+    disk = disk or SimulatedDisk()
+    disk.mkdir("/data")
+    return Starts(disk, "/data", 0)
 
 
 class FakeStores:
@@ -73,6 +67,10 @@ class FakeStores:
 
     def latest_incarnation(self, name: str, store_id: int) -> int:
         return self.incarnations.get(store_id, 0)
+
+    @property
+    def removed_stores(self) -> frozenset[int]:
+        return frozenset(self.removed)
 
     def known_members(self) -> Sequence[RemoteNode]:
         return [RemoteNode(name, store_id, "nowhere:1") for name, store_id in self.members.items()]

@@ -32,7 +32,7 @@ from raftd.transport.connection import ConnectionServer
 from raftd.transport.faults import FaultTable
 from raftd.transport.member_calls import PeerCalls
 from tests.node.cluster import CLUSTER_ID, Cluster, Member
-from tests.services.hosts import FakeAdmin, FakeBlobs, FakeStarts, FakeStores, channel_to
+from tests.services.hosts import FakeAdmin, FakeBlobs, FakeStores, channel_to, no_starts
 
 PATIENCE_MS = 60_000
 
@@ -167,7 +167,7 @@ class ServedCluster:
         consensus = ConsensusService(
             local=local,
             stores=FakeStores(),
-            starts=FakeStarts(),
+            starts=no_starts(),
             faults=faults,
             deliver=member.node.deliver,
             learn=lambda _: None,

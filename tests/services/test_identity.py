@@ -19,7 +19,7 @@ from raftd.pb.scheduler_pb2_grpc import SchedulerStub
 from raftd.services.consensus import ConsensusService
 from raftd.transport.base import Metadata
 from raftd.transport.member_calls import PeerCalls
-from tests.services.hosts import FakeStarts, FakeStores, channel_to, failure_of, make_host, run, serving
+from tests.services.hosts import FakeStores, channel_to, failure_of, make_host, no_starts, run, serving
 from tests.services.test_server import peer_metadata
 from tests.transport.streams import Receiver
 
@@ -100,7 +100,7 @@ def test_a_read_index_is_given_only_to_calls_that_name_this_store(
         service = ConsensusService(
             local=receiver.local,
             stores=FakeStores(),
-            starts=FakeStarts(),
+            starts=no_starts(),
             faults=receiver.faults,
             deliver=receiver.deliver,
             learn=receiver.learned.append,

@@ -37,6 +37,7 @@ class Inode:
     durable: bytearray = field(default_factory=bytearray)
     pending: dict[int, bytes] = field(default_factory=dict)
     """Sector number -> the contents that it has if the write reached the medium."""
+    number: int = 0
 
 
 @dataclass(slots=True)
@@ -131,7 +132,7 @@ class SimulatedDisk:
         if name in directory.volatile:
             raise FileExistsError(errno.EEXIST, os.strerror(errno.EEXIST), path)
         self._step("create", path)
-        inode = Inode()
+        inode = Inode(number=self.step_count)
         self._change(directory, (name, inode))
         return SimulatedFile(self, path, inode)
 
@@ -178,11 +179,10 @@ class SimulatedDisk:
         self._change(directory, (name, None))
 
     def inode(self, path: str) -> FileInode:
-        """Return an id that is derived from the path.
-
-        raftd uses inodes only to detect copied data directories, and nothing is copied on this disk.
-        """
-        return FileInode(crc32(path.encode()), 0)
+        """Return the number that a file got when it was created. That of a directory is derived from its path."""
+        directory, name = self._parent(path)
+        found = directory.volatile.get(name)
+        return FileInode(found.number if isinstance(found, Inode) else crc32(path.encode()), 0)
 
     def fsync_dir(self, path: str) -> None:
         directory = self._directory(path)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import errno
 import fcntl
+import itertools
 import json
 import os
 import shutil
@@ -11,12 +12,14 @@ import subprocess
 import sys
 import threading
 from collections.abc import Callable
+from contextlib import suppress
 from pathlib import Path
 from zlib import crc32
 
 import pytest
 
 from raftd.errors import UnknownFormat, WrongIdentity
+from raftd.filesystem import Inode
 from raftd.raft.types import HardState
 from raftd.storage.directory import DataDirectory, init_directory
 from raftd.storage.errors import (
@@ -29,8 +32,8 @@ from raftd.storage.errors import (
     NotInitialised,
     StorageFailed,
 )
-from raftd.storage.identity import Identity
-from raftd.storage.starts import LatestStarts
+from raftd.storage.identity import Identity, replace_file, seal
+from raftd.storage.starts import Start, Starts
 from tests.sim.disk import SimulatedCrash, SimulatedDisk
 from tests.storage.logs import (
     CLUSTER,
@@ -235,6 +238,39 @@ def test_only_a_copy_of_a_stopped_store_can_replace_the_original(
         open_it(shutil.copytree(path, tmp_path / "again"), moved=True)
 
 
+@pytest.mark.parametrize("stopped", [True, False])
+def test_a_copy_that_is_written_over_the_original_is_noticed(tmp_path: Path, stopped: bool) -> None:
+    """As with ``cp -a copy/. n1``. The directory and its identity file keep their inodes."""
+    path = tmp_path / "n1"
+    init(path)
+    opened = open_it(path)
+    opened.log.close()
+    if stopped:
+        opened.mark_stopped()
+    copy = copied(path)
+    # Keep the file, so that a file system without versions of inodes cannot use its number again.
+    (tmp_path / "kept").hardlink_to(path / "incarnation.json")
+    opened.close()
+    later = open_it(path)
+    later.log.close()
+    later.close()
+    shutil.copytree(copy, path, dirs_exist_ok=True)
+    with pytest.raises(CopiedDirectory) as raised:
+        open_it(path)
+    assert ("--moved" in raised.value.try_) == stopped
+
+
+def test_a_file_system_that_computes_inodes_from_paths_has_no_copies() -> None:
+    class ByPath(SimulatedDisk):
+        def inode(self, path: str) -> Inode:
+            return Inode(crc32(path.encode()), 0)
+
+    disk = ByPath()
+    init("/n1", disk)
+    open_it("/n1", disk).close()
+    assert open_it("/n1", disk).incarnation == 2
+
+
 def test_a_renamed_directory_or_one_of_an_older_version_is_not_a_copy(tmp_path: Path) -> None:
     init(tmp_path / "n1")
     open_it(tmp_path / "n1").close()
@@ -246,11 +282,11 @@ def test_a_renamed_directory_or_one_of_an_older_version_is_not_a_copy(tmp_path: 
     assert open_it(copied(tmp_path / "n2")).incarnation == 3
 
 
-@pytest.mark.parametrize("file", ["identity.json", "incarnation.json", "starts.json"])
+@pytest.mark.parametrize("file", ["identity.json", "incarnation.json", "starts.json", "own-starts.json"])
 def test_every_flipped_bit_of_the_small_files_is_noticed(file: str) -> None:
     disk = SimulatedDisk()
     init("/n1", disk)
-    LatestStarts(disk, "/n1").note(2, 5)
+    open_it("/n1", disk).starts.note(2, Start(5, 77))
     for bit in range(len(disk.read(f"/n1/{file}")) * 8):
         if disk.read(f"/n1/{file}")[bit // 8] == ord("\n"):
             continue
@@ -325,8 +361,8 @@ def test_no_crash_repeats_an_incarnation() -> None:
     disk = SimulatedDisk()
     init("/n1", disk)
     given: list[int] = []
-    for steps in range(60):
-        disk.crash_at = disk.step_count + steps % 20
+    for steps in range(90):
+        disk.crash_at = disk.step_count + steps % 30
         try:
             opened = open_it("/n1", disk)
             given.append(opened.incarnation)
@@ -336,6 +372,35 @@ def test_no_crash_repeats_an_incarnation() -> None:
         disk.power_off(lambda n: n % 2 == 0, (lambda count: count) if steps % 2 else (lambda _: 0))
     assert len(given) > 20
     assert given == sorted(set(given))
+
+
+@pytest.mark.parametrize("kept", [0, 1, 99], ids=lambda kept: f"{kept} unsynced names survive")
+def test_a_crash_at_any_step_of_a_start_loses_no_start_that_was_sent(kept: int) -> None:
+    disk = SimulatedDisk()
+    init("/n1", disk)
+    sent: list[Start] = []
+    for steps in itertools.count():
+        disk.crash_at = disk.step_count + steps
+        with suppress(SimulatedCrash):
+            opened = open_it("/n1", disk)
+            sent.append(Start(opened.incarnation, opened.start))
+            opened.mark_stopped()
+            break
+        disk.power_off(lambda n: n % 2 == 0, lambda count: min(count, kept))
+        again = open_it("/n1", disk)
+        assert all(one.number in again.starts.own for one in sent)
+        sent.append(Start(again.incarnation, again.start))
+        disk.power_off()
+    assert steps > 15
+
+
+def test_starts_that_are_newer_than_the_other_files_do_not_count() -> None:
+    """``cp`` leaves the file with the starts in place if the copy is from a version without it."""
+    disk = SimulatedDisk()
+    init("/n1", disk)
+    later = open_it("/n1", disk)
+    assert not Starts(disk, "/n1", 1).lacks(Start(0, later.start))
+    assert Starts(disk, "/n1", 0).lacks(Start(0, later.start))
 
 
 def test_a_store_condemned_on_a_full_disk_stays_refused() -> None:
@@ -419,10 +484,20 @@ def test_the_in_memory_directory_has_the_same_interface() -> None:
 def test_the_latest_start_of_each_store_is_on_disk() -> None:
     disk = SimulatedDisk()
     init("/n1", disk)
-    starts = LatestStarts(disk, "/n1")
-    starts.note(2, 5)
-    starts.note(3, 1)
-    starts.note(2, 4)
+    starts = Starts(disk, "/n1", 0)
+    starts.note(2, Start(5, 77))
+    disk.free_bytes = 0
+    with pytest.raises(StorageFailed):
+        starts.note(3, Start(1, 88))
+    disk.free_bytes = None
+    starts.note(3, Start(1, 88))
     disk.power_off()
-    again = LatestStarts(disk, "/n1")
-    assert [again.latest(store) for store in (2, 3, 4)] == [5, 1, 0]
+    again = Starts(disk, "/n1", 0)
+    assert [again.latest(store) for store in (2, 3, 4)] == [Start(5, 77), Start(1, 88), Start()]
+
+
+def test_the_starts_of_an_older_version_have_no_numbers() -> None:
+    disk = SimulatedDisk()
+    init("/n1", disk)
+    replace_file(disk, "/n1", "starts.json", seal({"starts": {f"{2:016x}": 5}}))
+    assert open_it("/n1", disk).starts.latest(2) == Start(5)

@@ -24,7 +24,8 @@ from raftd.transport.base import LocalNode, RemoteNode
 from raftd.transport.connection import ConnectionServer
 from raftd.transport.faults import FaultTable
 from raftd.transport.network import Network
-from tests.services.hosts import FakeStarts, FakeStores
+from tests.services.hosts import FakeStores, no_starts
+from tests.sim.disk import SimulatedDisk
 from tests.support import eventually
 
 CLUSTER = 0xC1
@@ -168,7 +169,8 @@ class Receiver:
         self.local = LocalNode(cluster, store_id, "n2", "")
         self.faults = CountingFaults("n2", path / "cuts-n2.json", enabled=True)
         self.stores = FakeStores(members, removed)
-        self.starts = FakeStarts()
+        self.disk = SimulatedDisk()
+        self.starts = no_starts(self.disk)
         self.learned: list[RemoteNode] = []
         self.intakes: list[HeldIntake] = []
         self.on_chunk: Callable[[int], None] = lambda _: None
@@ -259,11 +261,14 @@ class Sender:
         incarnation: int = 1,
         address: str = "n1:1",
         start: int = 11,
+        earlier_starts: Collection[int] = (),
         linger_s: float = 60.0,
     ) -> None:
         path.mkdir(exist_ok=True)
         self.faults = FaultTable(name, path / f"cuts-{name}.json", enabled=True)
-        self.local = LocalNode(cluster, store_id, name, "", address, start)
+        self.local = LocalNode(
+            cluster, store_id, name, "", address, start, own_starts={start, *earlier_starts}
+        )
         self.incarnation = incarnation
         self.network = Network(self.local, lambda: self.incarnation, self.faults, linger_s)
         self.unreachable: list[int] = []

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import errno
 from pathlib import Path
 from typing import Any
 
@@ -10,10 +9,10 @@ import grpc
 import pytest
 
 from raftd.codec.peer import encode_batch
-from raftd.errors import OldCopy, PeerUnreachable, RaftdError, StoreTwice
+from raftd.errors import OldCopy, PeerUnreachable, RaftdError
 from raftd.pb.consensus_pb2_grpc import ConsensusStub
 from raftd.pb.scheduler_pb2 import ConnectRequest
-from raftd.storage.errors import StorageFailed
+from raftd.storage.starts import Start, Starts
 from raftd.transport.base import call_metadata
 from raftd.transport.connection import Call, Connection, connect
 from raftd.transport.peer import peer_header
@@ -26,20 +25,20 @@ from tests.transport.streams import Receiver, Sender, connected, vote
     ("second", "refused"),
     [
         ({"incarnation": 1}, None),
-        ({"incarnation": 1, "start": 0}, None),
-        ({"incarnation": 2, "address": "n1:9", "start": 12}, None),
-        ({"incarnation": 1, "start": 12}, StoreTwice),
-        ({"incarnation": 1, "address": "n1:9", "start": 12}, StoreTwice),
-        ({"incarnation": 1, "address": "n1:9", "start": 0}, StoreTwice),
+        ({"incarnation": 2}, None),
+        ({"incarnation": 2, "address": "n1:9", "start": 12, "earlier_starts": (11,)}, None),
+        ({"incarnation": 900, "start": 12, "earlier_starts": (11, *range(100, 998))}, None),
+        ({"incarnation": 1, "start": 12}, OldCopy),
+        ({"incarnation": 3, "start": 14, "earlier_starts": (12, 13)}, OldCopy),
         ({"incarnation": 0, "start": 12}, OldCopy),
     ],
     ids=[
         "redialled",
-        "older version",
+        "lease has ended",
         "restarted",
-        "copied",
-        "copied elsewhere",
-        "copied, older version",
+        "many starts were missed",
+        "one start old",
+        "old, and started more often than the original",
         "restored",
     ],
 )
@@ -61,6 +60,8 @@ def test_a_copy_of_a_data_directory_is_detected(
             await eventually(settled, 20, "the message is accepted or refused")
             assert (2 not in receiver.terms) is (refused is not None)
             assert {type(error) for error in again.refusals} == ({refused} if refused else set())
+            on_disk = Starts(receiver.disk, "/data", 0).latest(1)
+            assert on_disk == (Start(1, 11) if refused else Start(again.incarnation, again.local.start))
             await again.network.close()
 
     run(scenario())
@@ -84,7 +85,7 @@ def test_a_sender_older_than_its_registration_is_refused_after_a_restart(tmp_pat
 
             await eventually(refused, 20, "the refusal")
             assert isinstance(copy.refusals[0], OldCopy)
-            assert "started with incarnation 3 before" in copy.refusals[0].message
+            assert "(incarnation 3)" in copy.refusals[0].message
             assert receiver.terms == []
 
     run(scenario())
@@ -96,7 +97,7 @@ def test_the_original_is_refused_after_its_copy_was_heard(tmp_path: Path) -> Non
         async with connected(first, receiver):
             first.network.send([vote(1)])
             await eventually(lambda: receiver.terms == [1], 10, "the first")
-            copy = Sender(tmp_path / "b", incarnation=2, start=12, address="n1:9")
+            copy = Sender(tmp_path / "b", incarnation=2, start=12, earlier_starts=(11,), address="n1:9")
             await copy.network.set_members([receiver.remote])
             copy.network.send([vote(2)])
             await eventually(lambda: receiver.terms == [1, 2], 10, "the copy")
@@ -108,10 +109,7 @@ def test_the_original_is_refused_after_its_copy_was_heard(tmp_path: Path) -> Non
             await eventually(refused, 20, "the refusal")
             (error,) = {type(error): error for error in first.refusals}.values()
             assert isinstance(error, OldCopy)
-            assert (
-                "uses incarnation 1 at n1:1, but this store was started with incarnation 2 before"
-                in error.message
-            )
+            assert "at n1:1 is an old copy" in error.message
             assert "stop every raftd that uses this data directory" in error.try_
             assert 3 not in receiver.terms
             await copy.network.close()
@@ -162,6 +160,59 @@ def test_a_late_batch_of_an_earlier_incarnation_has_no_consequences(tmp_path: Pa
     run(scenario())
 
 
+@pytest.mark.parametrize("first", [12, 13])
+def test_two_starts_that_connect_at_once_are_not_taken_for_copies(tmp_path: Path, first: int) -> None:
+    """Both have shown start 11. The header of start 12 was delayed, and arrives before or after that of start 13."""
+
+    async def scenario() -> None:
+        senders = {
+            start: Sender(tmp_path, incarnation=start - 10, start=start, earlier_starts=range(11, start))
+            for start in (12, 13)
+        }
+        receiver = Receiver(tmp_path)
+        receiver.starts.note(1, Start(1, 11))
+        await receiver.start()
+        async with grpc.aio.insecure_channel(receiver.remote.address) as channel:
+            opened = {start: await open_connection(channel, one, receiver) for start, one in senders.items()}
+            for start in (first, 25 - first):
+                _, connection = opened[start]
+                header = peer_header(
+                    senders[start].local, start - 10, receiver.remote, connection.known_start
+                )
+                connection.write(encode_batch(header, [vote(start)]))
+                await eventually(lambda: receiver.terms, 10, "the first message")
+            assert await opened[25 - first][0].code() is grpc.StatusCode.OK
+            assert receiver.terms == [first]
+            opened[first][1].close()
+        await senders[13].network.set_members([receiver.remote])
+        await eventually(lambda: receiver.starts.latest(1) == Start(3, 13), 10, "the later start")
+        assert not senders[13].refusals
+        await senders[13].network.close()
+        await receiver.stop()
+
+    run(scenario())
+
+
+def test_a_node_can_go_back_to_a_version_that_records_no_starts(tmp_path: Path) -> None:
+    """The receiver must not remember the number of this start: the node could not show it after the next upgrade."""
+
+    async def scenario() -> None:
+        sender, receiver = Sender(tmp_path, start=12), Receiver(tmp_path)
+        receiver.starts.note(1, Start(1, 11))
+        await receiver.start()
+        async with grpc.aio.insecure_channel(receiver.remote.address) as channel:
+            _, connection = await open_connection(channel, sender, receiver)
+            header = peer_header(sender.local, 2, receiver.remote)
+            header.ClearField("shown_start")
+            connection.write(encode_batch(header, [vote(1)]))
+            await eventually(lambda: receiver.terms == [1], 10, "the message")
+            assert receiver.starts.latest(1) == Start(2, 11)
+            connection.close()
+        await receiver.stop()
+
+    run(scenario())
+
+
 def test_a_header_without_the_latest_incarnation_is_not_compared(tmp_path: Path) -> None:
     """Usually, an old incarnation shows that a directory is a copy.
 
@@ -187,7 +238,7 @@ def test_a_start_counts_only_after_it_was_recorded(tmp_path: Path) -> None:
 
     async def scenario() -> None:
         sender, receiver = Sender(tmp_path, incarnation=4), Receiver(tmp_path)
-        receiver.starts.refusal = StorageFailed("writing starts.json", OSError(errno.ENOSPC, "no space"))
+        receiver.disk.free_bytes = 0
         async with connected(sender, receiver):
 
             def refused() -> list[RaftdError]:
@@ -203,8 +254,8 @@ def test_a_start_counts_only_after_it_was_recorded(tmp_path: Path) -> None:
                 "others would end the sender"
             )
             assert receiver.terms == []
-            receiver.starts.refusal = None
+            receiver.disk.free_bytes = None
             await eventually(arrived, 20, "the message to arrive")
-            assert receiver.starts == {1: 4}
+            assert Starts(receiver.disk, "/data", 0).latest(1) == Start(4, 11)
 
     run(scenario())
