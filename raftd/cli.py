@@ -369,6 +369,9 @@ def recover(
     accept_loss: Annotated[
         bool, typer.Option("--accept-loss", help="Go on if a part of the log is lost on all of these disks.")
     ] = False,
+    force: Annotated[
+        bool, typer.Option("--force", help="Go on even if a majority of the nodes seems able to start.")
+    ] = False,
     output: Annotated[str, typer.Option("--output", "-o", help="Output format: plain or json.")] = "plain",
 ) -> None:
     """Write a backup with what is left after a majority of the disks is lost.
@@ -381,7 +384,7 @@ def recover(
     _check_output(output)
     from raftd import recovering
 
-    found = recovering.recover(directories, None if dry_run else into, accept_loss=accept_loss)
+    found = recovering.recover(directories, None if dry_run else into, accept_loss=accept_loss, force=force)
     typer.echo(json.dumps(found.to_json()) if output == "json" else found.text())
 
 

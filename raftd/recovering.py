@@ -7,10 +7,11 @@ backup like that of a running cluster (``raftd.node.backup``). A new cluster can
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Mapping, Sequence
+from collections.abc import Container, Mapping, Sequence
 from contextlib import ExitStack, aclosing, suppress
 from dataclasses import asdict, dataclass
 from datetime import UTC, datetime
+from itertools import permutations
 from pathlib import Path
 from typing import Any
 
@@ -21,16 +22,13 @@ from raftd.blobs.packs import Packs
 from raftd.codec.snapshot import decode_snapshot
 from raftd.errors import ConfigError, StorageError, WrongIdentity
 from raftd.filesystem import DamagedFileSystem
-from raftd.node.applier import Applier
 from raftd.node.backup import Backups
-from raftd.node.clock import ClusterClock, SystemClock
 from raftd.node.environments import surroundings_of
-from raftd.raft.membership import ConfChange, next_configuration
+from raftd.node.snapshots import InitialState, committed_state
 from raftd.raft.quorum import has_quorum
 from raftd.raft.types import Configuration
 from raftd.scheduler import queries
 from raftd.scheduler.indexes import blob_key, blobs_of
-from raftd.scheduler.machine import StateMachine
 from raftd.scheduler.model import BlobRecord
 from raftd.scheduler.state import State
 from raftd.storage.choice import ChosenLog, choose_log
@@ -57,6 +55,8 @@ class Recovery:
         lost_nodes: the members whose directories were not given.
         unusable: the members that cannot start from the given directories, and why. If a directory is a copy, its node
             may still start from the original.
+        other_logs: the members whose logs end with other entries, which may be the right ones; and the tasks that each
+            of these directories alone gives.
         tasks_without_files: the ids of tasks whose inputs or results are missing.
         missing_names: the names of missing blobs, for those that users have named.
         backup: what is in the backup; None after a dry run.
@@ -68,6 +68,7 @@ class Recovery:
     end_index: int
     lost_nodes: tuple[str, ...]
     unusable: dict[str, str]
+    other_logs: dict[str, queries.Counts]
     tasks_without_files: tuple[str, ...]
     missing_names: tuple[str, ...]
     counts: queries.Counts
@@ -82,12 +83,10 @@ class Recovery:
     def text(self) -> str:
         """Say what is certain and what is not."""
         at = datetime.fromtimestamp(self.last_date_ms / 1000, UTC).astimezone()
-        counts = self.counts
-        ended = counts.succeeded + counts.failed + counts.cancelled
         certain = f"All entries up to {self.index:,} are here; the last is from {at:%Y-%m-%d %H:%M:%S}."
         lines = [
             f"{certain} Tasks that were accepted later may be missing.",
-            f"{counts.pending} pending, {counts.running} running and {ended} ended tasks.",
+            f"{_describe(self.counts)}.",
         ]
         if self.end_index > self.index:
             lines.append(f"warning: entries {self.index + 1:,} to {self.end_index:,} are lost.")
@@ -98,6 +97,11 @@ class Recovery:
             )
         lines += [
             f"warning: {name} cannot start from this directory: {why}" for name, why in self.unusable.items()
+        ]
+        lines += [
+            f"warning: the log of {name} ends with other entries, and these disks do not prove which are right. "
+            f"The directory of {name} alone gives {_describe(counts)}."
+            for name, counts in self.other_logs.items()
         ]
         if self.tasks_without_files:
             lines.append(
@@ -113,18 +117,26 @@ class Recovery:
         return "\n".join(lines)
 
 
+def _describe(counts: queries.Counts) -> str:
+    ended = counts.succeeded + counts.failed + counts.cancelled
+    return f"{counts.pending} pending, {counts.running} running and {ended} ended tasks"
+
+
 def _some(names: Sequence[str]) -> str:
     more = f" and {len(names) - SHOWN} more" if len(names) > SHOWN else ""
     return ", ".join(names[:SHOWN]) + more
 
 
-def recover(directories: Sequence[Path], into: Path | None, *, accept_loss: bool = False) -> Recovery:
+def recover(
+    directories: Sequence[Path], into: Path | None, *, accept_loss: bool = False, force: bool = False
+) -> Recovery:
     """Write a backup with the latest state that the data directories of a cluster still contain.
 
     Args:
         directories: the data directories that are left, of members and workers. Their nodes must be stopped.
         into: the backup; None to write nothing.
         accept_loss: whether to go on if an entry is damaged or missing in all logs. Then all later entries are lost.
+        force: whether to go on if the directories seem to be enough for a normal start.
 
     Raises:
         ConfigError, WrongIdentity: the directories do not fit together.
@@ -132,7 +144,7 @@ def recover(directories: Sequence[Path], into: Path | None, *, accept_loss: bool
         UnknownFormat: a newer version has written the directories.
     """
     try:
-        return _recover(DamagedFileSystem(), directories, into, accept_loss)
+        return _recover(DamagedFileSystem(), directories, into, accept_loss, force)
     except OSError as error:
         raise StorageError(
             f"{error.filename or 'a data directory'} cannot be read: {error.strerror}"
@@ -140,7 +152,7 @@ def recover(directories: Sequence[Path], into: Path | None, *, accept_loss: bool
 
 
 def _recover(
-    fs: DamagedFileSystem, directories: Sequence[Path], into: Path | None, accept_loss: bool
+    fs: DamagedFileSystem, directories: Sequence[Path], into: Path | None, accept_loss: bool, force: bool
 ) -> Recovery:
     with ExitStack() as locks:
         identities: dict[str, Identity] = {}
@@ -156,20 +168,28 @@ def _recover(
         chosen = _choose(stores, accept_loss)
         if chosen.last == START:
             raise StorageError("nothing can be recovered: the beginning of the log is damaged or missing")
-        state, configuration = _apply(fs, stores, chosen)
-        _check_majority(stores, configuration)
+        commit_index = max(chosen.base.index, *(store.log.commit_index for store in stores))
+        committed = _apply(fs, stores, chosen, commit_index)
+        unusable = _unusable(stores, committed)
+        if not force:
+            _check_majority(stores, unusable, committed.configuration)
         if not accept_loss:
             _check_loss(stores, chosen)
+        other_logs = _other_logs(fs, stores, chosen, commit_index)
+        state = committed_state(committed, chosen.entries, chosen.last.index).state
         blobs = _Blobs(fs, directories)
         backup = asyncio.run(_write(state, blobs, directories, into))
     given = {store.identity.store_id for store in stores}
+    lost = [one.name for one in committed.members if one.store_id not in given]
+    lost += [one.name for one in state.members if one.store_id not in given and one.name not in lost]
     return Recovery(
         index=chosen.last.index,
         last_date_ms=state.dates.date_ms(state.cluster_time_ms),
-        commit_index=max(chosen.base.index, *(store.log.commit_index for store in stores)),
+        commit_index=commit_index,
         end_index=chosen.end_index,
-        lost_nodes=tuple(member.name for member in state.members if member.store_id not in given),
-        unusable={store.identity.name: store.why_unusable for store in stores if store.why_unusable},
+        lost_nodes=tuple(lost),
+        unusable=unusable,
+        other_logs=other_logs,
         tasks_without_files=_tasks_without_files(state, blobs.missing),
         missing_names=tuple(
             one.name
@@ -217,13 +237,50 @@ def _choose(stores: list[StoreRemains], accept_loss: bool) -> ChosenLog:
     return choose_log(logs, [one for store in stores for one in store.snapshots])
 
 
-def _check_majority(stores: Sequence[StoreRemains], configuration: Configuration) -> None:
+def _other_logs(
+    fs: DamagedFileSystem, stores: Sequence[StoreRemains], chosen: ChosenLog, commit_index: int
+) -> dict[str, queries.Counts]:
+    """Return ``Recovery.other_logs``."""
+    found = {}
+    for store in stores:
+        alone = choose_log([store.log], store.snapshots)
+        shared = max((one.index for one in alone.ids() & chosen.ids()), default=alone.last.index)
+        # Entries that differ from committed ones are wrong, unless this log has committed them, too. That can happen
+        # after an old copy of a directory has voted.
+        if shared < alone.last.index and not store.log.commit_index <= shared < commit_index:
+            found[store.identity.name] = queries.counts(_apply(fs, [store], alone, alone.last.index).state)
+    return found
+
+
+def _unusable(stores: Sequence[StoreRemains], committed: InitialState) -> dict[str, str]:
+    """Return the members that cannot start from these directories, and why."""
+    found = {store.identity.name: store.why_unusable for store in stores if store.why_unusable}
+    for store, other in permutations(stores, 2):
+        if store.starts and other.starts and store.starts.lacks(other.starts.latest(store.identity.store_id)):
+            found[store.identity.name] = (
+                f"it is an old copy: it lacks a start that {other.identity.name} knows"
+            )
+    usable = {store.identity.store_id for store in stores if store.identity.name not in found}
+    if silent := ", ".join(one.name for one in committed.members if one.store_id not in usable):
+        why = f"it is a copy, and --moved needs the answers of all members, also of {silent}"
+        found = {store.identity.name: why for store in stores if store.is_moved} | found
+    return found
+
+
+def _check_majority(
+    stores: Sequence[StoreRemains], unusable: Container[str], configuration: Configuration
+) -> None:
     """Refuse a recovery if the nodes can elect a leader: they know more than any backup."""
-    usable = {store.identity.store_id: store.identity.name for store in stores if not store.why_unusable}
+    usable = {
+        store.identity.store_id: store.identity.name
+        for store in stores
+        if store.identity.name not in unusable
+    }
     if has_quorum(configuration, usable):
         raise StorageError(
             f"nothing has to be recovered: {', '.join(sorted(usable.values()))} are intact, and a majority",
-            try_="start these nodes, then replace the others: raftctl node replace NODE",
+            try_="start these nodes, then replace the others: raftctl node replace NODE. If they do not start: add "
+            "--force",
         )
 
 
@@ -246,25 +303,11 @@ def _check_loss(stores: Sequence[StoreRemains], chosen: ChosenLog) -> None:
             )
 
 
-class _Members:
-    """Computes the members from the log, like the consensus core of a node."""
-
-    def __init__(self, configuration: Configuration) -> None:
-        self.configuration = configuration
-
-    def apply_configuration(self, configuration: Configuration) -> None:
-        self.configuration = configuration
-
-    def apply_conf_change(self, change: ConfChange) -> Configuration:
-        self.configuration = next_configuration(self.configuration, change)
-        return self.configuration
-
-
 def _apply(
-    fs: DamagedFileSystem, stores: Sequence[StoreRemains], chosen: ChosenLog
-) -> tuple[State, Configuration]:
-    """Return the state and the members after the last entry."""
-    state, members = State(), _Members(Configuration(()))
+    fs: DamagedFileSystem, stores: Sequence[StoreRemains], chosen: ChosenLog, index: int
+) -> InitialState:
+    """Return the state and the members after the entry with this index."""
+    state, configuration = State(), Configuration(())
     trusted_first = sorted(stores, key=lambda store: store.has_wrong_state)
     path = next(
         (store.snapshots[chosen.base] for store in trusted_first if chosen.base in store.snapshots), None
@@ -272,15 +315,12 @@ def _apply(
     if path is not None:
         reader = open_snapshot(fs, path, stores[0].identity.cluster_id)
         try:
-            members.configuration = reader.snapshot.configuration
+            configuration = reader.snapshot.configuration
             state = decode_snapshot(iter(lambda: reader.read(MAX_BLOCK_BYTES), b""))
         finally:
             reader.close()
-    applier = Applier(StateMachine(state), ClusterClock(SystemClock()), (chosen.base.index, chosen.base.term))
-    applier.bind(members)
-    for entry in chosen.entries:
-        applier.apply(entry)
-    return state, members.configuration
+    base = InitialState(state, (chosen.base.index, chosen.base.term), configuration, None, ())
+    return committed_state(base, chosen.entries, index)
 
 
 class _Blobs:

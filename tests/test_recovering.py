@@ -6,6 +6,8 @@ import errno
 import hashlib
 import os
 import shutil
+from collections.abc import Iterator
+from contextlib import contextmanager
 from dataclasses import replace
 from pathlib import Path
 
@@ -16,17 +18,25 @@ from raftd.backup_file import check_backup
 from raftd.blobs.disk import DiskBlobs
 from raftd.blobs.packs import SMALL_BYTES, Packs
 from raftd.blobs.ref import ref_of
-from raftd.codec.log import decode_batch, decode_genesis, encode_batch
+from raftd.codec.log import decode_batch, decode_genesis, encode_batch, encode_conf_change
 from raftd.codec.snapshot import encode_snapshot
 from raftd.errors import ConfigError, Rejected, StorageError, WrongIdentity
 from raftd.filesystem import DamagedFileSystem, RealFileSystem, RealReadableFile
 from raftd.raft.types import Configuration, Entry, EntryType, HardState
 from raftd.recovering import Recovery, recover
-from raftd.scheduler.commands import Batch, Command, Header, RecordBlob
+from raftd.scheduler.commands import (
+    Batch,
+    Command,
+    Header,
+    MembershipChange,
+    MembershipChangeKind,
+    RecordBlob,
+)
 from raftd.scheduler.machine import StateMachine
 from raftd.scheduler.model import TaskSpec
 from raftd.storage.directory import DataDirectory
 from raftd.storage.errors import DataDirectoryLocked, WrongState
+from raftd.storage.starts import Start
 from tests.scheduler.world import START_MS, registration, submission
 
 MEMBERS = tuple(f"n{number}={number}@127.0.0.1:{7000 + number}" for number in (1, 2, 3))
@@ -39,9 +49,9 @@ SUBMITTED = 8
 class Cluster:
     """The data directories of three members that were killed. All have the same log, with ``SUBMITTED`` tasks."""
 
-    def __init__(self, path: Path, cluster_id: str = "c1") -> None:
+    def __init__(self, path: Path, cluster_id: str = "c1", members: tuple[str, ...] = MEMBERS) -> None:
         self.path = path
-        self.stores = [path / name / "data" for name in ("n1", "n2", "n3")]
+        self.stores = [path / name / "data" for name in ("n1", "n2", "n3")[: len(members)]]
         payloads = [TaskSpec("python", payload_ref=ref_of(data)) for data in (SMALL, LARGE)]
         specs = [*payloads, *(TaskSpec("noop", args=(f"<{number}>",)) for number in range(SUBMITTED - 2))]
         commands: list[Command] = [registration("n1", kinds=("noop", "python"))]
@@ -54,7 +64,7 @@ class Cluster:
             for index, one in enumerate(commands, 2)
         ]
         for number, store in enumerate(self.stores, 1):
-            founding.create_founder_dir(store, f"n{number}", cluster_id, MEMBERS, SEGMENT_BYTES)
+            founding.create_founder_dir(store, f"n{number}", cluster_id, members, SEGMENT_BYTES)
             directory = DataDirectory.open(str(store), segment_bytes=SEGMENT_BYTES)
             for entry in self.entries:
                 directory.log.append(HardState(1, 0, entry.index - 1), [entry], sync=True)
@@ -95,6 +105,27 @@ class Cluster:
                 path.write_bytes(raw[:start] + b"?" * 512 + raw[start + 512 :])
                 return
         raise AssertionError(f"there is no task {task}")
+
+    @contextmanager
+    def running(self, number: int) -> Iterator[DataDirectory]:
+        """Open a directory, and stop its node normally at the end."""
+        directory = DataDirectory.open(str(self.stores[number - 1]), segment_bytes=SEGMENT_BYTES)
+        yield directory
+        directory.log.close()
+        directory.mark_stopped()
+        directory.close()
+
+    def change_members(self, number: int, change: MembershipChange, *, committed: bool) -> None:
+        """Append a change of the members to a log."""
+        entry = Entry(1, self.entries[-1].index + 1, EntryType.CONF_CHANGE, encode_conf_change([change]))
+        with self.running(number) as directory:
+            directory.log.append(HardState(1, 0, entry.index - (not committed)), [entry], sync=True)
+
+    def move(self, number: int) -> Path:
+        """Stop a node normally, and return a copy of its directory."""
+        with self.running(number):
+            pass
+        return shutil.copytree(self.stores[number - 1], self.path / f"moved-{number}")
 
     def take_snapshot(self, number: int, index: int, missing: int = 0) -> Path:
         """Replace the log up to this entry by a snapshot. Return the path of the snapshot.
@@ -168,6 +199,58 @@ def test_a_normal_start_is_enough_if_a_majority_is_intact(cluster: Cluster) -> N
         cluster.recover(1, 3)
     (cluster.stores[0] / "incarnation.json").unlink()  # the node would not start
     assert cluster.recover(1, 3).unusable.keys() == {"n1"}
+
+
+def test_force_overrules_an_intact_majority(cluster: Cluster) -> None:
+    with pytest.raises(StorageError) as refused:
+        recover(cluster.stores, None)
+    assert "--force" in refused.value.try_
+    assert recover(cluster.stores, None, force=True).counts.pending == SUBMITTED
+
+
+def test_moved_directories_can_start_only_if_all_members_can_answer(cluster: Cluster) -> None:
+    copies = [cluster.move(number) for number in (1, 2, 3)]
+    with pytest.raises(StorageError, match="nothing has to be recovered"):
+        recover(copies, None)
+    assert recover(copies[1:], None).unusable.keys() == {"n2", "n3"}
+
+
+def test_an_old_copy_does_not_count_for_the_majority(cluster: Cluster) -> None:
+    with cluster.running(3) as directory:
+        directory.starts.note(2, Start(1, 77))
+    assert cluster.recover(2, 3).unusable.keys() == {"n2"}
+
+
+def test_a_learner_does_not_count_for_the_majority(cluster: Cluster) -> None:
+    added = MembershipChange(MembershipChangeKind.ADD_LEARNER, 4, "n4", "127.0.0.1:7004")
+    cluster.change_members(1, added, committed=True)
+    learners = [cluster.path / "n4"]
+    founding.create_joining_dir(learners[0], "n4", "c1", "4", SEGMENT_BYTES)
+    assert recover([cluster.stores[0], *learners], None).lost_nodes == ("n2", "n3")
+
+
+def test_only_a_committed_removal_changes_the_majority(tmp_path: Path) -> None:
+    cluster = Cluster(tmp_path, members=MEMBERS[:2])
+    removal = MembershipChange(MembershipChangeKind.REMOVE, 2, "n2", "127.0.0.1:7002")
+    cluster.change_members(1, removal, committed=False)
+    assert cluster.recover(1).lost_nodes == ("n2",)
+    with cluster.running(1) as directory:
+        directory.log.append(HardState(1, 0, directory.recovered.last_index), [], sync=True)
+    with pytest.raises(StorageError, match="n1 are intact, and a majority"):
+        cluster.recover(1)
+
+
+def test_another_end_of_the_log_is_named_unless_it_is_proven_wrong(cluster: Cluster) -> None:
+    last = cluster.entries[-1].index
+    with cluster.running(2) as directory:
+        directory.log.append(HardState(2, 0, last - 1), [Entry(2, last, EntryType.NORMAL, b"")], sync=True)
+    found = recover(cluster.stores[:2], None, force=True)
+    assert (found.counts.pending, found.to_json()["other_logs"].keys()) == (SUBMITTED - 1, {"n1"})
+    assert f"n1 alone gives {SUBMITTED} pending" in found.text()
+    with cluster.running(1) as directory:
+        directory.log.append(HardState(3, 0, last), [], sync=True)
+    found = recover(cluster.stores[:2], None, force=True)
+    assert (found.counts.pending, found.other_logs) == (SUBMITTED, {})
 
 
 def test_copies_of_nodes_that_were_killed_are_no_majority(cluster: Cluster) -> None:

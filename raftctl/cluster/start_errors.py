@@ -66,7 +66,9 @@ def _suggested_fix(
     advice = text_after("try: ", log_lines)
     if exit_code != _STORAGE_EXIT_CODE or not advice:
         return ""
-    if MOVED in advice:
+    absent = directory.absent()
+    lost = {name for name, why in absent.items() if why == NO_FILES}
+    if MOVED in advice and not lost:  # --moved needs the answers of all members
         return (
             "raftctl cluster start --moved, if the original files are gone for good; otherwise "
             f"raftctl node replace {node_name}"
@@ -76,10 +78,11 @@ def _suggested_fix(
     record = directory.require()
     if record.node(node_name).worker:  # `node replace` works only for members
         return f"raftctl node remove {node_name}, then raftctl node add --worker"
-    lost = {node_name, *(name for name, why in directory.absent().items() if why == NO_FILES)}
+    if MOVED in advice:
+        lost |= absent.keys()  # the other nodes that are down may be copies, too
     return (
         f"raftctl node replace {node_name}"
-        if record.has_quorum_without(lost)
+        if record.has_quorum_without({node_name, *lost})
         else after_lost_majority(record.name)
     )
 
@@ -131,11 +134,7 @@ class Degraded(NotStarted):
         count = sum(node.name not in lost for node in record.members)
         self.message = f"no quorum: {count} of {len(record.members)} members run; {self.message}"
         self.exit_code = ExitCode.UNAVAILABLE
-        # There is no quorum, so `node replace` would fail. Suggest something else, unless the text also suggests
-        # --moved, which needs no quorum.
-        if "node replace" in self.try_ and "--moved" not in self.try_:
-            self.try_ = (
-                after_lost_majority(record.name)
-                if count
-                else f"copy the files if you need them, then raftctl cluster down {record.name}, then create it again"
-            )
+        # There is no quorum, so `node replace` would fail. If it is only the alternative to --moved, keep the advice:
+        # --moved needs no quorum, unless another member is lost.
+        if any("node replace" in one.try_ and "--moved" not in one.try_ for one in failures):
+            self.try_ = after_lost_majority(record.name)

@@ -6,28 +6,52 @@ import json
 import shlex
 from collections.abc import Collection
 from pathlib import Path
+from typing import Annotated
+
+import typer
 
 from raftctl.cluster.layout import ClusterRecord
 from raftctl.cluster.process import ProcessState
 from raftctl.cluster.start_errors import text_after
-from raftctl.commands.local import LocalCluster, local_cluster
-from raftctl.context import Invocation
+from raftctl.commands.local import LocalCluster, Name, local_cluster
+from raftctl.context import invocation
 from raftctl.durations import iso
 from raftctl.errors import CliError
 from raftctl.output import emit, say
 
 
-def recover(asked: Invocation, lost: str, into: Path, *, dry_run: bool, accept_loss: bool) -> None:
-    """Run ``raftd recover`` on the nodes that are not lost. Raises CliError if that is not possible.
+def recover(
+    ctx: typer.Context,
+    name: Name = None,
+    *,
+    lost: Annotated[
+        str, typer.Option(metavar="NODE,...", help="The nodes whose files are lost for good.")
+    ] = "",
+    into: Annotated[Path, typer.Option(metavar="FILE", help="The backup to write.")],
+    dry_run: Annotated[bool, typer.Option("--dry-run", help="Only say what can be recovered.")] = False,
+    accept_loss: Annotated[
+        bool, typer.Option("--accept-loss", help="Go on if a part of the log is lost on all disks.")
+    ] = False,
+    force: Annotated[
+        bool, typer.Option("--force", help="Go on even if a majority of the nodes seems able to start.")
+    ] = False,
+) -> None:
+    """Save what is left after a majority of the disks is lost.
 
-    Args:
-        lost: the names of the nodes whose files are lost, separated by commas.
-        into: the backup.
+    Stop all nodes first. The command reads their files, also damaged ones, and writes a backup. Tasks that only the
+    lost disks know are missing in it.
+
+    `raftctl cluster up NAME --from FILE` makes a new cluster from it.
+
+    Examples:
+      raftctl cluster recover farm --lost n1,n2 --into farm.backup --dry-run
+      raftctl cluster recover farm --lost n1,n2 --into farm.backup
     """
+    asked = invocation(ctx, name)
     with local_cluster(asked) as cluster:
-        directories = _directories(cluster, cluster.record(), [name for name in lost.split(",") if name])
+        directories = _directories(cluster, cluster.record(), [node for node in lost.split(",") if node])
         arguments = ["recover", *directories, "--into", str(into), "-o", "json"]
-        arguments += ["--dry-run"] * dry_run + ["--accept-loss"] * accept_loss
+        arguments += ["--dry-run"] * dry_run + ["--accept-loss"] * accept_loss + ["--force"] * force
         cluster.launcher.progress("reading the disks")
         code, stdout, stderr = cluster.launcher.command.program(arguments).run(retcode=None)
         if code:

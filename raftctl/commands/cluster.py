@@ -30,6 +30,7 @@ from raftctl.commands.local import (
     LogFormat,
     Metrics,
     Moved,
+    Name,
     explaining_interruption,
     first_commands,
     local_cluster,
@@ -66,10 +67,6 @@ RESTORED_BYTES_PER_S = 5e6
 RESTORED_COMMANDS = ("raftctl task list --state pending", "raftctl node uncordon --all")
 LOOK_TIMEOUT_S = 1.0
 
-Name = Annotated[
-    str | None,
-    typer.Argument(metavar="NAME", help="The cluster. [default: -c, or RAFTCTL_CLUSTER]"),
-]
 Slots = Annotated[
     int | None,
     typer.Option(metavar="N", min=0, max=1024, help="Tasks that a node runs at once; 1 in a new cluster."),
@@ -290,32 +287,7 @@ def renew_key(ctx: typer.Context) -> None:
     _join_files.renew_key(invocation(ctx))
 
 
-@app.command()
-def recover(
-    ctx: typer.Context,
-    name: Name = None,
-    *,
-    lost: Annotated[
-        str, typer.Option(metavar="NODE,...", help="The nodes whose files are lost for good.")
-    ] = "",
-    into: Annotated[Path, typer.Option(metavar="FILE", help="The backup to write.")],
-    dry_run: Annotated[bool, typer.Option("--dry-run", help="Only say what can be recovered.")] = False,
-    accept_loss: Annotated[
-        bool, typer.Option("--accept-loss", help="Go on if a part of the log is lost on all disks.")
-    ] = False,
-) -> None:
-    """Save what is left after a majority of the disks is lost.
-
-    Stop all nodes first. The command reads their files, also damaged ones, and writes a backup. Tasks that only the
-    lost disks know are missing in it.
-
-    `raftctl cluster up NAME --from FILE` makes a new cluster from it.
-
-    Examples:
-      raftctl cluster recover farm --lost n1,n2 --into farm.backup --dry-run
-      raftctl cluster recover farm --lost n1,n2 --into farm.backup
-    """
-    _recovery.recover(invocation(ctx, name), lost, into, dry_run=dry_run, accept_loss=accept_loss)
+app.command()(_recovery.recover)
 
 
 @app.command()

@@ -30,6 +30,10 @@ LOCK_TIMEOUT_S = 60.0
 STAYED_TIMEOUT_S = 2.0
 TELL_TIMEOUT_S = 5.0
 
+Name = Annotated[
+    str | None,
+    typer.Argument(metavar="NAME", help="The cluster. [default: -c, or RAFTCTL_CLUSTER]"),
+]
 Moved = Annotated[
     bool,
     typer.Option(

@@ -12,6 +12,7 @@ from raftd.storage.errors import Condemned, WrongState
 from raftd.storage.identity import Identity, check_condemned, is_copy, read_incarnation
 from raftd.storage.salvage import EntryId, LogRemains, list_names, read_remains
 from raftd.storage.snapshots import SUFFIX, open_snapshot
+from raftd.storage.starts import Starts
 
 
 @dataclass(frozen=True, slots=True)
@@ -23,6 +24,8 @@ class StoreRemains:
         why_unusable: why a node does not start from this directory; empty if it does.
         has_wrong_state: whether the node has ended because its state was wrong. Then its snapshots can be wrong, too;
             its log is as good as any other.
+        is_moved: whether the directory is a copy from which the node starts only with ``--moved``.
+        starts: the starts that the directory knows; None if they cannot be used.
     """
 
     path: str
@@ -30,7 +33,9 @@ class StoreRemains:
     log: LogRemains
     snapshots: dict[EntryId, str]
     why_unusable: str
-    has_wrong_state: bool = False
+    has_wrong_state: bool
+    is_moved: bool
+    starts: Starts | None
 
 
 def read_store(fs: FileSystem, path: str, identity: Identity) -> StoreRemains:
@@ -59,13 +64,15 @@ def read_store(fs: FileSystem, path: str, identity: Identity) -> StoreRemains:
         mark_path=f"{path}/{LOG_END_FILE}",
     )
     damage = damage or log.damage
-    has_wrong_state = False
+    has_wrong_state, is_moved, starts = False, False, None
     try:
         check_condemned(fs, path)
-        is_copy(fs, path, identity, read_incarnation(fs, path, identity.store_id), moved=True)
+        last = read_incarnation(fs, path, identity.store_id)
+        starts = Starts(fs, path, last.number)
+        is_moved = is_copy(fs, path, identity, last, moved=True)
         if log.intact is not None:
             must_install(path, log.intact, newest, received=received)
     except (StorageError, OSError) as error:
         damage = damage or (error.message if isinstance(error, StorageError) else str(error))
         has_wrong_state = isinstance(error, Condemned) and WrongState.what in error.message
-    return StoreRemains(path, identity, log, snapshots, damage, has_wrong_state)
+    return StoreRemains(path, identity, log, snapshots, damage, has_wrong_state, is_moved, starts)

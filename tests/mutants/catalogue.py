@@ -2,7 +2,18 @@
 
 from __future__ import annotations
 
-from tests.mutants import blobs, clients, disk, elections, host, members, orders, replication, scheduling
+from tests.mutants import (
+    blobs,
+    clients,
+    copies,
+    disk,
+    elections,
+    host,
+    members,
+    orders,
+    replication,
+    scheduling,
+)
 
 MUTANTS = (
     *elections.MUTANTS,
@@ -11,6 +22,7 @@ MUTANTS = (
     *disk.MUTANTS,
     *blobs.MUTANTS,
     *host.MUTANTS,
+    *copies.MUTANTS,
     *scheduling.MUTANTS,
     *orders.MUTANTS,
     *clients.MUTANTS,

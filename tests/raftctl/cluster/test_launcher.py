@@ -29,10 +29,11 @@ from raftctl.cluster.nodes import NodeView, NotReady
 from raftctl.cluster.process import is_alive, marked_with, send_signal, wait_gone
 from raftctl.cluster.request import UpRequest
 from raftctl.cluster.spawn import MARK_VARIABLE, mark_of
-from raftctl.cluster.start_errors import Degraded, StartFailed
+from raftctl.cluster.start_errors import Degraded, StartFailed, ended_early
 from raftctl.errors import CliError
 from raftd.errors import ExitCode
 from raftd.filesystem import RealFileSystem
+from raftd.storage.errors import CopiedDirectory, NotInitialised
 from tests.raftctl.cluster.conftest import FakeProbe, Started
 from tests.support import wait_until
 
@@ -294,6 +295,23 @@ def test_without_a_quorum_start_does_not_wait_for_a_leader(launcher: Launcher, s
     degraded = Degraded(outcome.record, outcome.started, outcome.failures)
     assert degraded.message.startswith("no quorum: 1 of 3 members run; n1 exited during its start")
     assert degraded.exit_code is ExitCode.UNAVAILABLE
+
+
+def test_moved_nodes_are_sent_to_recover_if_a_member_is_lost(launcher: Launcher) -> None:
+    up(launcher)
+    launcher.stop()
+    directory = launcher.directory
+
+    def refused(name: str, try_: str) -> StartFailed:
+        directory.stderr(name).write_text(f"error: refused\ntry: {try_}\n")
+        return ended_early(directory, name, 3)
+
+    copy = CopiedDirectory("data", "a node", stopped=True).try_
+    moved = [refused(name, copy) for name in ("n1", "n2", "n3")]
+    assert "cluster start --moved" in Degraded(directory.require(), (), moved).try_
+    lost = refused("n1", NotInitialised("data", "it is empty").try_)
+    assert "cluster recover" in Degraded(directory.require(), (), [lost, *moved[1:]]).try_
+    assert "cluster recover" in refused("n2", copy).try_
 
 
 def test_a_node_that_is_not_ready_is_named_and_keeps_running(launcher: Launcher, started: Started) -> None:

@@ -1,0 +1,131 @@
+"""Mutants of the rules for copies of data directories, and for what is left after a majority of the disks is lost."""
+
+from __future__ import annotations
+
+from tests.mutants.mutant import TESTS, Edit, Mutant
+
+CONSENSUS = "raftd/services/consensus.py"
+STARTS = "raftd/storage/starts.py"
+ASKING = "raftd/wiring/earlier_starts.py"
+MOVING = "raftd/wiring/moving.py"
+CHOICE = "raftd/storage/choice.py"
+RECOVERING = "raftd/recovering.py"
+PEER_TESTS = "tests/transport/test_copies.py"
+DIRECTORY_TESTS = "tests/storage/test_directory.py"
+MOVING_TESTS = "tests/test_moving.py"
+CHOICE_TESTS = "tests/storage/test_salvage.py"
+RECOVERING_TESTS = "tests/test_recovering.py"
+
+
+def _mutant(name: str, breaks: str, edit: Edit, tests: str) -> Mutant:
+    return Mutant(name, breaks, (edit,), checks=(TESTS,), tests=(tests,))
+
+
+MUTANTS = (
+    _mutant(
+        "forget stale incarnations after a restart",
+        "an old copy gets no vote counted, also from nodes that have restarted",
+        Edit(
+            CONSENSUS,
+            "header.incarnation_is_latest and header.sender_incarnation < start.incarnation",
+            "False",
+        ),
+        PEER_TESTS,
+    ),
+    _mutant(
+        "compare only the incarnations of a store",
+        "a store must show the latest start that a member knows",
+        Edit(CONSENSUS, "start.number not in (0, header.sender_start, header.shown_start)", "False"),
+        PEER_TESTS,
+    ),
+    _mutant(
+        "take a delayed header for that of a copy",
+        "a sender is refused only for a start that was known when it connected",
+        Edit(CONSENSUS, "if _lacks(header, known):", "if _lacks(header, self._starts.latest(caller)):"),
+        PEER_TESTS,
+    ),
+    _mutant(
+        "remember the start of a version that does not record it",
+        "a node can go back to the old version during an upgrade",
+        Edit(CONSENSUS, ' if header.HasField("shown_start") else latest.number', ""),
+        PEER_TESTS,
+    ),
+    _mutant(
+        "count a start as noted although the write has failed",
+        "the start of a sender is durable before its messages are handled",
+        Edit(
+            STARTS,
+            "        self._write(STARTS_FILE,",
+            "        self._incarnations, self._numbers = incarnations, numbers\n        self._write(STARTS_FILE,",
+        ),
+        DIRECTORY_TESTS,
+    ),
+    _mutant(
+        "keep only the latest own start",
+        "a store can show each of its starts",
+        Edit(STARTS, "starts=self.own)", "starts={number: self.own[number]})"),
+        DIRECTORY_TESTS,
+    ),
+    _mutant(
+        "ignore the inode of the incarnation file",
+        "a copy that was written over its original is refused",
+        Edit("raftd/storage/identity.py", " and not is_put_back:", ":"),
+        DIRECTORY_TESTS,
+    ),
+    _mutant(
+        "do not ask members that only the answers name",
+        "all members confirm a copy, also those that it does not know",
+        Edit(ASKING, "if new.store_id not in known}", "if False}"),
+        MOVING_TESTS,
+    ),
+    _mutant(
+        "wait for a member that an answer calls removed",
+        "a node that was down during a removal can be moved",
+        Edit(ASKING, "removed |= answer.removed_stores", "pass"),
+        MOVING_TESTS,
+    ),
+    _mutant(
+        "answer without the starts on disk while waiting",
+        "a member that waits refuses the same copies as one that runs",
+        Edit(MOVING, "heard = directory.starts.latest(store_id)", "heard = Start()"),
+        MOVING_TESTS,
+    ),
+    _mutant(
+        "take the members of a copy from its whole log",
+        "the committed members confirm a copy",
+        Edit(MOVING, "recovered.hard_state.commit", "recovered.last_index"),
+        MOVING_TESTS,
+    ),
+    _mutant(
+        "recover the log with the highest term",
+        "no entry is lost that one of the disks knows to be committed",
+        Edit(CHOICE, " if known.is_possible(log.last)", ""),
+        CHOICE_TESTS,
+    ),
+    _mutant(
+        "recover entries that follow an impossible one",
+        "a log is left out from where it contradicts a committed entry",
+        Edit(CHOICE, "self._cuts.setdefault(one.term, one.index)", "pass"),
+        CHOICE_TESTS,
+    ),
+    _mutant(
+        "count learners for the majority of a recovery",
+        "a recovery is refused only if the voters can elect a leader",
+        Edit(
+            RECOVERING,
+            "if has_quorum(configuration, usable):",
+            "if len(usable) > len(configuration.voters) // 2:",
+        ),
+        RECOVERING_TESTS,
+    ),
+    _mutant(
+        "judge a recovery by members that are not committed",
+        "a recovery is refused only if the committed voters can elect a leader",
+        Edit(
+            RECOVERING,
+            "_apply(fs, stores, chosen, commit_index)",
+            "_apply(fs, stores, chosen, chosen.last.index)",
+        ),
+        RECOVERING_TESTS,
+    ),
+)
