@@ -4,46 +4,66 @@ from __future__ import annotations
 
 import select
 import sys
+import time
 from collections.abc import Iterator
 from pathlib import Path
 from typing import BinaryIO
 
-from raftctl.errors import UsageError, naming_file
+from raftctl.errors import CliError, UsageError, naming_file
+from raftd.errors import ExitCode
 
 MAX_STREAM_BYTES = 64 * 1024 * 1024
 """The limit for pipes and devices: ``/dev/zero`` has no end, and would fill the memory."""
 
+FREE_BYTES = 1 << 30
+"""Copies of streams leave this much of the disk for other programs."""
+
 _PIECE_BYTES = 1024 * 1024
 
 
-def read_file(path: Path) -> bytes:
+def read_file(path: Path, timeout_s: float | None = None) -> bytes:
     """Return the contents of a file or a pipe.
 
     Raises:
         UsageError: it is not a regular file, and has more than `MAX_STREAM_BYTES`.
+        CliError: it is not a regular file, and has not ended within `timeout_s`.
         OSError: it cannot be read; the error names the file.
     """
     with naming_file(path):
         if path.is_file():
             return path.read_bytes()
         with path.open("rb") as stream:
-            return _read_some(stream, str(path))
+            return _read_some(stream, str(path), timeout_s)
 
 
-def read_stdin() -> bytes:
+def read_stdin(timeout_s: float | None = None) -> bytes:
     """Return the contents of standard input. Raises the same errors as `read_file`."""
-    return _read_some(sys.stdin.buffer, "standard input")
+    return _read_some(sys.stdin.buffer, "standard input", timeout_s)
 
 
-def pieces(stream: BinaryIO) -> Iterator[bytes]:
-    """Yield the contents of a stream until its end. Nothing may have been read from it before."""
+def pieces(stream: BinaryIO, timeout_s: float | None = None) -> Iterator[bytes]:
+    """Yield the contents of a stream until its end. Nothing may have been read from it before.
+
+    Raises:
+        CliError: it is a pipe, a socket or a terminal, and has not ended within `timeout_s`.
+    """
     # Without Python's buffer, which cannot tell the end of a non-blocking pipe from a pause of its writer.
     file = getattr(stream, "raw", stream)
-    while (piece := file.read(_PIECE_BYTES)) != b"":
-        if piece is None:  # another program has made the pipe non-blocking, and it is empty
-            select.select([file], [], [])
-        else:
+    began_s = time.monotonic()
+    while True:
+        if timeout_s is not None and not file.seekable():
+            left_s = began_s + timeout_s - time.monotonic()
+            if left_s <= 0 or not select.select([file], [], [], left_s)[0]:
+                message = (
+                    f"timed out after {timeout_s:g} s: the input has not ended, so nothing was submitted"
+                )
+                raise CliError(message, "if the program needs no input: </dev/null", ExitCode.WAIT_TIMED_OUT)
+        if (piece := file.read(_PIECE_BYTES)) == b"":
+            return
+        if piece is not None:
             yield piece
+        elif timeout_s is None:  # another program has made the pipe non-blocking, and it is empty
+            select.select([file], [], [])
 
 
 def beginning(source: Iterator[bytes], size_bytes: int) -> bytes:
@@ -54,8 +74,8 @@ def beginning(source: Iterator[bytes], size_bytes: int) -> bytes:
     return bytes(found)
 
 
-def _read_some(stream: BinaryIO, name: str) -> bytes:
-    found = beginning(pieces(stream), MAX_STREAM_BYTES)
+def _read_some(stream: BinaryIO, name: str, timeout_s: float | None) -> bytes:
+    found = beginning(pieces(stream, timeout_s), MAX_STREAM_BYTES)
     if len(found) > MAX_STREAM_BYTES:
         raise UsageError(f"{name} has more than {MAX_STREAM_BYTES >> 20} MiB", "write it to a file first")
     return found

@@ -22,12 +22,12 @@ from msgspec.structs import replace
 from raftctl import output
 from raftctl.client.files import INLINE_BYTES, PROJECT, STDIN, check_pattern, fill, input_names, special_below
 from raftctl.commands._ids import with_ids
-from raftctl.commands._running import run
+from raftctl.commands._running import only_timeout_s, run
 from raftctl.context import Invocation
 from raftctl.endpoints import count_of
 from raftctl.errors import CliError, UsageError, naming_file
 from raftctl.output import printable
-from raftctl.reading import MAX_STREAM_BYTES, beginning, pieces
+from raftctl.reading import FREE_BYTES, MAX_STREAM_BYTES, beginning, pieces
 
 if TYPE_CHECKING:
     from raftctl.client.async_client import AsyncClient
@@ -36,7 +36,6 @@ if TYPE_CHECKING:
 
 _RETURNED = r"(?as)(last|[tj]\d+|t\d+-t?\d+)(:.+)?"
 _READING_S = 2.0
-_FREE_BYTES = 1 << 30  # copies of input streams leave this much of the disk for other programs
 _SHOWN = 5
 
 
@@ -129,7 +128,7 @@ def _standard_input(asked: Invocation, name: str | None) -> Iterator[tuple[bytes
     with ExitStack() as cleanup:
         opened = nullcontext(sys.stdin.buffer) if name == "-" else path.open("rb")
         with naming_file(path), opened as stream, _saying_what_is_read(asked, name):
-            source = pieces(stream)
+            source = pieces(stream, only_timeout_s(asked))
             payload, copy = beginning(source, INLINE_BYTES), None
             if len(payload) > INLINE_BYTES:
                 kept = cleanup.enter_context(tempfile.NamedTemporaryFile(prefix="raftctl-"))
@@ -164,7 +163,7 @@ def _copy(source: Iterable[bytes], target: IO[bytes], name: str, *, is_device: b
         target.write(data)
         if is_device and target.tell() > MAX_STREAM_BYTES:
             raise UsageError(f"{name} has more than {MAX_STREAM_BYTES >> 20} MiB", "write it to a file first")
-        if shutil.disk_usage(target.name).free < _FREE_BYTES:
+        if shutil.disk_usage(target.name).free < FREE_BYTES:
             what = "standard input" if name == "-" else printable(name)
             raise UsageError(
                 f"the disk is nearly full after {target.tell() >> 20} MiB of {what}",

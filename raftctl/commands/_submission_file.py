@@ -23,14 +23,14 @@ _Reader = Callable[[Mapping[str, Any], str, str], Any]
 """A function that reads a value from a JSON object. Arguments: the object, the key, and the object's name in errors."""
 
 
-def from_file(path: str) -> list[Submission] | Graph:
+def from_file(path: str, timeout_s: float | None = None) -> list[Submission] | Graph:
     """Read a file of submissions; ``-`` is stdin.
 
     Raises:
         UsageError: it is not JSON, or contains an unknown key or a wrong value.
     """
     try:
-        text = content(path).decode("utf-8")
+        text = content(path, timeout_s).decode("utf-8")
     except UnicodeDecodeError as error:
         raise UsageError(f"{path} is not UTF-8 text: byte {error.start + 1} is invalid") from None
     documents = _documents(text, path)

@@ -9,7 +9,7 @@ import typer.core
 from msgspec.structs import replace
 
 from raftctl.commands._misunderstood import note_misunderstood, note_values
-from raftctl.commands._running import run
+from raftctl.commands._running import only_timeout_s, run
 from raftctl.commands._sending import submit_many, submit_one
 from raftctl.commands._submitted import say_continues
 from raftctl.commands._task_options import TaskOptions, new_submission, with_task_options
@@ -166,7 +166,7 @@ def _submit_file(asked: Invocation, path: str, request_id: str, *, wait: bool) -
     from raftctl.commands._submission_file import from_file
     from raftctl.commands._submit_wait import submit_and_wait, wait_for
 
-    found = from_file(path)
+    found = from_file(path, only_timeout_s(asked))
     if isinstance(found, Graph):
         graph = replace(found, request_id=found.request_id or request_id)
         if wait:

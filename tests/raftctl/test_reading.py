@@ -10,6 +10,7 @@ from typing import Any
 import pytest
 
 from raftctl import reading
+from raftctl.errors import CliError
 
 
 def test_a_non_blocking_pipe_is_read_to_its_end(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -34,3 +35,14 @@ def test_the_first_ctrl_d_ends_the_input_of_a_terminal() -> None:
     with open(keyboard, "wb", buffering=0) as keys, open(terminal, "rb") as stream:
         keys.write(b"one\ntwo\n\x04for the shell\n")
         assert b"".join(reading.pieces(stream)) == b"one\ntwo\n"
+
+
+def test_a_timeout_ends_the_wait_for_a_pipe_that_stays_open() -> None:
+    source, target = os.pipe()
+    with open(source, "rb") as stream:
+        with open(target, "wb", buffering=0) as writer:
+            writer.write(b"abc")
+            with pytest.raises(CliError, match="timed out"):
+                list(reading.pieces(stream, 0.01))
+            writer.write(b"end")
+        assert list(reading.pieces(stream, 60)) == [b"end"]
