@@ -130,6 +130,7 @@ _FOR_EACH_OPTIONS = {
 """The options of GNU parallel and xargs. Some have another meaning in Slurm."""
 
 _SLURM_TIME = r"(?a)(?:(\d+)-)?(\d+)(?::(\d+))?(?::(\d+))?"
+_PLACE = r"\{\d*[./]*\}"
 _SOURCES = (":::", "::::")
 """In GNU parallel, values follow the first of these words, and files with values follow the second."""
 
@@ -219,14 +220,18 @@ def _for_each_value(words: list[str]) -> list[list[str]]:
         places.append(f"{{{name}}}")
     if not starts:
         places, sources = ["{}"], [] if "--each-line" in options else ["--each-line", "-"]
-    if not any(re.search(r"\{\d*\}", word) for word in program):
+    if not any(re.search(_PLACE, word) for word in program):
         is_line = len(program) == 1 and " " in program[0]  # a command line in quotes
         program = [f"{program[0]} {{}}"] if is_line else [*program, "{}"]
     # In GNU parallel, {2} is the value of the second list, and {} stands for all values.
-    by_text = {"{}": " ".join(places), **{f"{{{at}}}": place for at, place in enumerate(places, 1)}}
+    by_text = {
+        f"{{{at}{part}}}": " ".join(f"{place[:-1]}{part}}}" for place in meant)
+        for at, meant in [("", places), *((at, [place]) for at, place in enumerate(places, 1))]
+        for part in ("", ".", "/", "//", "/.")
+    }
     filled: list[str] = []
     for word in program:
-        filled += places if word == "{}" else [re.sub(r"\{\d*\}", lambda at: by_text.get(at[0], at[0]), word)]
+        filled += places if word == "{}" else [re.sub(_PLACE, lambda at: by_text.get(at[0], at[0]), word)]
     return [["run", *sources, *options, "--", *filled]]
 
 

@@ -62,7 +62,7 @@ ROUTES: dict[type[model.Record], dict[str, str]] = {
         "kind args env name priority retries run_timeout_ms queue_timeout_ms require slots owner files client "
         "outputs inputs": (f"log digest {STORED} packed {SEEN}"),
         "backoff": f"log digest {STORED} packed {SEEN}",
-        "payload delay_ms complete_output": f"log digest {STORED} packed",
+        "payload delay_ms complete_output path_parts": f"log digest {STORED} packed",
         "program payload_ref received": f"log {STORED} packed",
     },
     Task: {

@@ -14,6 +14,7 @@ from msgspec.structs import fields, replace
 from raftctl.client import models as m
 from raftctl.client import nodes as n
 from raftctl.client.errors import InvalidRequest, from_code
+from raftctl.client.placeholders import refuse_mistakes, used_in
 from raftd.codec.mirror import Mirror
 from raftd.pb import admin_pb2
 from raftd.pb import scheduler_pb2 as pb
@@ -23,7 +24,7 @@ _SUBMISSION = Mirror(
     m.Submission,
     pb.Submission,
     only_record=["env", "cwd", "inherit_env"],
-    only_message=["env", "request_age_ms", "program"],
+    only_message=["env", "request_age_ms", "program", "path_parts"],
 )
 _ARRAY = Mirror(m.ArrayRange, pb.Array)
 _GRAPH = Mirror(m.Graph, pb.Graph, only_message=["request_age_ms"])
@@ -85,6 +86,11 @@ def submission_to_wire(submission: m.Submission) -> pb.Submission:
     for argument in submission.args:
         if argument.startswith("blob:") and (named := re.fullmatch(_BLOB, argument)):
             message.files[argument] = named[1]
+    if submission.array is not None:
+        texts = (*message.args, *message.outputs, *message.inputs)
+        refuse_mistakes(texts, submission.array.names)
+        used = used_in((*texts, message.name), submission.array.names)
+        message.path_parts = any(part for _, part in used.values())
     return message
 
 

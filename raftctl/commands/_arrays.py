@@ -5,11 +5,13 @@ from __future__ import annotations
 import csv
 import os
 import re
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Iterable, Sequence
 
 from raftctl import output
 from raftctl.client.models import ArrayRange
+from raftctl.client.placeholders import refuse_mistakes, used_in
 from raftctl.commands._option_values import array_range, content
+from raftctl.commands._running import only_timeout_s
 from raftctl.commands._task_options import TaskOptions
 from raftctl.context import Invocation
 from raftctl.endpoints import count_of
@@ -43,12 +45,13 @@ def array_for(asked: Invocation, options: TaskOptions, args: Sequence[str]) -> A
         if name in values:
             raise UsageError(f"--each {name} is there twice", f"--each {name}=A,B,C")
         values[name] = found
+    if values and options.array is not None:
+        raise UsageError("--array cannot be combined with --each and --each-line", "--each n=0..9")
+    if values or options.array is not None:
+        _refuse_unused(options, args, tuple(values))
     if not values:
         _note_single_index(asked, options.array)
         return array_range(options.array, options.max_failures, options.at_once)
-    if options.array is not None:
-        raise UsageError("--array cannot be combined with --each and --each-line", "--each n=0..9")
-    _refuse_unused(options, args, values)
     return ArrayRange.each(values, max_failures=options.max_failures, max_running=options.at_once)
 
 
@@ -90,7 +93,7 @@ def _lines(asked: Invocation, options: TaskOptions) -> Sequence[str]:
     path = options.each_line or ""
     if path == "-" == options.stdin:
         raise UsageError("--each-line and --stdin cannot both read standard input", "--each-line FILE")
-    lines, empty_count = split_lines(content(path), null=options.null)
+    lines, empty_count = split_lines(content(path, only_timeout_s(asked)), null=options.null)
     if not lines:
         raise UsageError(f"--each-line: {'standard input' if path == '-' else path} has no lines")
     if empty_count:
@@ -113,23 +116,22 @@ def split_lines(data: bytes, *, null: bool = False) -> tuple[list[str], int]:
     return lines, len(parts) - len(lines)
 
 
-def _refuse_unused(options: TaskOptions, args: Sequence[str], values: Mapping[str, object]) -> None:
-    """Raise UsageError if a name is nowhere in the command: then its values would make no difference."""
+def _refuse_unused(options: TaskOptions, args: Sequence[str], names: tuple[str, ...]) -> None:
+    """Raise UsageError for a placeholder in an option that does not replace it, and for a name that is not used."""
+    elsewhere = {"--env": options.env, "--cwd": [options.cwd or ""], "--stdin": [options.stdin or ""]}
+    for option, given in elsewhere.items():
+        if place := next(iter(used_in(given or (), names)), None):
+            raise UsageError(
+                f"{place} is not replaced in {option}, only in the command, --in and --out",
+                f"env NAME={place} PROGRAM ..." if option == "--env" else f"sh -c '... {place} ...'",
+            )
     texts = (*args, *(options.inputs or ()), *(options.outputs or ()))
-    for name in values:
-        place = f"{{{name}}}"
-        if any(place in text for text in texts):
-            continue
-        elsewhere = {"--env": options.env, "--cwd": [options.cwd or ""], "--stdin": [options.stdin or ""]}
-        for option, given in elsewhere.items():
-            if any(place in text for text in given or ()):
-                raise UsageError(
-                    f"{place} is not replaced in {option}, only in the command, --in and --out",
-                    f"env NAME={place} PROGRAM ..." if option == "--env" else f"sh -c '... {place} ...'",
-                )
+    refuse_mistakes(texts, names)
+    used = {name for name, _ in used_in(texts, names).values()}
+    if unused := [f"{{{name}}}" for name in names if name not in used]:
         raise UsageError(
-            f"{place} is not in the command, so all tasks would do the same",
-            f"write {place} where the value belongs",
+            f"{unused[0]} is not in the command, so all tasks would do the same",
+            f"write {unused[0]} where the value belongs",
         )
 
 

@@ -12,6 +12,7 @@ import shlex
 from collections.abc import Mapping
 
 from raftctl.client.models import ArrayRange
+from raftctl.client.placeholders import PARTS, used_in
 from raftctl.context import Invocation
 from raftctl.errors import UsageError
 from raftctl.output import say
@@ -40,11 +41,12 @@ def shell_words(line: str, array: ArrayRange | None) -> tuple[str, ...]:
     Raises:
         UsageError: a value has special characters, and the command line uses a syntax with other rules for quotes.
     """
+    values = {one.name: one.values for one in array.parameters} if array is not None else {}
     variables = {
-        f"{{{parameter.name}}}": f"RAFTCTL_VALUE_{number}"
-        for number, parameter in enumerate(array.parameters if array is not None else (), 1)
+        placeholder: f"RAFTCTL_VALUE_{number}"
+        for number, (placeholder, (name, part)) in enumerate(used_in([line], tuple(values)).items(), 1)
         # zsh replaces =ls by the path of this program.
-        if any(shlex.quote(value) != value or value[0] == "=" for value in parameter.values)
+        if any(shlex.quote(text) != text or text[0] == "=" for text in map(PARTS[part], values.get(name, ())))
     }
     if not variables:
         return "sh", "-c", line

@@ -113,7 +113,8 @@ class TaskOptions(Record, kw_only=True):
         typer.Option(
             "--each-line",
             metavar="FILE",
-            help="One task per line of this file, which replaces {}; - for stdin.",
+            help="One task per line of this file, which replaces {}; - for stdin. As in GNU parallel, {.} is the line "
+            "without its extension, {/} its file name, {//} its directory, and {/.} its name without extension.",
         ),
     ] = None
     null: Annotated[

@@ -78,7 +78,16 @@ _ATTEMPT = Mirror(
 _SPEC = Mirror(
     TaskSpec,
     pb.Task,
-    only_record=["payload", "payload_ref", "env", "delay_ms", "program", "complete_output", "received"],
+    only_record=[
+        "payload",
+        "payload_ref",
+        "env",
+        "delay_ms",
+        "program",
+        "complete_output",
+        "received",
+        "path_parts",
+    ],
     only_message=None,
 )
 _TASK = Mirror(

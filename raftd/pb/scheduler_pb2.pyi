@@ -458,6 +458,7 @@ class Submission(_message.Message):
     PROGRAM_FIELD_NUMBER: _builtins.int
     COMPLETE_OUTPUT_FIELD_NUMBER: _builtins.int
     INPUTS_FIELD_NUMBER: _builtins.int
+    PATH_PARTS_FIELD_NUMBER: _builtins.int
     request_id: _builtins.str
     """Chosen by the client. If the client repeats the call with the same id, it gets the first answer again and no second
     task. Without an id, a repeated call creates a second task.
@@ -494,6 +495,10 @@ class Submission(_message.Message):
     complete_output: _builtins.bool
     """If true, the node keeps the whole output of the task until a client has received it (LogsRequest.consume). If the
     client is slow, the program waits. If it is false, a long output loses its middle.
+    """
+    path_parts: _builtins.bool
+    """If true, {.}, {/}, {//} and {/.} stand for parts of the value in an array, as in GNU parallel. Set it only if the
+    task uses one of them: a cluster with nodes of version 0.2.0 refuses it.
     """
     @_builtins.property
     def args(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
@@ -557,10 +562,11 @@ class Submission(_message.Message):
         program: _builtins.str = ...,
         complete_output: _builtins.bool = ...,
         inputs: _abc.Iterable[_builtins.str] | None = ...,
+        path_parts: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_request_age_ms", b"_request_age_ms", "array", b"array", "backoff", b"backoff", "request_age_ms", b"request_age_ms"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_request_age_ms", b"_request_age_ms", "after", b"after", "args", b"args", "array", b"array", "backoff", b"backoff", "client", b"client", "complete_output", b"complete_output", "delay_ms", b"delay_ms", "env", b"env", "files", b"files", "inputs", b"inputs", "kind", b"kind", "name", b"name", "outputs", b"outputs", "owner", b"owner", "payload", b"payload", "priority", b"priority", "program", b"program", "queue_timeout_ms", b"queue_timeout_ms", "request_age_ms", b"request_age_ms", "request_id", b"request_id", "require", b"require", "retries", b"retries", "run_timeout_ms", b"run_timeout_ms", "slots", b"slots"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_request_age_ms", b"_request_age_ms", "after", b"after", "args", b"args", "array", b"array", "backoff", b"backoff", "client", b"client", "complete_output", b"complete_output", "delay_ms", b"delay_ms", "env", b"env", "files", b"files", "inputs", b"inputs", "kind", b"kind", "name", b"name", "outputs", b"outputs", "owner", b"owner", "path_parts", b"path_parts", "payload", b"payload", "priority", b"priority", "program", b"program", "queue_timeout_ms", b"queue_timeout_ms", "request_age_ms", b"request_age_ms", "request_id", b"request_id", "require", b"require", "retries", b"retries", "run_timeout_ms", b"run_timeout_ms", "slots", b"slots"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__request_age_ms: _TypeAlias = _typing.Literal["request_age_ms"]  # noqa: Y015
     _WhichOneofArgType__request_age_ms: _TypeAlias = _typing.Literal["_request_age_ms", b"_request_age_ms"]  # noqa: Y015

@@ -19,6 +19,7 @@ from raftd.scheduler.model import (
 )
 from raftd.scheduler.replies import Refused
 from raftd.scheduler.state import State
+from raftd.scheduler.values import placeholders
 
 MAX_PRIORITY = (1 << 31) - 1
 MAX_RETRIES = 1_000_000
@@ -178,9 +179,9 @@ def refuse_array(array: ArraySpec, spec: TaskSpec, settings: Settings) -> Refuse
 def _refuse_parameters(array: ArraySpec, spec: TaskSpec, settings: Settings) -> Refused | None:
     if not array.parameters:
         return None
-    names = {one.name for one in array.parameters}
+    longest = {one.name: max(map(len, one.values), default=0) for one in array.parameters}
     count = prod([len(one.values) for one in array.parameters])
-    if len(names) < len(array.parameters) or (array.first_index, array.size) != (0, count):
+    if len(longest) < len(array.parameters) or (array.first_index, array.size) != (0, count):
         return Refused(
             "invalid_request",
             f"the array has {array.size} indexes for {count} combinations of values, or a name twice",
@@ -189,9 +190,8 @@ def _refuse_parameters(array: ArraySpec, spec: TaskSpec, settings: Settings) -> 
     # A short argument can contain a value many times. So check the size of the longest arguments that a task could get.
     texts = (*spec.args, *spec.outputs)
     longest_bytes = sum(map(len, texts))
-    for one in array.parameters:
-        placeholder = f"{{{one.name}}}"
-        longest_bytes += sum([text.count(placeholder) for text in texts]) * max(map(len, one.values))
+    for placeholder, (name, _) in placeholders(array.names, spec.path_parts).items():
+        longest_bytes += sum([text.count(placeholder) for text in texts]) * longest.get(name, 0)
     if longest_bytes > settings.max_args_bytes:
         return Refused(
             "payload_too_large",

@@ -246,6 +246,8 @@ class TaskSpec(SparseRecord):
         inputs: files of earlier tasks that the task gets, such as ``t17:model.bin`` and ``j3:*.csv``. The module
             ``returned_files`` explains them.
         received: the files for ``inputs``, as soon as the earlier tasks have ended.
+        path_parts: whether ``{.}`` and the other ``values.PARTS`` are replaced. Older versions would leave them as
+            text, so they must refuse such a task.
     """
 
     kind: str
@@ -270,6 +272,7 @@ class TaskSpec(SparseRecord):
     complete_output: bool = False
     inputs: tuple[str, ...] = ()
     received: tuple[ReceivedFile, ...] = ()
+    path_parts: bool = False
 
 
 class Dependency(Record):
@@ -377,6 +380,11 @@ class ArraySpec(Record):
             index, place = divmod(index, len(parameter.values))
             found.append(Value(parameter.name, parameter.values[place]))
         return tuple(reversed(found))
+
+    @property
+    def names(self) -> tuple[str, ...]:
+        """The names of the parameters."""
+        return tuple([one.name for one in self.parameters])
 
     @property
     def values_bytes(self) -> int:

@@ -229,7 +229,7 @@ class ReturnedFiles:
         patterns = [pattern for source, pattern in inputs if source == self._key]
         if not patterns:
             return spec
-        filled = tuple([fill(pattern, index, values) for pattern in patterns])
+        filled = tuple([fill(pattern, index, values, parts=spec.path_parts) for pattern in patterns])
         # The tasks of an array share one spec. They must share the new one, too, because it can be large.
         key = id(spec), filled
         if key not in self._given:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Sequence
+from collections.abc import Callable, Mapping, Sequence
 from functools import lru_cache
 
 from raftd.scheduler.files import from_utf8
@@ -12,7 +12,40 @@ from raftd.scheduler.model import ArraySpec, Task, TaskSpec, Value
 MAX_TITLE_CHARS = 256
 
 
-def fill(text: str, index: int | None, values: Sequence[Value] = ()) -> str:
+def _without_extension(path: str) -> str:
+    return re.sub(r"\.[^/.]*\Z", "", path)
+
+
+def _directory(path: str) -> str:
+    return path.rstrip("/").rpartition("/")[0].rstrip("/") or ("/" if path.startswith("/") else ".")
+
+
+PARTS: dict[str, Callable[[str], str]] = {
+    "": str,
+    ".": _without_extension,
+    "/": lambda path: path.rpartition("/")[2],
+    "//": _directory,
+    "/.": lambda path: _without_extension(path.rpartition("/")[2]),
+}
+"""What can follow the name in a placeholder, and the part of the value that it stands for, as in GNU parallel.
+
+For ``in/a.txt``, ``{.}`` is ``in/a``, ``{/}`` is ``a.txt``, ``{//}`` is ``in``, and ``{/.}`` is ``a``.
+"""
+
+
+@lru_cache(64)
+def placeholders(names: tuple[str, ...], parts: bool = True) -> Mapping[str, tuple[str, str]]:
+    """Return the placeholders for values with these names, each with its name and its key in ``PARTS``.
+
+    Args:
+        names: the names of the parameters of an array. Without a parameter that has no name, ``{}`` is the index.
+        parts: see ``TaskSpec.path_parts``.
+    """
+    found = {f"{{{name}{part}}}": (name, part) for name in names or ("",) for part in PARTS if parts}
+    return found | {f"{{{name}}}": (name, "") for name in ("", *names)}
+
+
+def fill(text: str, index: int | None, values: Sequence[Value] = (), *, parts: bool = True) -> str:
     """Replace ``{lr}`` by the value with the name ``lr``, and ``{}`` by the value without a name.
 
     If there is no value without a name, ``{}`` is replaced by the array index. All other text stays as it is, also
@@ -20,30 +53,35 @@ def fill(text: str, index: int | None, values: Sequence[Value] = ()) -> str:
 
     Args:
         index: the array index; None if the task is not part of an array. Then nothing is replaced.
+        parts: also replace ``{.}``, ``{lr.}`` and the other ``PARTS``.
     """
     if index is None or "{" not in text:
         return text
-    if not values:
-        return text.replace("{}", str(index))
     texts = {"": str(index)} | {value.name: value.text for value in values}
-    return _placeholders(tuple(texts)).sub(lambda found: texts[found[1]], text)
+    known = placeholders(tuple([value.name for value in values]), parts)
+
+    def value_of(found: re.Match[str]) -> str:
+        name, part = known[found[0]]
+        return PARTS[part](texts[name])
+
+    return _any_of(tuple(known)).sub(value_of, text)
 
 
 def has_placeholder(text: str, array: ArraySpec) -> bool:
     """Return whether a text differs between the tasks of an array."""
-    return any(f"{{{name}}}" in text for name in ("", *[one.name for one in array.parameters]))
+    return any(one in text for one in placeholders(array.names))
 
 
 @lru_cache(64)
-def _placeholders(names: tuple[str, ...]) -> re.Pattern[str]:
-    return re.compile(r"\{(" + "|".join(map(re.escape, names)) + r")\}")
+def _any_of(texts: tuple[str, ...]) -> re.Pattern[str]:
+    return re.compile("|".join(map(re.escape, texts)))
 
 
 def fill_all(texts: tuple[str, ...], task: Task) -> tuple[str, ...]:
     """Return texts of the task's spec with its array index or its values."""
     if task.array_index is None:
         return texts
-    return tuple([fill(text, task.array_index, task.values) for text in texts])
+    return tuple([fill(text, task.array_index, task.values, parts=task.spec.path_parts) for text in texts])
 
 
 def task_args(task: Task) -> tuple[str, ...]:

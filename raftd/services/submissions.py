@@ -387,7 +387,8 @@ class Submissions:
         created = range(min(array.size, self._state().settings.max_array))
         for index in map(array.index_at, {*created, array.size - 1}):
             await self._pause()
-            args = tuple([fill(arg, index, array.values_at(index)) for arg in spec.args])
+            values = array.values_at(index)
+            args = tuple([fill(arg, index, values, parts=spec.path_parts) for arg in spec.args])
             self._check(spec.kind, args, env)
 
     async def _check_one(self, spec: TaskSpec) -> None:

@@ -332,7 +332,9 @@ class FakeCluster:
         index: int | None,
         values: tuple[Value, ...] = (),
     ) -> str:
-        spec = TaskSpec(submission.kind, tuple(submission.args), name=submission.name)
+        spec = TaskSpec(
+            submission.kind, tuple(submission.args), name=submission.name, path_parts=submission.path_parts
+        )
         record = Task(
             1, spec, TaskState.PENDING, None, index, "", 0, 0, (), 0, 0, 0, None, "", 0, 0, values=values
         )

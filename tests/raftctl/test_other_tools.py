@@ -80,6 +80,7 @@ MEANINGS = {
     "parallel -j 4 convert {} small/{} :::: files.txt": (
         "run --each-line files.txt --at-once 4 -- convert {} small/{}"
     ),
+    "parallel mv {} {1.} ::: a b": "run --each value=a,b -- mv {value} '{value.}'",
     "parallel -a files.txt gzip": "run --each-line files.txt -- gzip {}",
     "run -a files.txt gzip {}": "run --each-line files.txt gzip {}",
     "run -j 4 --each-line files.txt gzip {}": "run --at-once 4 --each-line files.txt gzip {}",

@@ -35,6 +35,31 @@ def test_only_the_names_in_braces_are_replaced(text: str, filled: str) -> None:
     assert fill(text, 3, (Value("", "a b.png"), Value("lr", "{}"))) == filled
 
 
+@pytest.mark.parametrize(
+    ("value", "parts"),
+    [
+        ("in/a b.tar.gz", "in/a b.tar|a b.tar.gz|in|a b.tar"),
+        ("a.b/c", "a.b/c|c|a.b|c"),
+        (".bashrc", "|.bashrc|.|"),
+        ("a.b/c/", "a.b/c/||a.b|"),
+        ("a//b.", "a//b|b.|a|b"),
+        ("//a", "//a|a|/|a"),
+        ("/", "/||/|"),
+        ("..", ".|..|.|."),
+        ("{/}.x", "{/}|}.x|{|}"),
+    ],
+)
+def test_the_parts_of_a_value_are_those_of_gnu_parallel(value: str, parts: str) -> None:
+    assert fill("{.}|{/}|{//}|{/.}", 0, [Value("", value)]) == parts
+    assert fill("{f.}|{f/}|{f//}|{f/.}", 0, [Value("f", value)]) == parts
+
+
+def test_parts_stay_text_in_a_task_of_an_older_version() -> None:
+    for path_parts, args in ((False, ("a.txt", "{.}")), (True, ("a.txt", "a"))):
+        world = tasks_of(ArraySpec.each(["a.txt"]), TaskSpec("noop", ("{}", "{.}"), path_parts=path_parts))
+        assert task_args(world.task(1)) == args
+
+
 def test_braces_without_a_name_become_the_index_if_all_values_have_names() -> None:
     assert fill("{lr}-{}", 3, (Value("lr", "0.1"),)) == "0.1-3"
 
@@ -43,7 +68,7 @@ def test_braces_without_a_name_become_the_index_if_all_values_have_names() -> No
 def test_text_without_the_names_never_changes(text: str, values: dict[str, str]) -> None:
     wanted = tuple(Value(name, value) for name, value in values.items())
     if not any(f"{{{name}}}" in text for name in {"", *values}):
-        assert fill(text, 1, wanted) == text
+        assert fill(text, 1, wanted, parts=False) == text
 
 
 @given(st.lists(st.lists(st.text(max_size=3), min_size=1, max_size=4), min_size=1, max_size=3))

@@ -69,6 +69,13 @@ def test_one_task_for_each_line(shell: Shell, cluster: FakeCluster, tmp_path: Pa
     ]
 
 
+def test_a_part_of_the_line_is_enough(shell: Shell, cluster: FakeCluster, tmp_path: Path) -> None:
+    (tmp_path / "names").write_text("in/a.txt\n")
+    given = ("--each-line", str(tmp_path / "names"), "--each", "text={1}")
+    assert shell("submit", *given, "noop", "{/.}.old", "{text}").code == 0
+    assert list(cluster.tasks["t1"].args) == ["a.old", "{1}"]
+
+
 def test_one_task_for_each_combination(shell: Shell, cluster: FakeCluster) -> None:
     given = ("--each", "lr=0.1,0.2", "--each", "depth=3,5", "--max-failures", "1")
     ran = shell("submit", *given, "noop", "--", "--lr={lr}", "{depth}", "{}")
@@ -86,6 +93,9 @@ def test_one_task_for_each_combination(shell: Shell, cluster: FakeCluster) -> No
     [
         ("--each lr=1,2 noop x", "{lr} is not in the command"),
         ("--each lr=1,2 --env A={lr} noop x", "{lr} is not replaced in --env"),
+        ("--each lr=1,2 --env A={lr.} noop {lr}", "{lr.} is not replaced in --env"),
+        ("--each lr=1,2 --in {rl}.csv noop {lr}", "{rl} would not be replaced"),
+        ("--array 1-2 noop {#}", "{#} would not be replaced"),
         ("--each lr=1 --each lr=2 noop {lr}", "--each lr is there twice"),
         ("--each lr=1 --array 1-2 noop {lr}", "--array cannot be combined"),
         ("--each-line /dev/null noop {}", "/dev/null has no lines"),

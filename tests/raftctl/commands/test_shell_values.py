@@ -73,3 +73,10 @@ def test_a_syntax_with_other_rules_for_quotes_is_refused(line: str) -> None:
 def test_harmless_values_stay_in_the_command_line() -> None:
     for array in (None, ArrayRange(1, 3), ArrayRange.each(["a.png", "old/b-2.png"])):
         assert shell_words("sort {} | uniq", array) == ("sh", "-c", "sort {} | uniq")
+
+
+@pytest.mark.parametrize(("value", "printed"), [("$(id) x/a'.b", "<$(id) x><a'>"), (".bashrc", "<.><>")])
+def test_each_part_of_a_value_is_one_word(value: str, printed: str) -> None:
+    words = shell_words("printf '<%s>' {//} {/.}", ArrayRange.each([value]))
+    filled = [fill(word, 0, [Value("", value)]) for word in words]
+    assert subprocess.run(filled, capture_output=True, text=True, check=True).stdout == printed

@@ -1,0 +1,65 @@
+"""Finds the placeholders in the texts of an array, and text that looks like a placeholder but would not be replaced.
+
+Such text is the same for all tasks. After ``mv {} {#}.old``, all files but one would be gone.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Sequence
+
+from raftctl.client.errors import InvalidRequest
+from raftd.scheduler.values import PARTS, placeholders
+
+__all__ = ["PARTS", "refuse_mistakes", "used_in"]
+
+_OF_PARALLEL = r"""(?xs) (?<!\$) \{ (?:
+      0?[#%] | \#\# | -?\d*[+./]+ | -\d+                           # {#} {%} {+/} {..} {2.} {-1}
+    | \d*=.*=                                                      # {= s/a/b/ =}
+    | %%?\.[a-z]\w* | :-\w+ | //?[^\s/,{}]+/[^\s/,{}]*             # {%.txt} {:-default} {/old/new}
+    ) \}"""
+
+_OF_POSITION = r"""(?x)
+      (?<![]$)]) (?<!\\\w) \{1\}           # but not ${1}, [0-9]{1} and \d{1}
+    | (?<![^\s/_='">}]) \{[1-9]\d?\}       # only if it cannot be the repetition in a{2}
+    """
+
+_NAMED = r"(?<!\$)\{ *(\w[\w-]*)(?:[+./]*|[.:!][^\s{}]+) *\}"
+"""A name in braces, also in the forms ``{ lr }``, ``{lr..}`` and ``{lr:.3f}``."""
+
+_OF_AWK = ("print", "next", "exit")
+
+
+def used_in(texts: Sequence[str], names: tuple[str, ...]) -> dict[str, tuple[str, str]]:
+    """Return those of the `placeholders` for these names that are in one of the texts."""
+    return {
+        one: meaning for one, meaning in placeholders(names).items() if any(one in text for text in texts)
+    }
+
+
+def refuse_mistakes(texts: Sequence[str], names: tuple[str, ...]) -> None:
+    """Raise InvalidRequest for a placeholder that only GNU parallel knows, and for a misspelt one.
+
+    Args:
+        names: the names of the parameters of the array.
+    """
+    known = placeholders(names)
+    for text in texts:
+        found = re.findall(_OF_PARALLEL, text)
+        if "{0}" not in text:  # otherwise, it is a format of Python
+            found += re.findall(_OF_POSITION, text)
+        found += [one[0] for one in re.finditer(_NAMED, text) if _is_similar(one[1], names)]
+        if wrong := next((one for one in found if one not in known), None):
+            own = " ".join(one for one, (name, _) in known.items() if name in (names or ("",)))
+            raise InvalidRequest(
+                f"{wrong} would not be replaced, so all tasks would get the same text",
+                f"one of {own}; if you mean the text itself, write {{text}} and add --each 'text={wrong}'",
+            )
+
+
+def _is_similar(word: str, names: Sequence[str]) -> bool:
+    from difflib import get_close_matches  # slow to import
+
+    word, names = word.lower(), [name.lower() for name in names]
+    is_reordered = sorted(word) in map(sorted, names)  # {rl} for {lr}
+    return is_reordered or (word not in _OF_AWK and bool(get_close_matches(word, names, cutoff=0.75)))
