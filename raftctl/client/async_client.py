@@ -593,7 +593,13 @@ class AsyncClient(Caller, Administration, FileTransfers):
         return found.result.inline or b""
 
     def logs(
-        self, task_id: str, *, attempt: int = 0, follow: bool = False, consume: bool = False
+        self,
+        task_id: str,
+        *,
+        attempt: int = 0,
+        follow: bool = False,
+        consume: bool = False,
+        on_interruption: Callable[[str], None] | None = None,
     ) -> AsyncGenerator[m.LogChunk, None]:
         """Yield what a task wrote to stdout and stderr.
 
@@ -604,8 +610,12 @@ class AsyncClient(Caller, Administration, FileTransfers):
             consume: read the complete output of a task that was submitted with `complete_output`. Only one program may
                 do this. Its node deletes what this program has read. So ask for the next chunk only when you have dealt
                 with the last one.
+            on_interruption: called with the reason before each further try, if several tries to read have failed.
+                It can raise an exception to give up.
         """
-        return self._output.read(task_id, attempt, follow=follow, consume=consume)
+        return self._output.read(
+            task_id, attempt, follow=follow, consume=consume, on_interruption=on_interruption
+        )
 
     async def release_output(self, task_id: str, attempt: int) -> None:
         """Tell the node of an attempt that this client reads no more of its output.

@@ -389,7 +389,13 @@ class BlockingCalls(ABC):
         return self._run(self._client.keep_alive(client))
 
     def logs(
-        self, task_id: str, *, attempt: int = 0, follow: bool = False, consume: bool = False
+        self,
+        task_id: str,
+        *,
+        attempt: int = 0,
+        follow: bool = False,
+        consume: bool = False,
+        on_interruption: Callable[[str], None] | None = None,
     ) -> Iterator[m.LogChunk]:
         """Yield what a task wrote to stdout and stderr.
 
@@ -400,8 +406,14 @@ class BlockingCalls(ABC):
             consume: read the complete output of a task that was submitted with `complete_output`. Only one program may
                 do this. Its node deletes what this program has read. So ask for the next chunk only when you have dealt
                 with the last one.
+            on_interruption: called with the reason before each further try, if several tries to read have failed.
+                It can raise an exception to give up.
         """
-        return self._iterate(self._client.logs(task_id, attempt=attempt, follow=follow, consume=consume))
+        return self._iterate(
+            self._client.logs(
+                task_id, attempt=attempt, follow=follow, consume=consume, on_interruption=on_interruption
+            )
+        )
 
     def members(self, *, timeout_s: float | None = None) -> n.Membership:
         """Return the members of the cluster, as the leader knows them.

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import contextlib
-from collections.abc import AsyncGenerator
+from collections.abc import AsyncGenerator, Callable
 
 from msgspec.structs import replace
 
@@ -26,6 +26,9 @@ QUIET_S = 60.0
 
 CONSUME_TRIES = 120
 """How often to connect again, with pauses of 0.5 s, before a program loses a complete output."""
+
+REPORTED_FAILURES = 2
+"""The caller learns of this many failures in a row. After a single one, another node usually answers."""
 
 
 def stdout_in_record(task: Task) -> bytes | None:
@@ -68,12 +71,18 @@ class TaskOutput:
         self._router = router
 
     async def read(
-        self, task_id: str, attempt: int, *, follow: bool, consume: bool = False
+        self,
+        task_id: str,
+        attempt: int,
+        *,
+        follow: bool,
+        consume: bool = False,
+        on_interruption: Callable[[str], None] | None = None,
     ) -> AsyncGenerator[LogChunk, None]:
         """Yield the output of a task's attempt; with `follow`, until the attempt ends.
 
         Args:
-            consume: see `AsyncClient.logs`.
+            consume, on_interruption: see `AsyncClient.logs`.
 
         Raises:
             TaskNotFound, LogsGone: there is no output to show.
@@ -104,6 +113,8 @@ class TaskOutput:
                 failures += 1
                 if not isinstance(error, errors.Unavailable) or failures > most_failures:
                     raise
+                if on_interruption is not None and failures >= REPORTED_FAILURES:
+                    on_interruption(error.message)
                 (unreachable if isinstance(error, errors.NodeUnreachable) else tried).add(address)
             await times.pause(LONGEST_PAUSE_S)
 

@@ -4,9 +4,12 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import sys
+import time
 from collections.abc import AsyncIterator, Callable, Sequence
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import aclosing, asynccontextmanager
+from contextlib import aclosing, asynccontextmanager, closing
+from functools import partial
 from typing import TYPE_CHECKING
 
 from raftctl import output
@@ -33,6 +36,9 @@ _RELEASE_S = 1.0
 
 _INTERRUPTED_S = 2.0
 """After this time without a connection, a message says so. If one node is lost, another one answers sooner."""
+
+_LOST_NODE_S = 60.0
+"""How long to wait for the rest of the output of an attempt that has ended. Its node may be restarting."""
 
 
 class TaskWatch:
@@ -106,6 +112,11 @@ async def watching(asked: Invocation, client: AsyncClient, task_id: str) -> Asyn
             receiving.cancel()
 
 
+def transcript_of(asked: Invocation, task_id: str) -> closing[Transcript]:
+    """Return a context manager with the `Transcript` for a task whose output this command prints."""
+    return closing(Transcript(task_id, partial(output.say, asked), is_terminal=sys.stdout.isatty()))
+
+
 async def follow_several(
     asked: Invocation, client: AsyncClient, task_ids: Sequence[str], attempt: int, tail: int | None
 ) -> None:
@@ -134,9 +145,6 @@ async def follow_task(
         tail: print only this many lines of the output that exists already, and only of the last attempt; None for all.
         transcript: given if the task was submitted with `complete_output`, and this is the program that reads it. Then
             each part of the output is printed only once, even if the task runs several times.
-
-    Raises:
-        OutputDiffers: see `Transcript`.
     """
     shown = 0
     if tail is not None:
@@ -234,7 +242,7 @@ async def _print_attempt(
     transcript: Transcript | None,
 ) -> None:
     """Print the output of an attempt until it has ended. Reconnect if the stream is lost."""
-    task_id, seen, printer = watch.task.task_id, Seen(), Printer(asked, transcript)
+    task_id, seen, printer = watch.task.task_id, Seen(), Printer(transcript)
     if tail is not None:
         with contextlib.suppress(errors.LogsGone):  # the attempt has not written anything yet
             existing = [chunk async for chunk in client.logs(task_id, attempt=number)]
@@ -242,13 +250,28 @@ async def _print_attempt(
                 await printer.write(chunk)
     # A client that consumes the output waits long for a node that restarts. A lost attempt is not worth that.
     consume = transcript is not None and watch.outcome(number) is not AttemptOutcome.LOST
-    pause_s = _FIRST_PAUSE_S
+    pause_s, lost_at_s = _FIRST_PAUSE_S, None
+
+    def on_interruption(_: str) -> None:
+        nonlocal lost_at_s
+        node = "its node" if (attempt := watch.attempt(number)) is None else attempt.node
+        if lost_at_s is None:
+            lost_at_s = time.monotonic()
+            output.say(asked, f"{task_id}: waiting for {node}, which has the output but does not answer")
+        has_ended = watch.outcome(number) is not AttemptOutcome.RUNNING
+        if has_ended and time.monotonic() - lost_at_s >= _LOST_NODE_S:
+            raise errors.LogsGone(f"{node} has the rest, but does not answer")
+
     while True:
         had_ended = watch.outcome(number) is not AttemptOutcome.RUNNING
         missing = ""
+        logs = client.logs(
+            task_id, attempt=number, follow=True, consume=consume, on_interruption=on_interruption
+        )
         try:
-            async with aclosing(client.logs(task_id, attempt=number, follow=True, consume=consume)) as chunks:
+            async with aclosing(logs) as chunks:
                 async for chunk in chunks:
+                    lost_at_s = None
                     if (fresh := seen.fresh(chunk)) is not None:
                         await printer.write(fresh)
         except (errors.LogsGone, errors.Unavailable) as error:
@@ -263,8 +286,9 @@ async def _print_attempt(
     attempt = watch.attempt(number)
     if missing and attempt is not None and attempt.started_at_ms is not None:
         if transcript is not None and attempt.outcome is AttemptOutcome.SUCCEEDED:
-            raise transcript.error(missing)
-        output.say(asked, f"the rest of the output cannot be read: {missing}")
+            transcript.miss(missing)
+        else:
+            output.say(asked, f"the rest of the output cannot be read: {missing}")
 
 
 _PRINTING = ThreadPoolExecutor(1, "output")
@@ -281,8 +305,7 @@ class Printer:
         transcript: leaves out what earlier attempts have written; None prints everything.
     """
 
-    def __init__(self, asked: Invocation, transcript: Transcript | None) -> None:
-        self._asked = asked
+    def __init__(self, transcript: Transcript | None) -> None:
         self._transcript = transcript
         self._writer = LogWriter()
 
@@ -291,10 +314,6 @@ class Printer:
         await asyncio.get_running_loop().run_in_executor(_PRINTING, self._write, chunk)
 
     def _write(self, chunk: LogChunk) -> None:
-        new: LogChunk | None = chunk
-        if self._transcript is not None:
-            new, note = self._transcript.take(chunk)
-            if note:
-                output.say(self._asked, note)
+        new = chunk if self._transcript is None else self._transcript.take(chunk)
         if new is not None:
             self._writer.write(new)

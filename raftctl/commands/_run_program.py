@@ -27,7 +27,7 @@ from raftctl.commands._sending import acknowledged
 from raftctl.commands._submitted import after_submission, submitted_text, timed_out
 from raftctl.connecting import connect
 from raftctl.context import Invocation
-from raftd.errors import RaftdError
+from raftd.errors import ExitCode, RaftdError
 
 if TYPE_CHECKING:
     from raftctl.client.async_client import AsyncClient
@@ -48,7 +48,7 @@ async def run_program(asked: Invocation, submission: Submission) -> int:
     """Run a program on the cluster, and print its output. Return the exit status for this command.
 
     Raises:
-        CliError: the output cannot be printed completely. The program goes on.
+        CliError: the output cannot be printed completely.
     """
     is_terminal = sys.stdout.isatty()  # ask now: a terminal that was closed is none
     async with connect(asked) as client:
@@ -99,22 +99,27 @@ async def _submit(
 
 async def _follow(asked: Invocation, client: AsyncClient, task_id: str, signals: asyncio.Queue[int]) -> int:
     """Print the output of a program until it has ended, and handle signals. Return the exit status."""
-    from raftctl.commands._following import follow_task, watching
-    from raftctl.commands._transcript import Transcript
+    from raftctl.commands._following import follow_task, transcript_of, watching
 
-    core, transcript = RunCore(), Transcript(task_id)
-    async with watching(asked, client, task_id) as watch, stop_when_stdout_closes(), task_group() as group:
-        reacting = group.create_task(_react(asked, client, watch, core, signals))
-        task = await follow_task(asked, client, watch, transcript=transcript)
-        reacting.cancel()
-    status, is_special = core.exit_status(task)
+    core = RunCore()
+    with transcript_of(asked, task_id) as transcript:
+        async with (
+            watching(asked, client, task_id) as watch,
+            stop_when_stdout_closes(),
+            task_group() as group,
+        ):
+            reacting = group.create_task(_react(asked, client, watch, core, signals))
+            task = await follow_task(asked, client, watch, transcript=transcript)
+            reacting.cancel()
+        if task.output_files:
+            output.say(asked, f"to get its files: raftctl result {task_id} --into DIR")
+        status, is_special = core.exit_status(task)
+        if status != ExitCode.INTERRUPTED:
+            transcript.check_end(task)
     if is_special:
         from raftctl.views.tasks import ending
 
         output.print_error(ending(task), title="error:")
-    transcript.check_end(task)
-    if task.output_files:
-        output.say(asked, f"to get its files: raftctl result {task_id} --into DIR")
     return status
 
 

@@ -190,9 +190,8 @@ async def _wait(asked: Invocation, submission: Submission | Graph, waited: _Wait
 
 async def _follow(asked: Invocation, client: AsyncClient, waited: _Waited, timeout_s: float | None) -> None:
     """Print the output of the task, or of each task of the job, until all have ended."""
-    from raftctl.commands._following import follow_task, watching
+    from raftctl.commands._following import follow_task, transcript_of, watching
     from raftctl.commands._task_output import follow_job
-    from raftctl.commands._transcript import Transcript
 
     ident = waited.ident
     try:
@@ -202,10 +201,10 @@ async def _follow(asked: Invocation, client: AsyncClient, waited: _Waited, timeo
                     asked, client, ident, waited.accepted.task_ids
                 )
             else:
-                transcript = Transcript(ident)
-                async with watching(asked, client, ident) as watch:
-                    waited.task = await follow_task(asked, client, watch, transcript=transcript)
-                transcript.check_end(waited.task)
+                with transcript_of(asked, ident) as transcript:
+                    async with watching(asked, client, ident) as watch:
+                        waited.task = await follow_task(asked, client, watch, transcript=transcript)
+                    transcript.check_end(waited.task)
     except TimeoutError:
         raise timed_out(ident, timeout_s) from None
 

@@ -1,118 +1,197 @@
 """What was printed of a task's output, so that a further attempt prints only what is new.
 
-If a node is lost, its program runs again on another node and writes its output again. Programs that read stdout must
-not get the same part twice. So the part that was printed is skipped, if the new attempt writes the same bytes. Only its
-length and its hash are kept, because the output can be larger than the memory.
+If a node is lost, its program runs again on another node and writes its output again. As long as it writes the same
+bytes, the part that was printed is skipped. But often it writes something else, for example the time:
 
-Nothing here does any input or output: `raftctl.commands._task_output` reads and prints.
+- People read stderr and terminals. They get a note, and then the new output from its beginning (`ShownStream`).
+- Programs read any other stdout, and must not get a mixture of two attempts. They get nothing more, and the command
+  fails when the task has ended (`ExactStream`).
+
+`raftctl.commands._following` reads and prints.
 """
 
 from __future__ import annotations
 
+import os
+import shutil
+from collections.abc import Callable
+from contextlib import suppress
 from hashlib import sha256
+from tempfile import NamedTemporaryFile
+from typing import IO
 
 from msgspec.structs import replace
 
 from raftctl.client.models import LogChunk, OutputStream, Task, TaskState
 from raftctl.errors import CliError
+from raftctl.reading import FREE_BYTES
+
+SHOWN_BYTES = 16 * 1024 * 1024
+"""If more than this was shown, a further attempt counts as different. This limits the memory."""
 
 
 class OutputDiffers(CliError):
-    """stdout cannot be continued: a part is missing, or a further attempt has written something else."""
+    """stdout is incomplete: a part is missing, or a further attempt has written something else."""
 
 
-class PrintedStream:
-    """The printed part of one output stream.
-
-    Attributes:
-        printed_bytes: its length.
-        position: how much the current attempt has written of this stream.
-    """
+class ShownStream:
+    """The printed part of a stream that people read."""
 
     def __init__(self) -> None:
-        self.printed_bytes = 0
-        self.position = 0
-        self._printed = sha256()
-        self._repeated = sha256()  # what the current attempt has written, up to `printed_bytes`
-
-    @property
-    def is_repeated(self) -> bool:
-        """Whether the current attempt has written everything again that earlier attempts have written."""
-        return self.position >= self.printed_bytes
+        self._shown = bytearray()
+        self._position = 0  # how much the current attempt has written
+        self.is_behind = False  # whether it has not yet written everything that earlier attempts have written
 
     def begin_attempt(self) -> None:
         """Expect the output from its beginning."""
-        self.position = 0
+        self._position = 0
+        self.is_behind = bool(self._shown)
+
+    def take(self, data: bytes) -> tuple[bytes, bool]:
+        """Take the next bytes of the current attempt. Return what to print, and whether the output starts again."""
+        start, self._position = self._position, self._position + len(data)
+        known = self._shown[start : self._position]
+        differs = self.is_behind and (len(self._shown) > SHOWN_BYTES or not data.startswith(known))
+        new = bytes(self._shown[:start]) + data if differs else data[len(known) :]
+        if differs:
+            self._shown.clear()
+        if len(self._shown) <= SHOWN_BYTES:
+            self._shown += new
+        self.is_behind = self._position < len(self._shown)
+        return new, differs
+
+
+class ExactStream:
+    """The printed part of a stream that a program reads. It can be larger than the memory, so only its hash is kept."""
+
+    def __init__(self) -> None:
+        self._printed_bytes = 0
+        self._printed = sha256()
+        self._position = 0
+        self._repeated = sha256()  # what the current attempt has written, up to `_printed_bytes`
+
+    @property
+    def is_behind(self) -> bool:
+        """Whether the current attempt has written less than what was printed."""
+        return self._position < self._printed_bytes
+
+    def begin_attempt(self) -> None:
+        """Expect the output from its beginning."""
+        self._position = 0
         self._repeated = sha256()
 
     def take(self, data: bytes) -> tuple[bytes, bool]:
-        """Take the next bytes of the current attempt.
+        """Take the next bytes of the current attempt. Return what to print, and whether the attempt differs.
 
-        Returns:
-            The part that must be printed; and False if the part that is left out is not what earlier attempts wrote.
-            This is known when the attempt has written as much as they did.
+        A difference is known when the attempt has written as much as was printed. Give it no more bytes after that.
         """
-        known = data[: max(self.printed_bytes - self.position, 0)]
+        known = data[: max(self._printed_bytes - self._position, 0)]
         new = data[len(known) :]
-        self.position += len(data)
+        self._position += len(data)
         self._repeated.update(known)
-        is_same = not known or not self.is_repeated or self._repeated.digest() == self._printed.digest()
+        if known and not self.is_behind and self._repeated.digest() != self._printed.digest():
+            return b"", True
         self._printed.update(new)
-        self.printed_bytes += len(new)
-        return new, is_same
-
-    def miss(self, size_bytes: int) -> None:
-        """Continue after a part of the output that the node has not kept."""
-        self.position += size_bytes
-        self.printed_bytes = max(self.printed_bytes, self.position)
+        self._printed_bytes += len(new)
+        return new, False
 
 
 class Transcript:
-    """What was printed of all attempts of a task.
+    """What was printed of all attempts of a task. Close it after `check_end`.
 
     Args:
-        task_id: named in errors.
+        task_id: named in messages.
+        say: prints a note for the user.
+        is_terminal: whether stdout is a terminal.
     """
 
-    def __init__(self, task_id: str) -> None:
+    def __init__(self, task_id: str, say: Callable[[str], None], *, is_terminal: bool) -> None:
         self._task_id = task_id
-        self._streams = {stream: PrintedStream() for stream in OutputStream}
+        self._say = say
+        self._stdout = ShownStream() if is_terminal else ExactStream()
+        self._stderr = ShownStream()
+        self._problem = ""  # why the stdout of the current attempt is not printed completely
+        # The stdout of an attempt that may differ. Its node deletes what this command has read, also the skipped part.
+        self._copy: IO[bytes] | None = None
 
     def begin_attempt(self) -> None:
         """Expect the output of a further attempt."""
-        for stream in self._streams.values():
-            stream.begin_attempt()
+        self._stdout.begin_attempt()
+        self._stderr.begin_attempt()
+        self._problem = ""
+        self.close()
+        if isinstance(self._stdout, ExactStream) and self._stdout.is_behind:
+            with suppress(OSError):  # without the copy, the error names only `raftctl logs`
+                self._copy = NamedTemporaryFile(prefix="raftctl-")  # noqa:SIM115  # the method close closes it
 
-    def take(self, chunk: LogChunk) -> tuple[LogChunk | None, str]:
-        """Take the next part of the current attempt's output.
-
-        Returns:
-            What must be printed of it, or None; and a note for the user, or an empty string.
-
-        Raises:
-            OutputDiffers: stdout cannot be continued.
-        """
-        printed = self._streams[chunk.stream]
+    def take(self, chunk: LogChunk) -> LogChunk | None:
+        """Take the next part of the current attempt's output. Return what must be printed of it, or None."""
+        stream = self._stdout if chunk.stream is OutputStream.STDOUT else self._stderr
         if chunk.left_out_bytes:
-            if chunk.stream is OutputStream.STDOUT:
-                raise self.error("a part of its output is missing")
-            printed.miss(chunk.left_out_bytes)
-            return chunk, ""
-        new, is_same = printed.take(chunk.data)
-        note = ""
-        if not is_same:
-            if chunk.stream is OutputStream.STDOUT:
-                raise self.error("it has started again, and its output is not the same as before")
-            note = f"{self._task_id} has started again, and the beginning of its stderr is not the same as before"
-        return (replace(chunk, data=new) if new else None), note
+            if stream is self._stdout:
+                self.miss("a part of it was not kept")
+            return chunk
+        if isinstance(stream, ShownStream):
+            new, differs = stream.take(chunk.data)
+            if differs:
+                self._say(f"{self._task_id} starts again, and its {chunk.stream} is not the same as before:")
+            return replace(chunk, data=new) if new else None
+        self._add_to_copy(chunk.data)
+        if self._problem:
+            return None
+        new, differs = stream.take(chunk.data)
+        if differs:
+            self._problem = "it has started again, and has written something else than before"
+            self._say(
+                f"{self._task_id} writes something else than before, so stdout ends here; waiting for its end"
+            )
+        elif not stream.is_behind:
+            self.close()  # the rest is new, and cannot differ
+        return replace(chunk, data=new) if new else None
+
+    def miss(self, why: str) -> None:
+        """Record that a part of the current attempt's stdout cannot be read."""
+        self._problem = why
+        self.close()
+
+    def _add_to_copy(self, data: bytes) -> None:
+        if self._copy is None:
+            return
+        with suppress(OSError):
+            if shutil.disk_usage(self._copy.name).free >= FREE_BYTES:
+                self._copy.write(data)
+                self._copy.flush()
+                return
+        self.close()  # the disk is nearly full
 
     def check_end(self, task: Task) -> None:
-        """Check that a task which has succeeded has written all of stdout that was printed. Raises `OutputDiffers`."""
-        if task.state is TaskState.SUCCEEDED and not self._streams[OutputStream.STDOUT].is_repeated:
-            raise self.error("it has started again, and its output is shorter than before")
+        """Check that stdout has got exactly what the last attempt of an ended task has written.
 
-    def error(self, why: str) -> OutputDiffers:
-        """Return the error for an output of which a part cannot be printed."""
-        return OutputDiffers(
-            f"the output of {self._task_id} cannot be continued: {why}", f"raftctl logs -f {self._task_id}"
-        )
+        If the task has not succeeded, a shorter output is not an error: the exit status of its program says more.
+
+        Raises:
+            OutputDiffers: it has got something else. The error says how the task has ended, and where its output is.
+        """
+        if not self._problem and self._stdout.is_behind and task.state is TaskState.SUCCEEDED:
+            shorter = "has started again, and has written only the beginning of its earlier output"
+            if isinstance(self._stdout, ShownStream):
+                self._say(f"{self._task_id} {shorter}")
+            else:
+                self._problem = f"it {shorter}"
+        if not self._problem:
+            return
+        from raftctl.views.tasks import ending
+
+        message = f"{ending(task)}, but stdout does not have its whole output: {self._problem}"
+        if self._copy is not None:
+            with suppress(OSError):
+                os.link(self._copy.name, kept := f"{self._copy.name}.stdout")
+                message += f"; its whole output is in {kept}"
+        raise OutputDiffers(message, f"raftctl logs {self._task_id}, which prints up to 1 MiB")
+
+    def close(self) -> None:
+        """Delete the copy of stdout."""
+        if self._copy is not None:
+            with suppress(OSError):  # on a full disk, the rest of its buffer cannot be written
+                self._copy.close()
+        self._copy = None

@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import asyncio
+import tempfile
 import threading
-from collections.abc import AsyncGenerator
+from collections.abc import AsyncGenerator, Callable
+from pathlib import Path
 from typing import Any
 
 import pytest
@@ -13,8 +15,9 @@ from msgspec.structs import replace
 from raftctl import output
 from raftctl.client import errors
 from raftctl.client.models import Attempt, AttemptOutcome, LogChunk, OutputStream, Task, TaskState
-from raftctl.commands._following import Printer, TaskWatch, follow_task
-from raftctl.commands._transcript import OutputDiffers, Transcript
+from raftctl.commands import _following
+from raftctl.commands._following import Printer, TaskWatch, follow_task, transcript_of
+from raftctl.commands._transcript import OutputDiffers
 from raftctl.context import Invocation
 from tests.raftctl.views.samples import attempt, task
 
@@ -37,13 +40,17 @@ class ClientWithOutput:
     async def release_output(self, task_id: str, attempt: int) -> None:
         self.released.append(attempt)
 
-    async def logs(self, task_id: str, *, attempt: int, **_: bool) -> AsyncGenerator[LogChunk, None]:
+    async def logs(
+        self, task_id: str, *, attempt: int, on_interruption: Callable[[str], None], **_: bool
+    ) -> AsyncGenerator[LogChunk, None]:
         found, changed = self._answers.pop(0)
         self.watch.update(changed)
         if isinstance(found, Exception):
             raise found
-        if found is None:
-            await asyncio.Event().wait()
+        while found is None:
+            if changed.state.terminal:
+                on_interruption("no answer")
+            await asyncio.sleep(0)
         yield LogChunk(OutputStream.STDOUT, found or b"", "n1", attempt, 0)
 
 
@@ -60,7 +67,10 @@ def follow(client: Any) -> Task:
 
     async def print_output() -> Task:
         async with asyncio.timeout(10):
-            return await follow_task(Invocation(), client, client.watch, transcript=Transcript("t1"))
+            with transcript_of(Invocation(), "t1") as transcript:
+                last = await follow_task(Invocation(), client, client.watch, transcript=transcript)
+                transcript.check_end(last)
+                return last
 
     return asyncio.run(print_output())
 
@@ -73,12 +83,31 @@ def test_output_is_requested_again_if_the_program_ended_after_a_request_that_was
     assert capfdbinary.readouterr() == (b"done", b"")
 
 
-def test_a_command_that_ends_early_lets_the_program_go_on(capfdbinary: pytest.CaptureFixture[bytes]) -> None:
-    lost = attempt(1, "n2", LOST)
-    client = ClientWithOutput((b"one", running()), (None, running(lost)), (b"two", running(lost)))
-    with pytest.raises(OutputDiffers):
+def test_a_command_that_ends_early_lets_the_program_go_on() -> None:
+    client = ClientWithOutput((BrokenPipeError(), running()))
+    with pytest.raises(BrokenPipeError):
         follow(client)
-    assert client.released == [2]
+    assert client.released == [1]
+
+
+def test_a_different_output_is_an_error_only_when_the_task_has_ended(
+    capfdbinary: pytest.CaptureFixture[bytes], monkeypatch: pytest.MonkeyPatch, tmp_path: Path
+) -> None:
+    monkeypatch.setattr(tempfile, "tempdir", str(tmp_path))
+    lost = attempt(1, "n2", LOST)
+    answers = [(b"one", running()), (None, running(lost)), (b"two", running(lost)), (b"two!", ended(lost))]
+    with pytest.raises(OutputDiffers, match="t1 succeeded"):
+        follow(ClientWithOutput(*answers))
+    assert capfdbinary.readouterr().out == b"one"
+
+
+def test_the_wait_for_the_node_of_an_ended_task_is_announced_once_and_ends(
+    capfdbinary: pytest.CaptureFixture[bytes], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(_following, "_LOST_NODE_S", 0.02)
+    with pytest.raises(OutputDiffers, match=r"t1 succeeded.*n3 has the rest"):
+        follow(ClientWithOutput((None, ended()), (None, ended())))
+    assert capfdbinary.readouterr().err.count(b"waiting for n3") == 1
 
 
 def test_a_lost_node_is_not_waited_for(capfdbinary: pytest.CaptureFixture[bytes]) -> None:
@@ -105,7 +134,7 @@ def test_the_output_of_two_attempts_is_not_mixed_if_the_reader_is_slow(
 
     async def print_both() -> None:
         pieces = [LogChunk(OutputStream.STDOUT, data, "n1", 1, 0) for data in (b"one", b"two")]
-        first, second = (Printer(Invocation(), None).write(piece) for piece in pieces)
+        first, second = (Printer(None).write(piece) for piece in pieces)
         blocked = asyncio.create_task(first)
         await asyncio.to_thread(begun.wait, 20)
         blocked.cancel()
@@ -121,7 +150,7 @@ def test_the_output_of_two_attempts_is_not_mixed_if_the_reader_is_slow(
 
 def test_output_that_no_node_has_is_an_error_if_the_program_has_run() -> None:
     gone = errors.LogsGone("no node has the output")
-    with pytest.raises(OutputDiffers, match="the output of t1 cannot be continued: no node has the output"):
+    with pytest.raises(OutputDiffers, match=r"t1 succeeded.*no node has the output"):
         follow(ClientWithOutput((gone, ended()), (gone, ended())))
     never_started = replace(attempt(), started_at_ms=None, outcome=AttemptOutcome.NOT_STARTED)
     withdrawn = task(1, TaskState.CANCELLED, never_started)

@@ -2,13 +2,18 @@
 
 from __future__ import annotations
 
+import tempfile
 from collections.abc import Sequence
+from contextlib import closing
+from itertools import product
+from pathlib import Path
 
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from raftctl.client.models import LogChunk, OutputStream, TaskState
+from raftctl.commands import _transcript
 from raftctl.commands._transcript import OutputDiffers, Transcript
 from tests.raftctl.views.samples import task
 from tests.support import EFFORT
@@ -25,17 +30,28 @@ def chunk(data: bytes, stream: OutputStream = STDOUT, *, left_out_bytes: int = 0
     return LogChunk(stream, data, "n1", 1, 0, left_out_bytes)
 
 
-def print_attempts(attempts: Sequence[Sequence[bytes]], stream: OutputStream = STDOUT) -> tuple[bytes, str]:
-    """Return what is printed of these attempts, and the notes."""
-    transcript, printed, notes = Transcript("t1"), b"", ""
-    for attempt in attempts:
-        transcript.begin_attempt()
-        for data in attempt:
-            new, note = transcript.take(chunk(data, stream))
-            printed += new.data if new is not None else b""
-            notes += note
-    transcript.check_end(SUCCEEDED)
-    return printed, notes
+def print_attempts(
+    attempts: Sequence[Sequence[bytes]], stream: OutputStream = STDOUT, *, is_terminal: bool = False
+) -> tuple[bytes, str]:
+    """Return what is printed of these attempts, with ``|`` in the place of each note, and the error at the end."""
+    printed: list[bytes] = []
+    with closing(Transcript("t1", lambda _: printed.append(b"|"), is_terminal=is_terminal)) as transcript:
+        for attempt in attempts:
+            transcript.begin_attempt()
+            for data in attempt:
+                new = transcript.take(chunk(data, stream))
+                printed.append(b"" if new is None else new.data)
+        try:
+            transcript.check_end(SUCCEEDED)
+        except OutputDiffers as error:
+            return b"".join(printed), error.message
+    return b"".join(printed), ""
+
+
+@pytest.fixture(autouse=True)
+def _temporary_files(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
+    monkeypatch.setattr(tempfile, "tempdir", str(tmp_path))
+    monkeypatch.setattr(_transcript, "FREE_BYTES", 0)
 
 
 @settings(max_examples=200 * EFFORT)
@@ -43,42 +59,63 @@ def print_attempts(attempts: Sequence[Sequence[bytes]], stream: OutputStream = S
 def test_a_program_that_writes_the_same_is_printed_once(output: list[bytes], cuts: list[int]) -> None:
     """Each lost attempt has written a part of the output."""
     attempts = [*(output[:cut] for cut in cuts), [b"".join(output)]]
-    for stream in OutputStream:
-        assert print_attempts(attempts, stream) == (b"".join(output), "")
+    for stream, is_terminal in product(OutputStream, (False, True)):
+        assert print_attempts(attempts, stream, is_terminal=is_terminal) == (b"".join(output), "")
 
 
-@settings(max_examples=300 * EFFORT)
+@settings(max_examples=200 * EFFORT)
 @given(attempts=st.lists(pieces, min_size=1, max_size=4))
-def test_stdout_is_what_one_run_has_written_or_there_is_an_error(attempts: list[list[bytes]]) -> None:
-    try:
-        printed, _ = print_attempts(attempts)
-    except OutputDiffers:
-        written = [b"".join(attempt) for attempt in attempts]
-        assert any(not later.startswith(earlier) for earlier in written for later in written)
+def test_stdout_is_what_the_last_attempt_has_written_or_a_file_has_it(attempts: list[list[bytes]]) -> None:
+    printed, error = print_attempts(attempts)
+    written = [b"".join(attempt) for attempt in attempts]
+    assert printed.replace(b"|", b"") in written, "attempts are never mixed"
+    if error:
+        assert error.startswith("t1 succeeded")
+        assert Path(error.rpartition(" ")[2]).read_bytes() == written[-1]
     else:
-        assert printed == b"".join(attempts[-1])
+        assert printed.replace(b"|", b"") == written[-1]
 
 
-def test_stderr_goes_on_if_a_further_attempt_writes_something_else() -> None:
-    printed, notes = print_attempts([[b"started at 9:01\n"], [b"started at", b" 9:02\nready\n"]], STDERR)
-    assert printed == b"started at 9:01\nready\n"
-    assert notes == "t1 has started again, and the beginning of its stderr is not the same as before"
+@pytest.mark.parametrize(("stream", "is_terminal"), [(STDERR, False), (STDOUT, True)])
+def test_people_get_a_different_output_from_its_beginning(stream: OutputStream, is_terminal: bool) -> None:
+    attempts = [[b"at 9:01\n", b"step 1\n"], [b"at", b" 9:02\n"], [b"at 9:02\n", b"done\n"]]
+    printed = b"at 9:01\nstep 1\n|at 9:02\ndone\n"
+    assert print_attempts(attempts, stream, is_terminal=is_terminal) == (printed, "")
+
+
+def test_a_terminal_starts_again_if_too_much_was_shown_to_compare_it(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(_transcript, "SHOWN_BYTES", 2)
+    attempts = [[b"abc", b"d"], [b"abc", b"e", b"f"]]
+    assert print_attempts(attempts, is_terminal=True) == (b"abcd|abcef", "")
+
+
+def test_no_file_is_left_if_it_is_not_needed_or_the_disk_is_full(
+    monkeypatch: pytest.MonkeyPatch, tmp_path: Path
+) -> None:
+    assert print_attempts([[b"ab"], [b"x", b"y"], [b"a", b"bc"]]) == (b"ab|c", "")
+    monkeypatch.setattr(_transcript, "FREE_BYTES", 1 << 62)
+    assert print_attempts([[b"a"], [b"b"]])[1].endswith("something else than before")
+    assert not list(tmp_path.iterdir())
 
 
 def test_a_missing_part_of_stdout_is_an_error_and_one_of_stderr_is_not() -> None:
-    transcript = Transcript("t1")
+    transcript = Transcript("t1", print, is_terminal=False)
     missing = chunk(b"", STDERR, left_out_bytes=9)
-    assert transcript.take(missing) == (missing, "")
-    with pytest.raises(OutputDiffers, match="the output of t1 cannot be continued: a part of its output"):
-        transcript.take(chunk(b"", left_out_bytes=9))
+    assert transcript.take(missing) == missing
+    transcript.check_end(SUCCEEDED)
+    transcript.take(chunk(b"", left_out_bytes=9))
+    assert transcript.take(chunk(b"end")) is None
+    with pytest.raises(OutputDiffers, match=r"t1 failed.*not kept"):
+        transcript.check_end(FAILED)
 
 
 def test_a_shorter_output_is_an_error_only_after_a_success() -> None:
     """If the program has failed, its own exit status says more."""
-    transcript = Transcript("t1")
-    transcript.take(chunk(b"abc"))
-    transcript.begin_attempt()
-    transcript.take(chunk(b"a"))
-    transcript.check_end(FAILED)
-    with pytest.raises(OutputDiffers, match="its output is shorter than before"):
-        transcript.check_end(SUCCEEDED)
+    with closing(Transcript("t1", print, is_terminal=False)) as transcript:
+        transcript.take(chunk(b"abc"))
+        transcript.begin_attempt()
+        transcript.take(chunk(b"a"))
+        transcript.check_end(FAILED)
+        with pytest.raises(OutputDiffers, match="only the beginning"):
+            transcript.check_end(SUCCEEDED)
+    assert print_attempts([[b"abc"], [b"a"]], is_terminal=True) == (b"abc|", "")
