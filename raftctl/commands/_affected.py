@@ -51,19 +51,21 @@ async def cancel_everything(asked: Invocation, *, mine: bool) -> None:
 
     replies: list[Affected] = []
     async with connect(asked) as client:
-        jobs = {
-            job.job_id
+        # For each job and task: whether it runs, and its age.
+        found = {
+            job.job_id: (job.running > 0, -job.first_task_id)
             async for job in client.jobs(unfinished=True)
             # All tasks of a job have the same owner.
             if not mine or any([is_meant(task) async for task in client.tasks(job_id=job.job_id, limit=1)])
         }
-        found = sorted(jobs)
-        for start in range(0, len(found), _TOGETHER):
-            replies += await client.cancel(*found[start : start + _TOGETHER])
-        waiting = client.tasks(states=[TaskState.PENDING, TaskState.RUNNING])
-        tasks = [task.task_id async for task in waiting if task.job_id not in jobs and is_meant(task)]
-        for start in range(0, len(tasks), _TOGETHER):
-            replies += await client.cancel(*tasks[start : start + _TOGETHER])
+        async for task in client.tasks(states=[TaskState.PENDING, TaskState.RUNNING]):
+            if task.job_id not in found and is_meant(task):
+                found[task.task_id] = task.state is TaskState.RUNNING, -int(task.task_id[1:])
+        # Within one request, the leader takes care that none of them starts. Several requests need an order:
+        # what runs comes last, because it frees slots, and the newest first, because it may wait for an older one.
+        ids = sorted(found, key=found.__getitem__, reverse=True)
+        for start in reversed(range(0, len(ids), _TOGETHER)):
+            replies[:0] = await client.cancel(*ids[start : start + _TOGETHER])
     if replies:
         show_affected(asked, replies, "cancelled_count", _cancelled_line)
     else:

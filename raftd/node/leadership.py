@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Iterator, Sequence
+from contextlib import contextmanager
 from typing import TYPE_CHECKING
 
 from msgspec.structs import replace
@@ -98,6 +99,7 @@ class Leadership:
         self._in_flight = InFlight()
         self._reservable = ReservableSlots()
         self._attached: frozenset[str] = frozenset()
+        self._pause_count = 0  # how many callers are within `placing_nothing`
         self._given_up: set[tuple[str, int]] = set()
         self._incarnations: dict[str, int] = {}
         self._unreachable_ms: dict[str, int] = {}
@@ -179,7 +181,8 @@ class Leadership:
         departed = self._clients.expired(indexes.clients, now_ms, state.settings.client_timeout_ms)
         expired = {node: book.leased(node, now_ms) for node in book.expired(now_ms)}
         newest = 0 if self._sessions is None or state.format == FORMAT else self._sessions.newest_format()
-        observations = Observations(expired, self._silent(), departed, newest)
+        excluded = frozenset(state.nodes) if self._pause_count else self._silent()
+        observations = Observations(expired, excluded, departed, newest)
         view = PlanningView(state, self._in_flight, self._reservable)
         commands = tuple(map(self._with_heard, plan(view, observations, cluster_ms)))
         is_idle = not indexes.pending_count and not indexes.count(TaskState.RUNNING)
@@ -335,6 +338,16 @@ class Leadership:
         """Record that a client has reported. Return within how many milliseconds it must report again."""
         self._clients.renew(client, self._clock.monotonic_ms())
         return self._applier.machine.state.settings.client_timeout_ms
+
+    @contextmanager
+    def placing_nothing(self) -> Iterator[None]:
+        """During the ``with`` block, give no task to a node."""
+        self._pause_count += 1
+        try:
+            yield
+        finally:
+            self._pause_count -= 1
+            self._plan_soon()
 
     def attached(self, names: frozenset[str]) -> None:
         """Set the names of the nodes whose executors are connected and can start tasks."""

@@ -14,7 +14,7 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Sequence
-from contextlib import suppress
+from contextlib import AbstractContextManager, suppress
 from typing import TYPE_CHECKING, Any
 
 from msgspec.structs import replace
@@ -167,6 +167,10 @@ class Sessions:
     def renew_client(self, client: str) -> int:
         """See ``Leadership.renew_client``."""
         return self._leases.renew_client(client)
+
+    def placing_nothing(self) -> AbstractContextManager[None]:
+        """See ``Leadership.placing_nothing``."""
+        return self._leases.placing_nothing()
 
     async def serve(
         self, incoming: AsyncIterator[AttachUp], write: Callable[[AttachDown], Awaitable[None]]

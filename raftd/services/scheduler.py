@@ -181,7 +181,9 @@ class SchedulerService(AttemptCalls, SchedulerServicer):
         async def local() -> pb.CancelResponse:
             by = known_caller(self._state(), caller_name(self._forwarder.local, context))
             wanted = {name: commands.Cancel(*found, by=by) for name, found in named.items()}
-            replies = await self._affect(wanted, context)
+            # The first entry can free a slot or end a dependency, and so start a task that a later entry cancels.
+            with self._sessions.placing_nothing():
+                replies = await self._affect(wanted, context)
             return pb.CancelResponse(replies=[replies[name] for name in request.ids])
 
         return await self._forwarder.leader_or_forward(SERVICE + "Cancel", request, context, local)

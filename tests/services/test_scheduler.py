@@ -305,6 +305,35 @@ def test_each_job_is_cancelled_in_its_own_entry(tmp_path: Path) -> None:
     run(scenario())
 
 
+def test_no_task_starts_between_the_entries_of_a_cancellation(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def scenario() -> None:
+        async with served_cluster(tmp_path, 1) as served:
+            leader, executor = await ready(served)
+            released = a_task(
+                "b", array=pb.Array(), after=[pb.Dependency(id="t1", condition=pb.DEPENDENCY_CONDITION_ANY)]
+            )
+            await submit(leader, a_task("a", delay_ms=3_600_000))
+            await submit(leader, released)
+            propose = leader.member.node.propose
+
+            async def propose_slowly(commands: Sequence[Command], **options: Any) -> tuple[Reply, ...]:
+                replies = await propose(commands, **options)
+                for _ in range(3):  # the leader has time to plan
+                    await propose([SetSettings((("max_queue", 9),))], timeout=10)
+                return replies
+
+            monkeypatch.setattr(leader.member.node, "propose", propose_slowly)
+            await leader.stub.Cancel(pb.CancelRequest(ids=["t1", "j1"]), timeout=30)
+            assert not leader.member.state.tasks[2].attempts
+            await submit(leader, a_task("c"))
+            await eventually(lambda: leader.member.state.tasks[3].attempts, 10, "tasks start again")
+            await executor.detach()
+
+    run(scenario())
+
+
 def test_a_change_that_is_made_in_part_is_not_repeated(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
