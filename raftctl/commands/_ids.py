@@ -29,12 +29,15 @@ _RANGE = r"(?a)t?(\d{1,18})(?:-t?(\d{1,18}))?"
 _JOB = r"(?a)j\d{1,18}"
 
 
-async def named_work(client: AsyncClient, words: Iterable[str]) -> list[str]:
+async def named_work(client: AsyncClient, words: Iterable[str], *, with_retries: bool = True) -> list[str]:
     """Return the ids of the tasks and jobs that these words name, each once.
 
     ``last`` is what was submitted last from this terminal, or else by this user: a task, or the job if it was an array
     or a graph. ``t3-t9`` are seven tasks; the letter can be left out. Any other word is the name of a task, an array or
     a graph. If several have this name, it means the newest.
+
+    Args:
+        with_retries: the name of an array also means the tasks that have retried one of its tasks.
 
     Raises:
         UsageError: a range ends before it begins, or has too many tasks.
@@ -47,7 +50,8 @@ async def named_work(client: AsyncClient, words: Iterable[str]) -> list[str]:
             newest = await _last_task(client)
             found.append(newest.job_id or newest.task_id)
         elif span is None:
-            found.append(word if re.fullmatch(_JOB, word) else await _with_name(client, word))
+            ids = [word] if re.fullmatch(_JOB, word) else await _with_name(client, word)
+            found += ids if with_retries or not ids[0].startswith("j") else ids[:1]
         else:
             first, last = int(span[1]), int(span[2] or span[1])
             if not 0 <= last - first < MAX_RANGE:
@@ -61,13 +65,23 @@ async def named_work(client: AsyncClient, words: Iterable[str]) -> list[str]:
 async def named_tasks(client: AsyncClient, words: Iterable[str], *, stale: bool = False) -> list[str]:
     """Return the ids of the tasks that these words name, each once. A job stands for all of its tasks.
 
+    With the name of an array, the newest retry of a task takes the place of this task.
+
     Raises:
         JobNotFound: there is no such job.
         UsageError, CliError: as `named_work`.
     """
     found: list[str] = []
-    for word in await named_work(client, words):
-        found += (await client.job(word, stale=stale)).task_ids if re.fullmatch(_JOB, word) else [word]
+    for word in words:
+        first, *others = await named_work(client, [word])
+        is_job = first.startswith("j")
+        ids = [*((await client.job(first, stale=stale)).task_ids if is_job else [first]), *others]
+        if is_job and others:
+            same = {
+                one.task_id: (one.array_index, one.args) async for one in client.tasks(name=word, stale=stale)
+            }
+            ids = list({same.get(one, one): one for one in ids}.values())
+        found += ids
     return list(dict.fromkeys(found))
 
 
@@ -81,6 +95,8 @@ async def named_task(client: AsyncClient, word: str) -> str:
     if word == LAST:
         return (await _last_task(client)).task_id
     found = await named_work(client, [word])
+    if found[0].startswith("j") and len(found) > 1:
+        return found[-1]  # the newest retry of a task of an array
     if len(found) > 1:
         raise UsageError(f"{word} names {len(found)} tasks, but only one is possible here", found[0])
     return found[0]
@@ -94,7 +110,7 @@ async def named_jobs(client: AsyncClient, words: Iterable[str]) -> list[str]:
 async def named_job(client: AsyncClient, word: str) -> str:
     """Return the id of the job that a word names: ``last`` is the newest job of this user."""
     if word != LAST:
-        return word if re.fullmatch(_ID, word) else await _with_name(client, word)
+        return word if re.fullmatch(_ID, word) else (await _with_name(client, word))[0]
     from raftctl.client.user import user_name
 
     if (noted := await _noted_task(client)) is not None and noted.job_id is not None:
@@ -106,24 +122,29 @@ async def named_job(client: AsyncClient, word: str) -> str:
     raise CliError("you have no job in this cluster", "raftctl job list", ExitCode.NOT_FOUND)
 
 
-async def _with_name(client: AsyncClient, name: str) -> str:
-    """Return the id of the newest task, array or graph with this name."""
-    found = [
-        (task.submitted_at_ms or 0, task.task_id if task.array_index is None else task.job_id or "")
-        async for task in client.tasks(name=name, newest_first=True, limit=1)
-    ]
+async def _with_name(client: AsyncClient, name: str) -> list[str]:
+    """Return the id of the newest task, array or graph with this name. For an array, its retried tasks follow."""
+    found: list[tuple[int, list[str]]] = []
+    retried: list[str] = []  # such a task has an array index, but is not part of the job
+    async for task in client.tasks(name=name, newest_first=True):
+        if task.array_index is not None and not task.job_id:
+            retried.insert(0, task.task_id)
+            continue
+        ids = (retried or [task.task_id]) if task.array_index is None else [task.job_id or "", *retried]
+        found.append((task.submitted_at_ms or 0, ids))
+        break
     found += [
-        (job.submitted_at_ms or 0, job.job_id)
+        (job.submitted_at_ms or 0, [job.job_id])
         async for job in client.jobs(newest_first=True, limit=MAX_GRAPHS)
         if job.graph and job.name == name
     ]
-    if not found:
+    if not found and not retried:
         raise CliError(
             f"there is no task, job or name {name!r}",
             "raftctl task list, or raftctl job list",
             ExitCode.NOT_FOUND,
         )
-    return max(found)[1]
+    return max(found)[1] if found else retried
 
 
 async def _last_task(client: AsyncClient) -> Task:

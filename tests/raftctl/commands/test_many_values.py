@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 import io
+import os
 import sys
 from pathlib import Path
 
 import pytest
 
 from raftctl.client import task_output
+from raftctl.commands import _affected
 from raftd.errors import ExitCode
 from raftd.pb import scheduler_pb2 as pb
 from raftd.scheduler.files import STDOUT_RESULT_BYTES
@@ -111,3 +113,42 @@ def test_the_tasks_of_a_file_are_named_if_the_wait_fails(shell: Shell, cluster: 
     ran = shell("submit", "--file", "tasks.json", "--wait", "-o", "json")
     assert ran.code != 0
     assert "t1 t2 continue in the cluster" in ran.err
+
+
+@pytest.mark.parametrize("words", ["run cat", "run --each-line - cat {}", "submit --file -"])
+def test_the_timeout_ends_the_wait_for_stdin(
+    shell: Shell, cluster: FakeCluster, monkeypatch: pytest.MonkeyPatch, words: str
+) -> None:
+    source, target = os.pipe()
+    with open(source) as stdin, open(target, "wb"):
+        monkeypatch.setattr(sys, "stdin", stdin)
+        assert "timed out" in shell("--timeout", "10ms", *words.split()).err
+    assert not cluster.tasks
+
+
+def test_the_name_of_an_array_also_means_its_retried_tasks(shell: Shell, cluster: FakeCluster) -> None:
+    def ids(*words: str) -> list[str]:
+        return shell(*words, "-o", "name").out.split()
+
+    shell("submit", "--name", "ex", "--array", "1-3", "noop", "{}")
+    cluster.end("t2", pb.TASK_STATE_FAILED)
+    shell("retry", "t2")
+    cluster.tasks["t4"].name, cluster.tasks["t4"].array_index = "ex", 2  # as a real cluster sets them
+    assert ids("task", "info", "ex") == ["t1", "t4", "t3"]
+    assert ids("job", "info", "ex") == ["j1"]
+    for task_id in ("t1", "t3", "t4"):
+        cluster.end(task_id)
+    assert shell("wait", "ex").code == 0
+    assert ids("cancel", "ex") == ["j1", "t4"]
+
+
+def test_cancel_all_cancels_what_runs_last(
+    shell: Shell, cluster: FakeCluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Among the others, the newest is first: it may wait for the end of an older one."""
+    monkeypatch.setattr(_affected, "_TOGETHER", 1)
+    for words in (["--array", "1-1"], [], ["--array", "1-1"], []):
+        shell("submit", "noop", *words)
+    cluster.tasks["t1"].state = pb.TASK_STATE_RUNNING
+    assert shell("cancel", "all").code == 0
+    assert sorted(cluster.tasks, key=lambda one: cluster.tasks[one].changed_index) == ["t4", "t3", "t2", "t1"]
