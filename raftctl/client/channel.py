@@ -11,6 +11,7 @@ import asyncio
 import contextlib
 import logging
 import math
+import os
 import random
 import time
 from collections.abc import AsyncGenerator, Callable, Iterable, Iterator, Mapping
@@ -245,6 +246,15 @@ class RoundTimes(Struct):
         self.pause_s = min(self.pause_s * 2, LONGEST_PAUSE_S)
 
 
+def attempt_token() -> str:
+    """Return the token of the attempt that runs in this process now; empty outside of tasks.
+
+    A node sets RAFTCTL_TOKEN for each attempt. A user can set it, too, to choose a cluster, but not to such a token.
+    """
+    token = os.environ.get("RAFTCTL_TOKEN", "")
+    return token if token.startswith("attempt-") else ""
+
+
 class Router:
     """Knows the nodes of a cluster, and finds one that answers.
 
@@ -253,8 +263,10 @@ class Router:
 
     def __init__(self, endpoints: Endpoints) -> None:
         self._names: dict[str, str] = {address: name for name, address in endpoints.addresses}
-        token = (("authorization", f"Bearer {endpoints.token}"),) if endpoints.token else ()
-        self._metadata = (("raftd-version", __version__), ("raftd-user", _quoted(user_name())), *token)
+        self._token = endpoints.token
+        # A function can keep its client for later calls, but the token of its attempt ends with the attempt.
+        self._uses_attempts = bool(self._token) and self._token == attempt_token()
+        self._sender = (("raftd-version", __version__), ("raftd-user", _quoted(user_name())))
         self.cluster = endpoints.cluster  # the cluster's name; empty if only addresses are known
         self.wake = endpoints.wake  # returns a command for the user, like "raftctl node start n1"
         self.absent = endpoints.absent  # returns the nodes of this machine that are down or paused
@@ -277,7 +289,8 @@ class Router:
     @property
     def metadata(self) -> tuple[tuple[str, str], ...]:
         """The gRPC metadata for every request: the version of this client, its user, and the cluster's token."""
-        return self._metadata
+        token = (self._uses_attempts and attempt_token()) or self._token
+        return (*self._sender, ("authorization", f"Bearer {token}")) if token else self._sender
 
     @property
     def addresses(self) -> tuple[str, ...]:
@@ -426,7 +439,7 @@ class Router:
         Raises:
             RaftdError: what the node answered, or why it could not be reached.
         """
-        metadata = (*self._metadata, ("raftd-node", worker)) if worker else self._metadata
+        metadata = (*self.metadata, ("raftd-node", worker)) if worker else self.metadata
         call = pick(self.stubs(address))(request, timeout=timeout_s, metadata=metadata)
         try:
             with self.detecting_close():
@@ -451,7 +464,7 @@ class Router:
         Raises:
             RaftdError: what the node answered, or why the stream broke.
         """
-        call = pick(self.stubs(address))(request, metadata=self._metadata)
+        call = pick(self.stubs(address))(request, metadata=self.metadata)
         reading: asyncio.Future[Any] | None = None
         ends = set() if until is None else {until}
         try:
@@ -567,7 +580,7 @@ class Router:
     async def refresh_members(self, address: str, timeout_s: float) -> None:
         """Ask a node for the members of the cluster; add new ones, and forget addresses that are no longer used."""
         self._found_unknown_leader, self._refreshed_at_s = False, time.monotonic()
-        call = self.stubs(address).admin.Members(MembersRequest(), timeout=timeout_s, metadata=self._metadata)
+        call = self.stubs(address).admin.Members(MembersRequest(), timeout=timeout_s, metadata=self.metadata)
         # Ignore an error: the caller has its answer already, and the list is updated again later.
         with contextlib.suppress(aio.AioRpcError):
             self.note_members((await call).members)

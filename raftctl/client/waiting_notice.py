@@ -15,7 +15,7 @@ from collections.abc import Callable
 from grpc import aio
 
 from raftctl.client import errors
-from raftctl.client.channel import Router, error_of
+from raftctl.client.channel import Router, attempt_token, error_of
 from raftd.pb import scheduler_pb2 as pb
 
 # When all calls of a task have ended, wait this long before telling the node that the task does not wait any more. The
@@ -35,8 +35,6 @@ class WaitingNotice:
         on_refused: called if the node refuses.
 
     Attributes:
-        priority: a number to add to the priority of calls. It is higher in a task, so that calls from tasks run first.
-            A recursive function then finishes one branch before the next one begins, and few tasks wait at a time.
         refusal: why the node has refused; None if it has not.
     """
 
@@ -44,16 +42,20 @@ class WaitingNotice:
         self._router = router
         self._on_refused = on_refused
         self._address = os.environ.get("RAFTCTL_ADDRESS", "")
-        token = os.environ.get("RAFTCTL_TOKEN", "")
-        # A node sets RAFTCTL_ADDRESS and RAFTCTL_TOKEN for each task. A user can set them, too, to choose a cluster.
-        # Then the token does not begin with "attempt-".
-        self._is_task = bool(self._address) and token.startswith("attempt-")
-        self._metadata = (("authorization", f"Bearer {token}"),)
-        self.priority = int(os.environ.get("RAFTD_PRIORITY", "0")) + 1 if self._is_task else 0
+        self._is_task = bool(self._address and attempt_token())
+        self._token = ""  # of the attempt that `_declaring` is about; a client can be kept for later attempts
         self._count = 0
         self._declaring: asyncio.Task[None] | None = None
         self.refusal: errors.RaftdError | None = None
         self._has_calls = False
+
+    @property
+    def priority(self) -> int:
+        """A number to add to the priority of calls. It is higher in a task, so that calls from tasks run first.
+
+        A recursive function then finishes one branch before the next one begins, and few tasks wait at a time.
+        """
+        return int(os.environ.get("RAFTD_PRIORITY", "0")) + 1 if self._is_task else 0
 
     def begin(self) -> None:
         """Add a reason why this task waits, for example a function call that has not ended.
@@ -61,8 +63,9 @@ class WaitingNotice:
         If it is the first reason, tell the node that the task waits.
         """
         self._count += 1
-        if self._is_task and self._declaring is None:
-            self.refusal = None
+        if self._is_task and (self._declaring is None or self._token != attempt_token()):
+            self.close()
+            self.refusal, self._token = None, attempt_token()
             self._declaring = asyncio.create_task(self._declare())
 
     def end(self) -> None:
@@ -99,20 +102,24 @@ class WaitingNotice:
             self.close()
 
     async def _declare(self) -> None:
-        """Keep a gRPC call to the node open. While it is open, the task counts as waiting."""
+        """Keep a gRPC call to the node open. While it is open, the attempt that runs now counts as waiting."""
         while True:
             call = self._router.stubs(self._address).scheduler.DeclareWaiting(
-                pb.DeclareWaitingRequest(), metadata=self._metadata
+                pb.DeclareWaitingRequest(), metadata=(("authorization", f"Bearer {self._token}"),)
             )
             try:
-                while await call.read() is not aio.EOF:
-                    continue
+                await call.read()
+                # The next function in this process may wait for a call that this one has made.
+                while not call.done() and self._token == attempt_token():  # noqa:ASYNC110  # there is no event
+                    await asyncio.sleep(LINGER_S)
             except aio.AioRpcError as error:
                 found = error_of(error, self._address)
-                if not isinstance(found, errors.Unavailable):
+                if not isinstance(found, errors.Unavailable | errors.Unauthenticated | errors.StaleToken):
                     self.refusal = found
                     self._on_refused(found)
                     return
             finally:
                 call.cancel()
-            await asyncio.sleep(PAUSE_S)
+            if self._token == attempt_token():
+                await asyncio.sleep(PAUSE_S)
+            self._token = attempt_token()

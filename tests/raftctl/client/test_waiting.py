@@ -54,6 +54,24 @@ def test_a_task_waits_while_it_watches_a_task(own: FakeCluster) -> None:
     with_client(own, use)
 
 
+def test_a_client_that_is_kept_acts_for_the_running_attempt(
+    own: FakeCluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    node = own.nodes["n2"]
+    with Client(own.endpoints) as client:
+        client.call(abs, -1)
+        wait_until(lambda: node.waiting == 1, 20, "the first attempt waits")
+        own.token = "attempt-t2-1.2-code"
+        monkeypatch.setenv("RAFTCTL_TOKEN", own.token)
+        monkeypatch.setenv("RAFTD_PRIORITY", "8")
+        wait_until(
+            lambda: (node.calls["DeclareWaiting"], node.waiting) == (2, 1), 20, "the second attempt waits"
+        )
+        future = client.call(abs, -2)
+        task_id = wait_until(lambda: future.task_id, 20, "the call is accepted")
+        assert client.task(str(task_id)).priority == 8 + 1
+
+
 def test_calls_fail_if_too_many_tasks_wait(own: FakeCluster) -> None:
     refusal = Failure("too_many_waiting", "the limit is 64", grpc.StatusCode.FAILED_PRECONDITION)
     own.nodes["n2"].always["DeclareWaiting"] = refusal
