@@ -12,11 +12,10 @@ import os
 import signal
 import socket
 import time
-from _thread import get_ident
+from _thread import allocate_lock, get_ident
 from collections.abc import Callable
 from contextlib import AbstractContextManager, nullcontext
 from pathlib import Path
-from types import FrameType
 from typing import Any
 
 from raftd.executor.cleanup import WorkDir
@@ -48,8 +47,6 @@ class AttemptLink:
 
     Attributes:
         stopped: whether a stop has reached the current attempt.
-        import_interrupted: whether a stop has interrupted an import. The half-imported module could crash the next
-            attempt.
         limit_error: the error text, if the attempt has used more CPU time than it may.
         without_file_limit: suspends the attempt's file size limit while this process itself writes a file.
     """
@@ -58,7 +55,6 @@ class AttemptLink:
         self.channel = channel
         self.run_dir = run_dir
         self.stopped = False
-        self.import_interrupted = False
         self.limit_error = ""
         self.without_file_limit: Callable[[], AbstractContextManager[None]] = nullcontext
         # ``raftd.executor`` must not contain import statements for ``raftd.tasks``.
@@ -70,6 +66,7 @@ class AttemptLink:
         self._term_pending = False
         self._progress_at, self._done_sent = 0.0, False
         self._main = get_ident()
+        self._sending = allocate_lock()  # held by other threads than the main one while they send
         self._blob_requests = 0  # the number of requests for blobs so far
 
     def begin(self, request: RunRequest) -> Any:
@@ -89,6 +86,11 @@ class AttemptLink:
         )
         return self._context
 
+    def end(self) -> None:
+        """Stop sending the progress of threads that stay. It could land in the middle of a large report."""
+        with self._sending:
+            self._token = ""
+
     # --- stopping ---------------------------------------------------------------------------------------------------
 
     def install_sigterm_handler(self) -> None:
@@ -101,6 +103,7 @@ class AttemptLink:
         """Do not use the socket in this process, which a task has forked. SIGTERM ends it, as multiprocessing needs."""
         signal.signal(signal.SIGTERM, signal.SIG_DFL)
         # Only the thread ``_main`` reads the socket to raftd. No thread has the id 0, so the child never does.
+        # It sends no progress either, because it cannot know whether the attempt has ended.
         self._main = 0
 
     def allow_interrupts(self) -> None:
@@ -129,7 +132,7 @@ class AttemptLink:
         """Whether an exception in a signal handler reaches the task, and not the code around it."""
         return self._interruptible
 
-    def _on_term(self, _number: int = signal.SIGTERM, frame: FrameType | None = None) -> None:
+    def _on_term(self, *_: object) -> None:
         """Read the socket, and raise ``TaskCancelled`` if there is a stop for the current attempt.
 
         raftd sends a stop and then SIGTERM. The signal itself does not end an attempt, so a late signal cannot end the
@@ -146,7 +149,6 @@ class AttemptLink:
             self._receive_rest()
         self._interruptible = True
         if self.take_stop():
-            self.import_interrupted = self.import_interrupted or _is_importing(frame)
             raise self.tasks.TaskCancelled("the attempt was stopped")
 
     def _receive_rest(self) -> None:
@@ -184,14 +186,16 @@ class AttemptLink:
         """Send progress to raftd, at most every 100 ms. The first message with ``fraction`` 1 is always sent."""
         now = time.monotonic()
         done = fraction >= 1
-        if now - self._progress_at < _PROGRESS_EVERY_S and (self._done_sent or not done):
+        if not self._main or (now - self._progress_at < _PROGRESS_EVERY_S and (self._done_sent or not done)):
             return
         self._progress_at, self._done_sent = now, done
         # Convert here, so that a value of the wrong type fails in the task, and raftd gets only a number and valid
         # UTF-8.
         frame = Progress(self._token, float(fraction), shorten(message))
         if get_ident() != self._main:
-            self.channel.send(frame)  # a stop can interrupt only the main thread
+            with self._sending:
+                if self._token:
+                    self.channel.send(frame)  # a stop can interrupt only the main thread
             return
         # Do not let a stop interrupt the sending: the exception could leave half a frame on the socket.
         was, self._interruptible = self._interruptible, False
@@ -248,15 +252,5 @@ class AttemptLink:
         return self._workdir.use(self._token)
 
     def clean_workdir(self) -> None:
-        """Leave the attempt's private directory, and remove what is in it."""
-        os.chdir(self.run_dir)
+        """Remove what is in the attempt's private directory."""
         self._workdir.clean()
-
-
-def _is_importing(frame: FrameType | None) -> bool:
-    """Return whether an import is in progress in this frame or in one that has called it."""
-    while frame is not None:
-        if frame.f_code.co_filename == "<frozen importlib._bootstrap>":
-            return True
-        frame = frame.f_back
-    return False

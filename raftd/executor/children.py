@@ -105,7 +105,10 @@ class Children:
                 break
             if ended == pid or ended in self.kept:
                 self._statuses[ended] = status
-            if ended not in self.kept:
+            if ended in self.kept:
+                # Its children are now those of this process. They must not count as those of a running program.
+                kernel.send_signal((-ended,), signal.SIGKILL)
+            else:
                 self.cpu_ms += int(1000 * (usage.ru_utime + usage.ru_stime))
         return pid in self._statuses or not _is_child(pid)
 
@@ -118,10 +121,10 @@ class Children:
         return self._statuses.pop(pid, None)
 
     def kill(self, pid: int) -> None:
-        """Kill one child and wait for its end."""
+        """Kill one child with its process group, and wait for the end of the child."""
         self.kept.discard(pid)
         if self._statuses.pop(pid, None) is None and _is_child(pid):
-            kernel.send_signal((pid,), signal.SIGKILL)
+            kernel.send_signal((-pid, pid), signal.SIGKILL)
             _reap(pid)
 
     def others(self, table: Mapping[int, int]) -> set[int]:

@@ -8,7 +8,7 @@ This happens after each attempt, so checking that nothing is left must be cheap.
 - ``TOKEN.result``: a result on its way to the result store
 - ``python-N``: the directory of an interpreter, with the working directories of its attempts (``TOKEN``), bytes on
   their way to the blob store (``TOKEN.blob``), and the report of the last attempt, if the task has closed all sockets
-  (``ended``)
+  (``ended``). ``*.shm`` are the notes of ``shared_memory``
 
 A slot removes these itself. raftd does it for a slot that was killed.
 
@@ -29,11 +29,11 @@ import signal
 import sys
 import time
 import traceback
-from collections.abc import Iterable
-from contextlib import suppress
+from collections.abc import Iterable, Iterator
+from contextlib import contextmanager, suppress
 from pathlib import Path
 
-from raftd.executor import kernel
+from raftd.executor import kernel, shared_memory
 
 
 def make_run_dir(work: Path, supervisor_pid: int, serial: int) -> Path:
@@ -68,8 +68,9 @@ def _make_writable(directory: str) -> None:
 
 
 def remove_trees(paths: Iterable[Path]) -> None:
-    """Remove several directories."""
+    """Remove the directories of slot processes that have ended."""
     for path in paths:
+        shared_memory.remove_left(path.glob("python-*"))
         remove_tree(path)
 
 
@@ -174,6 +175,7 @@ def remove_slot_files(run_dir: Path, token: str, with_result: bool) -> None:
         with_result: whether to remove that attempt's result, too.
     """
     try:
+        shared_memory.remove_left(run_dir.glob("python-*"))
         for entry in run_dir.iterdir():
             if entry.is_dir() and not entry.is_symlink():
                 remove_tree(entry)
@@ -222,6 +224,21 @@ def save_stdio() -> None:
     """Copy stdin, stdout and stderr, so that ``restore_descriptor`` can restore them."""
     for fd in (0, 1, 2):
         _stdio[fd] = OwnDescriptor(os.dup(fd))
+
+
+@contextmanager
+def use_new_pipes() -> Iterator[list[int]]:
+    """Replace stdout and stderr, and their copies, by new pipes. Yield the read ends, and close them afterwards."""
+    readers = []
+    for fd in (1, 2):
+        reader, writer = os.pipe()
+        readers.append(reader)
+        os.close(_stdio[fd].fd)
+        _stdio[fd] = OwnDescriptor(writer)
+        restore_descriptor(fd)
+    yield readers
+    for reader in readers:
+        os.close(reader)
 
 
 def open_placeholders(*numbers: int) -> None:

@@ -11,7 +11,7 @@ from __future__ import annotations
 import socket
 import struct
 from collections import deque
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any, Literal, TypeAlias, TypeVar
 
@@ -48,6 +48,7 @@ class RunRequest(Frame, tag=1):
         slots: how many slots of this node the attempt occupies.
         reported_bytes: larger results are passed in a file.
         leftover_wait_ms: see ``config.ExecutorConfig``.
+        is_last: as in ``raftd.scheduler.attach.Assignment``.
     """
 
     task_id: int
@@ -70,6 +71,7 @@ class RunRequest(Frame, tag=1):
     slots: int = 1
     reported_bytes: int = 256 * 1024
     leftover_wait_ms: int = 0
+    is_last: bool = False
 
     def environment(self, submitted: Mapping[bytes, bytes]) -> dict[str, str]:
         """Return the environment variables that the attempt gets in addition to those that its submitter has sent.
@@ -182,6 +184,13 @@ class ProcessEnded(Frame, tag=22):
     status: int | None
 
 
+class OutputPipes(Frame, tag=23):
+    """Comes with two descriptors: stdout and stderr of a new interpreter for this kind of task and this program."""
+
+    kind: str
+    program: str
+
+
 TOO_LATE = "the lease had expired before the attempt reached its slot"
 
 Outcome: TypeAlias = Literal["succeeded", "failed", "stopped", "not_started"]
@@ -264,6 +273,7 @@ _decoder = msgspec.msgpack.Decoder(
     | StoreBlob
     | FetchRequest
     | ProcessEnded
+    | OutputPipes
     | EndReport
     | Idle
     | CommandLine
@@ -380,10 +390,11 @@ class Channel:
         """Drop all received frames."""
         self._frames.clear()
 
-    def send(self, frame: Frame) -> bool:
-        """Send one frame; return False if the socket is closed at either end."""
+    def send(self, frame: Frame, fds: Sequence[int] = ()) -> bool:
+        """Send one frame, with copies of these descriptors; return False if the socket is closed at either end."""
+        data = encode(frame)
         try:
-            self._sock.sendall(encode(frame))
+            self._sock.sendall(data[socket.send_fds(self._sock, [data], fds) :] if fds else data)
         except OSError:
             return False
         return True

@@ -5,13 +5,18 @@ the process, as in a process pool, but nothing of other programs. The interprete
 the slot's queue, and reports directly to raftd. When it finds an attempt of another program, it gives that attempt and
 the queue back to the slot.
 
+Threads and child processes stay between attempts, too. They end with the interpreter, and the slot ends it before it
+reports an attempt that was stopped or may run again.
+
 stdout and stderr are pipes that raftd reads. So raftd gets all output, also that of native code and child processes,
 and can limit it without an error in the task. When raftd receives an ``EndReport``, all that the attempt wrote is in
-the pipes already.
+the pipes already. Each interpreter has its own pipes, because its threads and children may print while the slot runs a
+task of another program.
 """
 
 from __future__ import annotations
 
+import _thread
 import gc
 import importlib
 import os
@@ -34,6 +39,7 @@ from raftd.executor.cleanup import (
     restore_stdio,
     set_up_stdio,
     stop_timers,
+    use_new_pipes,
 )
 from raftd.executor.frames import (
     TOO_LATE,
@@ -43,6 +49,7 @@ from raftd.executor.frames import (
     EndReport,
     Idle,
     Isolated,
+    OutputPipes,
     QueueReader,
     RunRequest,
     add_failure_result,
@@ -55,8 +62,13 @@ from raftd.executor.frames import (
 from raftd.executor.launch import Launch, set_limits
 from raftd.executor.limits import Limits, ProcessLimits
 from raftd.executor.programs import open_payload
+from raftd.executor.shared_memory import Notes
 from raftd.executor.supervisor import LOCK_FD, QUEUE_FD, SOCKET_FD
 from raftd.scheduler.files import PROJECT
+
+MAX_CHILDREN = 500
+"""An interpreter with more children ends after the attempt. Orphans of its tasks stay its children also when they have
+ended. It cannot reap them, because that could take the exit status of a child from the task that has started it."""
 
 
 class Owner(NamedTuple):
@@ -128,6 +140,7 @@ class Interpreter:
         self._link = AttemptLink(channel, own_dir, workdir)
         self._project_dir = project_dir
         self._pid = os.getpid()
+        self._shared_memory = Notes(own_dir)
         self._kind: Any = None
         self._limits: ProcessLimits | None = None  # None if the node sets no limits
         self._has_program = False  # whether functions can import the modules of their program
@@ -138,22 +151,30 @@ class Interpreter:
         self._link.install_sigterm_handler()
         os.register_at_fork(after_in_child=self._link.leave_to_parent)
         request = self._receive_from_slot()
-        owner = owner_of(request) if request is not None else None
+        if request is None:
+            return
+        owner = owner_of(request)
+        with use_new_pipes() as readers:
+            self._channel.send(OutputPipes(owner.kind, owner.program), readers)
         while request is not None:
             if owner_of(request) != owner:
                 self._slot.send(request)
                 request = self._receive_from_slot()
                 continue
             ended = self._run(request)
+            self._link.end()
             if isinstance(ended, CommandLine):
                 self._slot.send(ended)
                 request = self._receive_from_slot()
                 continue
             report, can_continue = ended
             report.has_output = has_unread_output()
-            if not can_continue or not self._channel.send(report):
+            if owner.token or not can_continue or not self._channel.send(report):
                 # The slot passes the report on when nothing of this process is left, threads included.
-                if not self._slot.send(report):
+                if self._slot.intact and self._slot.send(report):
+                    # Wait to be killed together with all children, so that none reacts to the end of this process.
+                    self._slot.wait_for(Continue)
+                else:
                     write_report(self._own_dir, report)  # the task has closed all descriptors
                 return
             if report.has_output and self._channel.wait_for(Continue) is None:
@@ -242,8 +263,12 @@ class Interpreter:
         else:
             report.outcome = "succeeded"
         is_clean = self._complete(report, kind.result, request, result)
-        # An exceeded limit may have interrupted the task anywhere, so its modules may be in a broken state.
-        can_continue = is_clean and not (kind.isolated or over or self._link.import_interrupted)
+        # A stop or an exceeded limit may have interrupted the task anywhere, so its modules may be in a broken state.
+        # And if the task runs again, no thread or child of this attempt may run at the same time.
+        is_final = report.outcome == "succeeded" or (report.outcome == "failed" and request.is_last)
+        can_continue = (
+            is_clean and is_final and not (kind.isolated or over or _has_left_too_much(request.limits))
+        )
         report.ended_at_ms = kernel.boottime_ms()
         return report, can_continue
 
@@ -266,8 +291,8 @@ class Interpreter:
         # directory, too, and Python imports the project's modules from there.
         is_private = self._project_dir is not None or bool(request.outputs)
         directory = None if is_private else launch.directory()
-        if directory is not None or kind.workdir or is_private:
-            os.chdir(directory or self._link.make_workdir())
+        # Stay there after the attempt: a thread that it has started may still open files with relative paths.
+        os.chdir(directory or (self._link.make_workdir() if kind.workdir or is_private else self._own_dir))
         self._environment.set(launch.env_in(os.getcwd()))
         if launch.found is not None:
             surroundings = importlib.import_module("raftd.tasks.surroundings")
@@ -299,6 +324,7 @@ class Interpreter:
             if self._link.stopped:
                 report.outcome = "stopped"
             elif report.outcome == "succeeded":
+                self._shared_memory.forget_closed()
                 add_result(report, result, mode, request, self._run_dir)
             elif report.outcome == "failed" and result:
                 add_failure_result(report, result, request, self._run_dir)
@@ -308,12 +334,10 @@ class Interpreter:
         return is_clean
 
     def _clean_up(self) -> bool:
-        """Clean up after an attempt; return whether nothing of it is left that could disturb the next one."""
-        # multiprocessing does not start its helper processes (fork server, resource tracker) again if they are killed.
-        lacks_helpers = kernel.kill_descendants() and "multiprocessing" in sys.modules
+        """Clean up after an attempt; return whether the descriptors of this process are intact."""
         self._link.install_sigterm_handler()
         self._link.clean_workdir()
-        return not lacks_helpers and not _has_threads() and are_descriptors_intact()
+        return are_descriptors_intact()
 
     # --- limits -----------------------------------------------------------------------------------------------------
 
@@ -336,15 +360,17 @@ class Interpreter:
             self._limits = None
 
 
-def _has_threads() -> bool:
-    """Return whether the task has left threads."""
-    threading = sys.modules.get("threading")
-    if threading is None or threading.active_count() == 1:
-        return False
-    # The thread of a gRPC client ends when the client is deleted, and after joblib.Parallel that is the garbage
-    # collector's work. This takes much less time than starting another process.
-    gc.collect()
-    return bool(threading.active_count() > 1)
+def _has_left_too_much(limits: Limits) -> bool:
+    """Return whether the threads and children that tasks have left must not stay.
+
+    If the node sets limits, none may stay, because nothing limits them between two attempts.
+    """
+    if limits and _thread._count():
+        # The thread of a gRPC client ends when the client is deleted, and after joblib.Parallel that is the garbage
+        # collector's work. This takes much less time than starting another process.
+        gc.collect()
+    children = kernel.children_of_this_process()
+    return bool(children or _thread._count()) if limits else len(children) > MAX_CHILDREN
 
 
 def serve(slot: int, interpreter: Interpreter) -> NoReturn:
@@ -359,9 +385,12 @@ def serve(slot: int, interpreter: Interpreter) -> NoReturn:
     os.setpgid(0, 0)
     kernel.adopt_orphans()
     kernel.name_process("raftd-python")
-    interpreter.serve()
-    # The report and the output have been sent. A normal exit would wait for threads that the task did not end.
-    os._exit(0)
+    try:
+        interpreter.serve()
+    except BaseException:  # for example from a signal handler that a task has left
+        traceback.print_exc()
+    finally:
+        os._exit(1)  # a normal exit would wait for the threads that tasks have left
 
 
 def main(arguments: list[str]) -> NoReturn:

@@ -17,7 +17,7 @@ from contextlib import ExitStack, suppress
 from pathlib import Path
 from typing import Any
 
-from raftd.executor import kernel
+from raftd.executor import kernel, shared_memory
 from raftd.executor.children import Children
 from raftd.executor.cleanup import Environment, descriptors_of_tasks, remove_tree
 from raftd.executor.frames import Channel, Frame, QueueReader, RunRequest
@@ -167,9 +167,11 @@ class Interpreters:
         return process
 
     def remove(self, process: InterpreterProcess) -> None:
-        """Forget an interpreter, and kill it if it still runs."""
+        """Forget an interpreter, and kill it with everything that it has started. No program may run in the slot."""
         self._kept.pop(process.owner, None)
         self._children.kill(process.pid)
+        self._children.kill_others()
+        shared_memory.remove_left((process.own_dir,))
         process.close()
 
     # --- idle interpreters ------------------------------------------------------------------------------------------

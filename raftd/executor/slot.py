@@ -181,9 +181,11 @@ class Slot:
         report.started_at_ms, report.ended_at_ms = started_at_ms, kernel.boottime_ms()
         return report
 
-    def _report(self, report: EndReport) -> None:
+    def _report(self, report: EndReport, *, of_interpreter: bool = False) -> None:
         """Report the end of an attempt of which no process is left, and wait until raftd has read its output."""
-        report.has_output = has_unread_output()
+        report.has_output = (
+            of_interpreter or has_unread_output()
+        )  # the slot cannot see an interpreter's pipes
         if not self._channel.send(report):
             self._children.exit()
         if report.has_output:
@@ -218,8 +220,8 @@ class Slot:
                     self._report(self._run_program(frame.argv, request))
                     return None
                 case EndReport():
-                    self._end(process)
-                    self._report(frame)
+                    self._interpreters.remove(process)
+                    self._report(frame, of_interpreter=True)
                     return None
                 case Isolated():
                     process.is_isolated = True
@@ -239,22 +241,17 @@ class Slot:
             timeout_ms = None if process.usage is None else USAGE_CHECK_MS
             self._children.wait([process.channel.fileno()], timeout_ms)
 
-    def _end(self, process: InterpreterProcess) -> None:
-        """End an interpreter, and everything that it has left."""
-        self._interpreters.remove(process)
-        self._children.kill_others()
-
     def _report_crash(self, process: InterpreterProcess, request: RunRequest, over: str) -> None:
         """Tell raftd that an interpreter has ended while it had the queue."""
         status = self._children.status_of(process.pid)
         report = read_report(process.own_dir)
-        self._end(process)
+        self._interpreters.remove(process)
         if report is None and process.is_isolated:
             reason = describe_status(status, request.limits) or "ended without a result"
             is_plain = not over and reason == describe_status(status)
             report = EndReport(request.token, "failed", reason=over or reason, only_status=is_plain)
         if report is not None:
-            self._report(report)
+            self._report(report, of_interpreter=True)
         else:
             self._channel.send(ProcessEnded(status))
             self._wait_for_raftd()

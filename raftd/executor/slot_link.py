@@ -11,6 +11,7 @@ import logging
 import math
 import os
 import select
+import socket
 import sys
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
@@ -21,7 +22,7 @@ from raftd.descriptors import is_exhausted
 from raftd.errors import RaftdError, Unavailable
 from raftd.executor import kernel
 from raftd.executor.config import BlobStore, ResultStore
-from raftd.executor.frames import BlobAnswer, Decoder, Frame, QueueWriter, encode
+from raftd.executor.frames import BlobAnswer, Decoder, Frame, OutputPipes, QueueWriter, encode
 from raftd.executor.logs import STDERR, STDOUT, AttemptOutput
 from raftd.executor.supervisor_client import SlotPipes
 from raftd.scheduler.model import BlobRef
@@ -48,8 +49,11 @@ class LinkOwner(Protocol):
         """
         ...
 
-    def output_of(self, link: SlotLink) -> AttemptOutput | None:
-        """Return the output of the attempt that runs in this process; None if none runs."""
+    def output_of(self, link: SlotLink, pipes: OutputPipes | None = None) -> AttemptOutput | None:
+        """Return the output of the attempt that runs in this process; None if none runs.
+
+        With ``pipes``, also return None if the attempt has another kind or program than these pipes.
+        """
         ...
 
 
@@ -77,10 +81,11 @@ class SlotLink:
         self._sock.setblocking(False)
         self._decoder = Decoder()
         self._unsent = bytearray()
-        self._output_pipes = (
+        self._output_pipes = [
             _OutputPipe(self, owner, pipes.stdout, STDOUT),
             _OutputPipe(self, owner, pipes.stderr, STDERR),
-        )
+        ]
+        self._received_fds: list[list[int]] = []  # for the calls of ``add_pipes``
         self._pause: asyncio.TimerHandle | None = None
         self._closed = False
         self._loop.add_reader(self._sock, self.read)
@@ -108,22 +113,31 @@ class SlotLink:
         frames: list[Frame] = []
         while not self._closed:
             try:
-                data = self._sock.recv(_CHUNK_BYTES)
+                data, fds, flags, _ = socket.recv_fds(self._sock, _CHUNK_BYTES, 2)
             except BlockingIOError:
                 break
             except OSError:
-                data = b""
+                data, fds, flags = b"", [], 0
             if not data:
                 # The slot is dying. The supervisor reports that when its whole process tree is gone.
                 self._loop.remove_reader(self._sock)
                 break
             frames += self._decoder.feed(data)
-            if len(data) < _CHUNK_BYTES:
+            if fds or flags & socket.MSG_CTRUNC:  # the flag says that this process had no descriptor left
+                self._received_fds.append(fds)
+            elif len(data) < _CHUNK_BYTES:
                 break
         if frames and self._owner.on_frames(self, frames) and self._pause is None:
             self._loop.remove_reader(self._sock)
             self._pause = self._loop.call_later(_PAUSE_S, self._end_pause)
         return bool(frames)
+
+    def add_pipes(self, pipes: OutputPipes) -> None:
+        """Read the pipes of a new interpreter, too, until all its processes have closed them."""
+        self.drain_output()  # until now, the interpreter has written to the pipes of the slot
+        self._output_pipes = [pipe for pipe in self._output_pipes if pipe.fd >= 0]
+        for fd, stream in zip(self._received_fds.pop(0), (STDOUT, STDERR), strict=False):
+            self._output_pipes.append(_OutputPipe(self, self._owner, fd, stream, pipes))
 
     def drain_output(self) -> None:
         """Read all output that has been written so far."""
@@ -167,81 +181,97 @@ class _OutputPipe:
 
     While a pipe is not empty, the slot does not begin the next attempt (see ``EndReport.has_output``). So everything in
     the pipe belongs to one attempt: the first one whose end is not reported yet.
+
+    Threads and children of an interpreter can also print between its attempts. That is dropped, unless this first
+    attempt has the kind and the program of the interpreter.
+
+    Args:
+        pipes: says to which interpreter the pipe belongs; None for a pipe of the slot.
+
+    Attributes:
+        fd: the read end; -1 when it is closed.
     """
 
-    def __init__(self, link: SlotLink, owner: LinkOwner, fd: int, stream: str) -> None:
+    def __init__(
+        self, link: SlotLink, owner: LinkOwner, fd: int, stream: str, pipes: OutputPipes | None = None
+    ) -> None:
+        self._pipes = pipes
         self._link = link
         self._owner = owner
-        self._fd = fd
+        self.fd = fd
         self._stream = stream
         self._loop = asyncio.get_running_loop()
         self._resume: asyncio.TimerHandle | None = None
         os.set_blocking(fd, False)
-        self._enlarge()
+        if pipes is None:  # with large pipes for all idle interpreters, the user's quota would be used up
+            self._enlarge()
         self._loop.add_reader(fd, self._on_readable)
 
     def drain(self) -> None:
         """Read what is in the pipe now; a process may still write."""
-        if self._fd >= 0:
-            self._read(kernel.unread_bytes(self._fd))
+        if self.fd >= 0:
+            self._read(kernel.unread_bytes(self.fd))
 
     def close(self) -> None:
         if self._resume is not None:
             self._resume.cancel()
-        if self._fd >= 0:
-            self._loop.remove_reader(self._fd)
-            os.close(self._fd)
-            self._fd = -1
+        if self.fd >= 0:
+            self._loop.remove_reader(self.fd)
+            os.close(self.fd)
+            self.fd = -1
 
     def _enlarge(self) -> None:
         if sys.platform.startswith("linux"):
             import fcntl
 
             with suppress(OSError):  # the user's quota of pipe memory is used up; a small buffer works, too
-                fcntl.fcntl(self._fd, _F_SETPIPE_SZ, _PIPE_BYTES)
+                fcntl.fcntl(self.fd, _F_SETPIPE_SZ, _PIPE_BYTES)
 
     def _on_readable(self) -> None:
-        size = kernel.unread_bytes(self._fd)
+        size = kernel.unread_bytes(self.fd)
         if not size:
-            if self._has_ended():
-                self._loop.remove_reader(self._fd)
+            if self._has_ended() and not kernel.unread_bytes(self.fd):
+                self.close()
             return
         if self._link.read():
             # The slot has also sent frames, perhaps the report that the attempt has ended. Then the output in the pipe
             # may belong to the next attempt. Do not read it yet: the event loop calls this method again, and then
             # ``output_of`` returns the right attempt.
             return
-        output = self._owner.output_of(self._link)
+        output = self._owner.output_of(self._link, self._pipes)
         if output is not None and output.wait_for_room(self._resume_reading):
-            self._loop.remove_reader(self._fd)
+            self._loop.remove_reader(self.fd)
             return
-        if output is None or not output.is_over_limit(self._stream):
+        is_dropped = self._pipes is not None if output is None else output.is_over_limit(self._stream)
+        if not is_dropped:
             self._read(min(size, _OUTPUT_BYTES))
             return
+        if output is not None:
+            self._enlarge()  # otherwise the pauses would slow the task down
         self._read(size)
-        self._loop.remove_reader(self._fd)
+        self._loop.remove_reader(self.fd)
         self._resume = self._loop.call_later(_DROP_PAUSE_S, self._resume_reading)
 
     def _has_ended(self) -> bool:
         """Return whether all writers have closed the pipe."""
         poll = select.poll()
-        poll.register(self._fd, 0)
+        poll.register(self.fd, 0)
         return bool(poll.poll(0))
 
     def _resume_reading(self) -> None:
         self._resume = None
-        if self._fd >= 0:
-            self._loop.add_reader(self._fd, self._on_readable)
+        if self.fd >= 0:
+            self._loop.add_reader(self.fd, self._on_readable)
 
     def _read(self, size: int) -> None:
         """Read this many bytes, which must be in the pipe."""
-        output = self._owner.output_of(self._link) if size else None
+        output = self._owner.output_of(self._link, self._pipes) if size else None
         while size > 0:
-            data = os.read(self._fd, min(size, _OUTPUT_BYTES))
+            data = os.read(self.fd, min(size, _OUTPUT_BYTES))
             size -= len(data)
             if output is not None:
                 output.write(self._stream, data)
-            else:
+            elif self._pipes is None:
                 text = data[:2000].decode("utf-8", "replace").rstrip()
                 log.warning("slot %d (pid %d): %s", self._link.slot, self._link.pid, text)
 

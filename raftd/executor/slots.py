@@ -22,6 +22,7 @@ from raftd.executor.frames import (
     FetchBlob,
     FetchRequest,
     Frame,
+    OutputPipes,
     ProcessEnded,
     Progress,
     Ready,
@@ -33,6 +34,7 @@ from raftd.executor.frames import (
 from raftd.executor.limits import describe_status, limit_error
 from raftd.executor.logs import STDERR, STDOUT, AttemptOutput, LogStore, last_line, last_lines
 from raftd.executor.memory import OomMonitor
+from raftd.executor.shared_memory import remove_left
 from raftd.executor.slot_actions import (
     Action,
     AddSlot,
@@ -288,6 +290,8 @@ class SlotPool:
             token = "" if crashed is None else crashed.token_text
             loop = asyncio.get_running_loop()
             loop.run_in_executor(None, remove_slot_files, link.run_dir, token, True)
+        elif link.run_dir is not None:
+            remove_left(link.run_dir.glob("python-*"))
 
     def _explain_end(self, link: SlotLink, process: str, status: int | None) -> tuple[AttemptOutcome, str]:
         """Return how an attempt ends whose process has ended with this wait status; None means unknown."""
@@ -299,10 +303,15 @@ class SlotPool:
 
     # --- called by the connections to the slots (slot_link.LinkOwner) -----------------------------------------------
 
-    def output_of(self, link: SlotLink) -> AttemptOutput | None:
+    def output_of(self, link: SlotLink, pipes: OutputPipes | None = None) -> AttemptOutput | None:
         """See ``LinkOwner.output_of``."""
         attempt = self._core.current(link.slot)
-        return None if attempt is None else self._outputs.get(attempt)
+        if attempt is None or pipes not in (
+            None,
+            OutputPipes(attempt.assignment.kind, attempt.assignment.program),
+        ):
+            return None
+        return self._outputs.get(attempt)
 
     def on_frames(self, link: SlotLink, frames: list[Frame]) -> bool:
         """See ``LinkOwner.on_frames``."""
@@ -331,6 +340,8 @@ class SlotPool:
             attempt = self._core.current(link.slot)
             task_id = 0 if attempt is None else attempt.assignment.task_id
             self._results.store_blob(link, frame.question, frame.path, task_id)
+        elif isinstance(frame, OutputPipes):
+            link.add_pipes(frame)
         elif isinstance(frame, ProcessEnded):
             self._results.cancel_transfers(link)
             link.drain_output()
@@ -448,6 +459,7 @@ class SlotPool:
             program=assignment.program,
             slots=attempt.slot_count,
             leftover_wait_ms=config.leftover_wait_ms,
+            is_last=assignment.is_last,
         )
 
     def _send(self, action: Send) -> list[Action] | None:

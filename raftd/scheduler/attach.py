@@ -143,6 +143,7 @@ class Assignment(Message):
 
     Attributes:
         payload_ref: the payload, if it is a blob. The leader replaces it by the bytes before it sends the assignment.
+        is_last: whether the task has no retry left, so that it does not run again if this attempt fails.
     """
 
     task_id: TaskId
@@ -164,6 +165,7 @@ class Assignment(Message):
     program: str = ""
     payload_ref: BlobRef | None = None
     complete_output: bool = False
+    is_last: bool = False
 
 
 class Welcome(Message):

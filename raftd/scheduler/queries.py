@@ -322,6 +322,7 @@ def assignment(task: Task) -> Assignment:
         program=spec.program,
         payload_ref=spec.payload_ref,
         complete_output=spec.complete_output,
+        is_last=task.failures >= spec.retries,
     )
 
 

@@ -308,6 +308,7 @@ def assignment(
         array_index=array_index,
         stop=stop,
         program=program,
+        is_last=True,
     )
 
 

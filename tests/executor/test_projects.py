@@ -114,7 +114,7 @@ async def test_functions_of_a_project_share_an_interpreter(tmp_path: Path) -> No
         fourth, names, _ = await run(4, thread=True)
         assert names == ["left by t4", "module.py", "requirements.txt"], "the project has changed"
         fifth, _, _ = await run(5)
-        assert fifth != fourth, "a thread was left"
+        assert fifth == fourth, "a thread does not end the interpreter"
         await rig.run(assignment(6, "noop"))
         assert (await run(7))[0] == fifth, "other tasks do not end the interpreter"
 

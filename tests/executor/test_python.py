@@ -164,7 +164,6 @@ async def test_function_can_check_for_a_stop_and_report_progress(tmp_path: Path)
         one.leader.stop(token(1))
         assert (await one.leader.end_of(token(1))).outcome is AttemptOutcome.CANCELLED
         assert one.output(1, "stderr") == b"up\n"
-        assert keeps_first_interpreter(one)
     with pytest.raises(RuntimeError, match="no attempt"):
         current_context()
 

@@ -18,9 +18,8 @@ from raftd.errors import Unavailable
 from raftd.executor.cleanup import WorkDir, remove_tree
 from raftd.executor.kernel import descendants, find_marked, process_table, send_signal
 from raftd.executor.supervisor_client import mark_of
-from raftd.scheduler.attach import AttemptEnded
 from raftd.scheduler.files import SURROUNDINGS_VARIABLE
-from raftd.scheduler.model import AttemptOutcome, BlobRef, StopReason
+from raftd.scheduler.model import AttemptOutcome, StopReason
 from raftd.tasks import surroundings
 from raftd.tasks.builtin import PYTHON_VERSION
 from raftd.tasks.context import current_context
@@ -31,7 +30,6 @@ from tests.executor.test_python import call, rig
 from tests.executor.test_slots import (
     PYTHON,
     TIDY,
-    interpreters,
     keeps_first_interpreter,
     running_on_slot,
     shell,
@@ -363,27 +361,6 @@ async def test_isolated_kind_ends_despite_its_threads_and_the_slot_is_kept(tmp_p
             assert end.outcome is AttemptOutcome.SUCCEEDED
             assert one.output(counter) == b"started"
         assert slot_pid(one) == before
-
-
-async def test_end_is_reported_when_no_thread_is_left(tmp_path: Path) -> None:
-    def leaves() -> bytes:
-        import threading
-
-        threading.Thread(target=time.sleep, args=(1000,), daemon=True).start()
-        return bytes(100_000)
-
-    async with rig(tmp_path) as one:
-        pool, tell = one.executor._pool, one.executor._pool._on_ended
-        left: list[set[int]] = []
-
-        def told(end: AttemptEnded, can_wait: bool) -> None:
-            left.append(interpreters(one))
-            tell(end, can_wait)
-
-        pool._on_ended = told
-        assert isinstance((await one.run(call(1, leaves))).result, BlobRef)
-        await one.run(call(2, abs, -1))
-        assert (left[0], len(left[1])) == (set(), 1)
 
 
 async def test_program_ended_by_the_sigterm_of_a_node_stop_is_returned(tmp_path: Path) -> None:

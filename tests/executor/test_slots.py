@@ -233,26 +233,15 @@ async def test_program_that_ignores_term_is_killed_and_its_slot_replaced(
         assert slot_pid(rig) != before
 
 
-async def test_cancelled_sleep_ends_at_once_and_its_interpreter_is_kept(tmp_path: Path) -> None:
+async def test_cancelled_sleep_ends_at_once_with_its_interpreter(tmp_path: Path) -> None:
     async with Rig(tmp_path) as rig:
         rig.leader.start(assignment(1, "sleep", "1000"))
         await running_on_slot(rig, 1)
         rig.leader.stop(token(1))
         end = await rig.leader.end_of(token(1))
         assert end.outcome is AttemptOutcome.CANCELLED
+        assert not keeps_first_interpreter(rig)
         assert (await rig.run(assignment(2))).outcome is AttemptOutcome.SUCCEEDED
-        assert keeps_first_interpreter(rig)
-
-
-async def test_interpreter_ends_if_a_stop_has_interrupted_an_import(tmp_path: Path) -> None:
-    """A half-imported module would stay in the process. The next task that uses this module could fail."""
-    async with Rig(tmp_path, kinds=("noop", "test-imports"), task_env=with_test_kinds()) as rig:
-        rig.leader.start(assignment(1, "test-imports"))
-        await running_on_slot(rig, 1)
-        await eventually(lambda: rig.output(1) == b"importing\n", WAIT_S, "the import to begin")
-        rig.leader.stop(token(1))
-        assert (await rig.leader.end_of(token(1))).outcome is AttemptOutcome.CANCELLED
-        assert not interpreters(rig)
 
 
 async def test_late_stop_does_not_stop_the_next_attempt(tmp_path: Path) -> None:
@@ -414,18 +403,6 @@ async def test_progress_reaches_the_leader(tmp_path: Path) -> None:
         await rig.leader.end_of(token(1))
 
 
-async def test_threads_and_processes_of_a_task_are_ended(tmp_path: Path) -> None:
-    async with Rig(tmp_path, kinds=("test-leaver",), task_env=with_test_kinds()) as rig:
-        end = await rig.run(assignment(1, "test-leaver", "process"))
-        assert isinstance(end.result, bytes)
-        assert int(end.result) not in process_table()
-        kept = interpreters(rig)
-        await rig.run(assignment(2, "test-leaver", "nothing"))
-        assert interpreters(rig) == kept != set()
-        await rig.run(assignment(3, "test-leaver", "thread"))
-        assert not interpreters(rig)
-
-
 async def test_isolated_kind_runs_in_its_own_interpreter(tmp_path: Path) -> None:
     async with Rig(tmp_path, kinds=("test-isolated",), task_env=with_test_kinds()) as rig:
         end = await rig.run(assignment(1, "test-isolated", "pid", payload=b"given"))
@@ -502,14 +479,12 @@ async def test_task_can_be_stopped_while_a_blob_is_stored(tmp_path: Path) -> Non
         await eventually(lambda: rig.store.puts, WAIT_S, "the store to be asked")
         rig.leader.stop(token(1))
         assert (await rig.leader.end_of(token(1))).outcome is AttemptOutcome.CANCELLED
-        before = interpreters(rig)
         transfers = rig.executor._pool._results._transfers
         await eventually(lambda: not transfers, WAIT_S, "the retries for the stopped attempt to end")
         assert rig.store.refusals, "the store still refuses"
         rig.store.refusals = []
         end = await rig.run(assignment(2, "test-puts", "bytes"))
         assert end.outcome is AttemptOutcome.SUCCEEDED
-        assert interpreters(rig) == before != set()
 
 
 async def test_context_identifies_the_attempt_in_all_threads(tmp_path: Path) -> None:

@@ -166,6 +166,16 @@ def test_an_assignment_contains_the_array_index_in_its_arguments() -> None:
     assert queries.assignments(world.state, "n1")[0].stop is StopReason.CANCELLED
 
 
+def test_an_assignment_says_whether_a_failure_would_be_retried() -> None:
+    world = World(["n1"])
+    task_id = world.submit(retries=1)
+    for is_last in (False, True):
+        world.occupy(task_id)
+        assert queries.assignment(world.task(task_id)).is_last is is_last
+        world.end(task_id, AttemptOutcome.FAILED)
+        world.later(60_000)
+
+
 def test_braces_are_not_replaced_without_an_array() -> None:
     world = World(["n1"])
     task_id = world.submit(args=("{}",))

@@ -1,9 +1,7 @@
 """Task kinds in an installed package, as a user would write them."""
 
-import importlib
 import os
 import signal
-import subprocess
 import threading
 import time
 from contextlib import suppress
@@ -23,22 +21,6 @@ def give_bytes(ctx: TaskContext, args: Args) -> bytes:
 def give_blob(ctx: TaskContext, args: Args) -> bytes:
     """Return the bytes of a blob."""
     return ctx.blobs.get(args[0]).read_bytes()
-
-
-@task("test-leaver")
-def leaver(ctx: TaskContext, args: Args) -> str | None:
-    """Leave a thread or a process running when the task ends."""
-    if args[0] == "thread":
-        threading.Thread(target=time.sleep, args=(1000,), daemon=True).start()
-    elif args[0] == "process":
-        return str(subprocess.Popen(["sleep", "1000"], start_new_session=True).pid)
-    return None
-
-
-@task("test-imports")
-def imports(ctx: TaskContext, args: Args) -> None:
-    """Import a module whose import never ends."""
-    importlib.import_module("raftd_test_waits")
 
 
 @task("test-text")

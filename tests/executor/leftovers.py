@@ -1,0 +1,28 @@
+"""Functions that leave something in their interpreter. This module does not import pytest, which takes a second."""
+
+import multiprocessing
+import os
+import signal
+import subprocess
+import threading
+from multiprocessing.shared_memory import SharedMemory
+from typing import Any
+
+KEPT: list[object] = []  # what functions keep in their interpreter
+
+
+def leaves() -> set[int]:
+    """Leave a thread and a daemon. Return the process ids of the interpreter and the daemon."""
+    threading.Thread(target=signal.pause).start()
+    daemon = subprocess.check_output(["sh", "-c", "sleep 1000 >/dev/null & echo $!"], start_new_session=True)
+    return {os.getpid(), int(daemon)}
+
+
+def uses_shared_memory(prefix: str) -> str:
+    """Create and open shared memory in several ways. Return the name of the file of a new semaphore."""
+    SharedMemory(f"{prefix}returned", create=True, size=1).close()
+    KEPT.append(SharedMemory(f"{prefix}submitter"))
+    KEPT.extend(SharedMemory(prefix + name, create=True, size=1) for name in ("own", "used", "replaced"))
+    lock: Any = multiprocessing.get_context("spawn").Lock()
+    KEPT.append(lock)
+    return f"sem.{lock._semlock.name[1:]}"
