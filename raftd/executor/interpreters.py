@@ -1,6 +1,6 @@
 """The interpreters of a slot: how they are started, and when they end.
 
-Usually the slot forks, which takes about a millisecond. A fork has the options, the hash seed and the libraries of the
+Usually the slot forks, which takes about a millisecond. A fork has the Python, the options and the hash seed of the
 slot. So a program that needs others gets an interpreter that is started anew, and so does a Python project.
 """
 
@@ -215,13 +215,12 @@ class Interpreters:
             directory = own_dir / "project"
             launch.context.files.write_to(directory)
             variables = self._programs.enter_project(launch, directory, until)
-            return (
-                f"{variables['VIRTUAL_ENV']}/bin/python",
-                "-c",
-                _code(variables["PYTHONPATH"].split(os.pathsep)),
-            )
+            modules = variables["PYTHONPATH"].split(os.pathsep)
+            return f"{variables['VIRTUAL_ENV']}/bin/python", "-c", _code(modules)
         program = _main_program(launch)
         options = () if program is None else tuple(one for one in program.options if one not in _LEFT_OUT)
+        if _has_own_python(launch):
+            return program.executable, *options, "-c", _code([], with_node_packages=False)
         if (
             kernel.LINUX
             and not options
@@ -276,34 +275,54 @@ class Interpreters:
         fds = (slot_fd, self._channel.fileno(), self._queue.fileno(), self._lock_fd)
         in_project = PROJECT in launch.request.files
         numbers = (os.getpid(), *fds, threads, int(in_project), int(kernel.counts_sleep()))
+        env = self._environment.original | _start_variables(launch.env)
+        if _has_own_python(launch):  # it may need any variable of its program, and none of the node
+            env = launch.env_in(str(own_dir))
         process = subprocess.Popen(
             [*command, *map(str, numbers), str(self._run_dir), str(own_dir)],
             stdin=subprocess.DEVNULL,
             cwd=own_dir,
-            env=self._environment.original
-            | _start_variables(launch.env)
-            | {b"PYTHONHASHSEED": os.fsencode(_hash_seed(launch))},
+            env=env | {b"PYTHONHASHSEED": os.fsencode(_hash_seed(launch))},
             pass_fds=(*fds, pipe),
         )
         process.returncode = 0  # `children` reaps the process, so Popen must not wait for it
         return process.pid
 
 
-def _code(project: Sequence[str]) -> str:
+def _code(project: Sequence[str], *, with_node_packages: bool = True) -> str:
     """Return the code with which a new interpreter starts.
 
     Args:
         project: directories with the modules of a Python project. The interpreter also has the project's packages. If
             the project needs other versions of some packages than raftd, both get their own (``own_packages``).
+        with_node_packages: whether tasks can import the node's packages if the interpreter lacks them.
+
+    The interpreter may have another version of raftd. It must use that of the node, to understand its messages.
     """
     version = sys.version_info[:2]
     wrong = f"the project must use Python {version[0]}.{version[1]}, because raftd uses this version to run functions"
+    own = [os.path.abspath(path) for path in sys.path]
     return f"""import sys
 if sys.version_info[:2] != {version}: sys.exit({wrong!r})
-own = {[os.path.abspath(path) for path in sys.path]!r}
-sys.path += own
+sys.path[:] = [{str(Path(__file__).parents[2])!r}, *filter(None, sys.path)]
+import raftd
+del sys.path[0]
 from raftd.executor.own_packages import import_first
-import_first({main.__module__!r}, own, {list(project)!r}).main(sys.argv[1:])"""
+import_first({main.__module__!r}, {own!r}, {list(project)!r}, {with_node_packages}).main(sys.argv[1:])"""
+
+
+def _has_own_python(launch: Launch) -> bool:
+    """Return whether the submitter runs on this machine, but in another Python or virtual environment than the node."""
+    program = _main_program(launch)
+    if program is None or not launch.found.path or PROJECT in launch.request.files:
+        return False
+    # A virtual environment is chosen by the directory of the link, and has several links, such as python and python3.
+    theirs, ours = (
+        (path.parent.resolve(), path.resolve()) for path in map(Path, (program.executable, sys.executable))
+    )
+    # In a program that contains Python, for example one made by PyInstaller, `sys.executable` is that program.
+    is_python = os.path.basename(program.executable).startswith("python")
+    return theirs != ours and is_python and os.access(program.executable, os.X_OK)
 
 
 def _main_program(launch: Launch) -> Any:

@@ -21,23 +21,26 @@ from types import ModuleType
 _RAFTD = ("raftd", "raftctl")
 
 
-def import_first(name: str, path: Sequence[str], project_path: Sequence[str]) -> ModuleType:
-    """Import a module of raftd, and then make the packages of a project importable.
+def import_first(name: str, path: Sequence[str], project_path: Sequence[str], keep_path: bool) -> ModuleType:
+    """Import a module of raftd, and then make the packages of this interpreter importable again.
 
     Call this before anything else is imported from the project.
 
     Args:
         name: the module.
-        path: ``sys.path`` of raftd. The caller has appended it to that of this interpreter.
-        project_path: the directories with the project's own modules.
+        path: ``sys.path`` of raftd.
+        project_path: the directories with the project's own modules. If there are none, the caller must call
+            ``leave_packages`` later.
+        keep_path: whether ``path`` stays at the end of ``sys.path``.
     """
-    theirs = sys.path[: -len(path)]
+    theirs = sys.path[:]
     # Packages must come from `path`, but the standard library from this interpreter, which may be another one.
-    sys.path[:] = [one for one in theirs if one and not one.endswith("-packages")] + list(path)
+    sys.path[:] = [one for one in theirs if not one.endswith("-packages")] + list(path)
     found = import_module(name)
     import_module("raftd.tasks.pickles")  # it finds cloudpickle
-    sys.path[:] = [*project_path, *theirs, *path]
-    leave_packages()
+    sys.path[:] = [*project_path, *theirs, *(path if keep_path else ())]
+    if project_path:
+        leave_packages()
     return found
 
 

@@ -408,7 +408,7 @@ class _Program:
         self.modules = ""
         self.path: Sequence[str] | None = None
         self.sources: Mapping[str, bytes] = {}
-        self._base_path = tuple(sys.path)
+        self._base_path: tuple[str, ...] = ()
 
     def set_modules(self, path: Sequence[str], sources: Mapping[str, bytes], changed: set[str]) -> None:
         """Make the modules of the program importable.
@@ -420,9 +420,10 @@ class _Program:
         """
         changed |= {file for file, source in self.sources.items() if sources.get(file, source) != source}
         if self.path is None:
+            self._base_path = tuple(sys.path)
             sys.meta_path.insert(0, _SourceFinder())
         self.path, self.sources = path, sources
-        sys.path[:] = [*(one for one in path if one not in self._base_path), *self._base_path]
+        sys.path[:] = [*path, *(one for one in self._base_path if one not in path)]
         importlib.invalidate_caches()
         for module in own_modules(sys.modules).values():
             if getattr(module, "__file__", None) in changed:

@@ -7,6 +7,7 @@ import resource
 import signal
 import subprocess
 import sys
+import venv
 from collections.abc import Iterator
 from pathlib import Path
 from types import SimpleNamespace
@@ -206,6 +207,35 @@ async def test_functions_start_programs_with_the_interpreter_of_their_program(tm
         main = MainProgram(executable=str(own), options=("-B",))
         task = sent(tmp_path, Surroundings(env=dict(os.environb), main=main), call(1, looks))
         assert await result(one, task) == (str(own), True)
+
+
+async def test_functions_run_in_the_python_of_their_program(tmp_path: Path) -> None:
+    """Its environment has another raftd, a package with a name of the standard library, and no pytest."""
+
+    def looks() -> tuple[str, list[str], bool, bool, str]:
+        import colorsys
+        import importlib.util
+
+        has_pytest = importlib.util.find_spec("pytest") is not None
+        return sys.prefix, sys.path, has_pytest, hasattr(colorsys, "rgb_to_hsv"), vars(sys)["started_with"]
+
+    prefix = tmp_path / "other env"
+    venv.create(prefix, symlinks=True)
+    [packages] = prefix.glob("lib/*/site-packages")
+    (packages / "raftd.py").write_text("raise ImportError('another version')")
+    (packages / "colorsys.py").touch()
+    (packages / "start.pth").write_text("import os, sys; sys.started_with = os.environ.get('WORD')")
+    python = str(prefix / "bin" / "python")
+    command = (python, "-Pc", "import sys; print(*sys.path, sep='\\n')")
+    path = await asyncio.to_thread(lambda: subprocess.check_output(command, env={}, text=True))
+    found = Surroundings(
+        env={b"WORD": b"of the program"},
+        path=(str(tmp_path), *path.splitlines()),
+        main=MainProgram(executable=python),
+    )
+    async with rig(tmp_path) as one:
+        seen = await result(one, sent(tmp_path, found, call(1, looks)))
+    assert seen == (str(prefix), list(found.path), False, True, "of the program")
 
 
 @pytest.mark.parametrize("kind", ["python", "shell"])
