@@ -119,7 +119,7 @@ class Launcher:
             name: one.identity for name, one in found.items() if one is not None and is_alive(one.identity)
         }
 
-    def _running_or_found(self, record: ClusterRecord) -> dict[str, ProcessIdentity]:
+    def _running_or_found(self, record: ClusterRecord, names: Sequence[str]) -> dict[str, ProcessIdentity]:
         """Return the same as `running`, and also nodes that answer but have no ``pid.json``.
 
         ``cluster up`` starts a process first, and then writes this file. If the command is killed in between, the file
@@ -128,7 +128,7 @@ class Launcher:
         Nodes that were just killed still use their ports for a moment. So first wait until their processes have ended.
 
         Raises:
-            CliError: a node runs on another machine, or in another container.
+            CliError: a node of `names` runs on another machine, or in another container.
         """
         running = self.running(record)
         if ending := {name: one for name, one in running.items() if is_ending(one)}:
@@ -144,7 +144,7 @@ class Launcher:
             if found is not None and has_variable(found, MARK_VARIABLE, mark):
                 self.directory.write_process(node.name, found)
                 running[node.name] = found
-        self.directory.check_here(record.names)
+        self.directory.check_here(names)
         return running
 
     # --- up and start -------------------------------------------------------------------------------------------------
@@ -208,7 +208,7 @@ class Launcher:
         deadline = time.monotonic() + timeout_s
         with exclusive(self.name, self.lock_timeout_s):
             record = self.directory.require()
-            running = self._running_or_found(record)
+            running = self._running_or_found(record, names)
             down = [name for name in names if name not in running]
             with self._starting({name: running[name] for name in names if name in running}) as starting:
                 record = self._with_free_ports(record, down)
@@ -261,7 +261,7 @@ class Launcher:
         If some do not start, do not stop the others: they may have the last copies of the data.
         """
         resumed = self._resume(record.expected)
-        running = self._running_or_found(record)
+        running = self._running_or_found(record, record.names)
         # A node that has not joined is started only by `node add`: it would not become ready by itself.
         down = [node.name for node in record.expected if node.name not in running]
         with self._starting(running) as starting:
@@ -410,7 +410,7 @@ class Launcher:
         """
         with exclusive(self.name, self.lock_timeout_s):
             record = self.directory.require()
-            running = self._running_or_found(record)
+            running = self._running_or_found(record, record.names)
             self._end(record, running, signal_number=signal.SIGQUIT)
             return tuple(running)
 
@@ -418,7 +418,7 @@ class Launcher:
         """Stop these nodes and keep their data. Return the names of those that ran."""
         with exclusive(self.name, self.lock_timeout_s):
             record = self.directory.require()
-            running = self._running_or_found(record)
+            running = self._running_or_found(record, names)
             ending = {name: running[name] for name in names if name in running}
             self._end(record, ending, grace_s, signal.SIGQUIT if ending == running else signal.SIGTERM)
             return tuple(ending)
