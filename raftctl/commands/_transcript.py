@@ -14,10 +14,10 @@ from __future__ import annotations
 
 import os
 import shutil
+import tempfile
 from collections.abc import Callable
 from contextlib import suppress
 from hashlib import sha256
-from tempfile import NamedTemporaryFile
 from typing import IO
 
 from msgspec.structs import replace
@@ -122,7 +122,7 @@ class Transcript:
         self.close()
         if isinstance(self._stdout, ExactStream) and self._stdout.is_behind:
             with suppress(OSError):  # without the copy, the error names only `raftctl logs`
-                self._copy = NamedTemporaryFile(prefix="raftctl-")  # noqa:SIM115  # the method close closes it
+                self._copy = tempfile.NamedTemporaryFile(prefix="raftctl-")  # noqa:SIM115  # see `close`
 
     def take(self, chunk: LogChunk) -> LogChunk | None:
         """Take the next part of the current attempt's output. Return what must be printed of it, or None."""
