@@ -24,7 +24,7 @@ def wait_for(pipe: Path) -> None:
 def calm_rig(directory: Path, **settings: Any) -> Rig:
     """Return an executor whose lease is not renewed. At each renewal, raftd would take back the queued attempts."""
     one = rig(directory, lease_ms=600_000, **settings)
-    one.leader.heartbeat_ms = 300_000
+    one.leader.heartbeat_ms = 2**40  # heartbeats are sent when the clock reaches a multiple of this
     return one
 
 
