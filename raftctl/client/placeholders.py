@@ -9,9 +9,9 @@ import re
 from collections.abc import Sequence
 
 from raftctl.client.errors import InvalidRequest
-from raftd.scheduler.values import PARTS, placeholders
+from raftd.scheduler.values import PARTS, any_of, placeholders
 
-__all__ = ["PARTS", "refuse_mistakes", "used_in"]
+__all__ = ["PARTS", "any_of", "refuse_mistakes", "used_in"]
 
 _OF_PARALLEL = r"""(?xs) (?<!\$) \{ (?:
       0?[#%] | \#\# | -?\d*[+./]+ | -\d+                           # {#} {%} {+/} {..} {2.} {-1}
@@ -20,21 +20,20 @@ _OF_PARALLEL = r"""(?xs) (?<!\$) \{ (?:
     ) \}"""
 
 _OF_POSITION = r"""(?x)
-      (?<![]$)]) (?<!\\\w) \{1\}           # but not ${1}, [0-9]{1} and \d{1}
+      (?<![]$)@]) (?<!\\\w) \{1\}          # but not ${1}, HEAD@{1}, [0-9]{1} and \d{1}
     | (?<![^\s/_='">}]) \{[1-9]\d?\}       # only if it cannot be the repetition in a{2}
     """
 
-_NAMED = r"(?<!\$)\{ *(\w[\w-]*)(?:[+./]*|[.:!][^\s{}]+) *\}"
-"""A name in braces, also in the forms ``{ lr }``, ``{lr..}`` and ``{lr:.3f}``."""
+_NAMED = r"(?<!\$)\{ *(\w[\w-]*)(?:\+?[./]*|[.:!][^\s{}]+) *\}"
+"""A name in braces, also in the forms ``{ lr }``, ``{lr..}`` and ``{lr:.3f}``, but not ``{n++}`` of awk."""
 
 _OF_AWK = ("print", "next", "exit")
 
 
 def used_in(texts: Sequence[str], names: tuple[str, ...]) -> dict[str, tuple[str, str]]:
     """Return those of the `placeholders` for these names that are in one of the texts."""
-    return {
-        one: meaning for one, meaning in placeholders(names).items() if any(one in text for text in texts)
-    }
+    known = placeholders(names)
+    return {one: known[one] for text in texts for one in any_of(tuple(known)).findall(text)}
 
 
 def refuse_mistakes(texts: Sequence[str], names: tuple[str, ...]) -> None:

@@ -90,7 +90,8 @@ def submission_to_wire(submission: m.Submission) -> pb.Submission:
         texts = (*message.args, *message.outputs, *message.inputs)
         refuse_mistakes(texts, submission.array.names)
         used = used_in((*texts, message.name), submission.array.names)
-        message.path_parts = any(part for _, part in used.values())
+        of_shell = any(f"${{{name}}}" in text for name in submission.array.names if name for text in texts)
+        message.path_parts = of_shell or any(part for _, part in used.values())
     return message
 
 

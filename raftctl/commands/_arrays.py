@@ -49,6 +49,8 @@ def array_for(asked: Invocation, options: TaskOptions, args: Sequence[str]) -> A
         raise UsageError("--array cannot be combined with --each and --each-line", "--each n=0..9")
     if values or options.array is not None:
         _refuse_unused(options, args, tuple(values))
+    if values and "" not in values and any("{}" in word for word in args):  # as in `find {dir} -exec rm {} +`
+        output.say(asked, "note: {} becomes the index of the task; to keep it: --each 'text={}' and {text}")
     if not values:
         _note_single_index(asked, options.array)
         return array_range(options.array, options.max_failures, options.at_once)

@@ -12,7 +12,7 @@ import shlex
 from collections.abc import Mapping
 
 from raftctl.client.models import ArrayRange
-from raftctl.client.placeholders import PARTS, used_in
+from raftctl.client.placeholders import PARTS, any_of, used_in
 from raftctl.context import Invocation
 from raftctl.errors import UsageError
 from raftctl.output import say
@@ -56,7 +56,7 @@ def shell_words(line: str, array: ArrayRange | None) -> tuple[str, ...]:
 
 def _with_references(line: str, variables: Mapping[str, str]) -> str:
     """Replace each placeholder by a reference to its variable, quoted as its position requires."""
-    placeholders = "|".join(map(re.escape, variables))
+    placeholders = any_of(tuple(variables)).pattern
     # $'...' needs no rules of its own, unless it contains \' or a placeholder.
     token = re.compile(rf"(?s)[\\$]?(?:{placeholders})|\\.|\$\(|<<<?|\$'(?=[^']*(?:\\'|{placeholders}))|.")
     quotes = [""]  # the open quote of the command line, and that of each open parenthesis in it

@@ -497,8 +497,8 @@ class Submission(_message.Message):
     client is slow, the program waits. If it is false, a long output loses its middle.
     """
     path_parts: _builtins.bool
-    """If true, {.}, {/}, {//} and {/.} stand for parts of the value in an array, as in GNU parallel. Set it only if the
-    task uses one of them: a cluster with nodes of version 0.2.0 refuses it.
+    """If true, {.}, {/}, {//} and {/.} stand for parts of the value in an array, as in GNU parallel, and ${NAME} stays
+    as it is. Set it only if the task uses one of them: a cluster with nodes of version 0.2.0 refuses it.
     """
     @_builtins.property
     def args(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...

@@ -53,7 +53,7 @@ def fill(text: str, index: int | None, values: Sequence[Value] = (), *, parts: b
 
     Args:
         index: the array index; None if the task is not part of an array. Then nothing is replaced.
-        parts: also replace ``{.}``, ``{lr.}`` and the other ``PARTS``.
+        parts: also replace ``{.}``, ``{lr.}`` and the other ``PARTS``, and leave ``${lr}`` as it is.
     """
     if index is None or "{" not in text:
         return text
@@ -64,7 +64,7 @@ def fill(text: str, index: int | None, values: Sequence[Value] = (), *, parts: b
         name, part = known[found[0]]
         return PARTS[part](texts[name])
 
-    return _any_of(tuple(known)).sub(value_of, text)
+    return any_of(tuple(known), parts).sub(value_of, text)
 
 
 def has_placeholder(text: str, array: ArraySpec) -> bool:
@@ -73,8 +73,9 @@ def has_placeholder(text: str, array: ArraySpec) -> bool:
 
 
 @lru_cache(64)
-def _any_of(texts: tuple[str, ...]) -> re.Pattern[str]:
-    return re.compile("|".join(map(re.escape, texts)))
+def any_of(texts: tuple[str, ...], parts: bool = True) -> re.Pattern[str]:
+    """Return the pattern that finds these placeholders. With `parts`, it leaves ``${lr}`` to the shell."""
+    return re.compile((r"(?!(?<=\$)\{\w)(?:%s)" if parts else "%s") % "|".join(map(re.escape, texts)))
 
 
 def fill_all(texts: tuple[str, ...], task: Task) -> tuple[str, ...]:

@@ -28,6 +28,7 @@ def tasks_of(array: ArraySpec, spec: TaskSpec) -> World:
         ("--lr={lr}", "--lr={}"),  # the braces in a value stay
         ("{lr}{}{lr}", "{}a b.png{}"),
         ("{print $1}", "{print $1}"),
+        ("${lr} ${lr/} ${}", "${lr} ${lr/} $a b.png"),
         ("${HOME} {0} {depth} { } {{", "${HOME} {0} {depth} { } {{"),
     ],
 )
@@ -58,6 +59,10 @@ def test_parts_stay_text_in_a_task_of_an_older_version() -> None:
     for path_parts, args in ((False, ("a.txt", "{.}")), (True, ("a.txt", "a"))):
         world = tasks_of(ArraySpec.each(["a.txt"]), TaskSpec("noop", ("{}", "{.}"), path_parts=path_parts))
         assert task_args(world.task(1)) == args
+
+
+def test_a_variable_of_the_shell_is_replaced_in_a_task_of_an_older_version() -> None:
+    assert fill("${n}", 0, [Value("n", "7")], parts=False) == "$7"
 
 
 def test_braces_without_a_name_become_the_index_if_all_values_have_names() -> None:

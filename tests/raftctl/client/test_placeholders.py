@@ -28,17 +28,21 @@ def test_what_looks_like_a_placeholder_is_refused(text: str) -> None:
 @pytest.mark.parametrize(
     "text",
     [
-        "awk '{print $1}' '{print}' '{n++}' '/a/{next}'",
+        "awk '{print $1}' '{print}' '{n++}' '{lr++}' '/a/{next}'",
         "${HOME} ${1} ${#} ${dept} ${1%.txt} ${f/a/b} {a,b} {1..3} {/usr/bin,/bin} f() { :; }",
         '{"depth": {"lr": 1}} {depth: .x}',
         r"[0-9]{3} [a-z]{1} a{2} \d{1} .{4} (ab){2} a{1,3} a\{1\}",
         "print(f'{name} {x:.2f}', '{0} {1} {:5}'.format(1, 2, 3))",
-        "printf '{%s}' %{http_code} {{.Id}}",
+        "printf '{%s}' %{http_code} {{.Id}} HEAD@{1}",
     ],
 )
 def test_other_text_in_braces_stays(text: str) -> None:
     message = submission_to_wire(Submission("shell", (text, "{}"), array=ARRAY))
     assert (message.args[0], message.path_parts) == (text, False), "older clusters accept it, too"
+
+
+def test_older_clusters_must_not_replace_a_variable_of_the_shell() -> None:
+    assert submission_to_wire(Submission("shell", ("lr={lr}; echo ${lr}",), array=ARRAY)).path_parts
 
 
 def test_a_part_needs_a_value() -> None:

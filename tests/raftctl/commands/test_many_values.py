@@ -126,6 +126,12 @@ def test_the_timeout_ends_the_wait_for_stdin(
     assert not cluster.tasks
 
 
+def test_a_note_says_that_the_braces_of_find_become_the_index(shell: Shell) -> None:
+    find = ("shell", "--", "find", "{dir}", "-exec", "rm")
+    assert "index" in shell("submit", "--each", "dir=a,b", *find, "{}", "+").err
+    assert "index" not in shell("submit", "--each", "dir=a,b", "--each", "text={}", *find, "{text}", "+").err
+
+
 def test_the_name_of_an_array_also_means_its_retried_tasks(shell: Shell, cluster: FakeCluster) -> None:
     def ids(*words: str) -> list[str]:
         return shell(*words, "-o", "name").out.split()

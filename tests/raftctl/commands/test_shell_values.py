@@ -45,6 +45,13 @@ def test_the_shell_does_not_read_a_value_as_code(shell: str, line: str, printed:
     assert printed_by(shell, line, VALUE) == printed
 
 
+@pytest.mark.parametrize("value", ["7", "a b"])
+def test_a_variable_of_the_shell_can_have_the_name_of_a_value(value: str) -> None:
+    words = shell_words("""n={n}; echo "${n}" '${n}'""", ArrayRange.each({"n": [value]}))
+    words = tuple(fill(word, 0, [Value("n", value)]) for word in words)
+    assert subprocess.check_output(words, text=True) == value + " ${n}\n"
+
+
 def test_values_work_with_the_syntax_of_bash_and_zsh() -> None:
     assert printed_by("bash", "printf $'\\t'; cat <(cat <<< {})", VALUE) == f"\t{VALUE}\n"
     assert printed_by("zsh", "echo {}", "=ls") == "=ls\n"
