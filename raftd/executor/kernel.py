@@ -18,6 +18,7 @@ import sys
 import termios
 import time
 from collections.abc import Iterable, Mapping
+from contextlib import suppress
 from functools import cache
 
 LINUX = sys.platform.startswith("linux")
@@ -396,30 +397,15 @@ def send_signal(pids: Iterable[int], number: signal.Signals) -> set[int]:
     return refused
 
 
-def kill_descendants() -> bool:
+def kill_descendants() -> None:
     """Kill all descendants of this process, and repeat that until none is left.
 
-    This process must have called ``adopt_orphans``, so that daemons are among its descendants.
-
-    Returns:
-        Whether there was any.
+    This process must have called ``adopt_orphans``, so that daemons are among its descendants. If a process of
+    another user cannot be killed, return at once, because waiting for it could take for ever.
     """
-    refused: set[int] = set()
-    killed = False
-    while True:
-        try:
-            os.waitpid(-1, os.WNOHANG)
-        except ChildProcessError:
-            return killed  # the usual case: a process without children has no descendants
-        to_kill = descendants((os.getpid(),), process_table()) - refused
-        killed = killed or bool(to_kill)
-        refused |= send_signal(to_kill, signal.SIGKILL)
-        if refused:
-            return True  # a process of another user cannot be killed, and waiting for it would block the slot
-        try:
+    with suppress(ChildProcessError):  # a process without children has no descendants
+        while not send_signal(descendants((os.getpid(),), process_table()), signal.SIGKILL):
             os.waitpid(-1, 0)
-        except ChildProcessError:
-            return killed
 
 
 def find_marked(mark: int) -> set[int]:
