@@ -54,10 +54,11 @@ def pieces(stream: BinaryIO, timeout_s: float | None = None) -> Iterator[bytes]:
         if timeout_s is not None and not file.seekable():
             left_s = began_s + timeout_s - time.monotonic()
             if left_s <= 0 or not select.select([file], [], [], left_s)[0]:
-                message = (
-                    f"timed out after {timeout_s:g} s: the input has not ended, so nothing was submitted"
+                raise CliError(
+                    f"timed out after {timeout_s:g} s: the input has not ended, so nothing was submitted",
+                    "a longer --timeout; or, if the program needs no input: </dev/null",
+                    ExitCode.WAIT_TIMED_OUT,
                 )
-                raise CliError(message, "if the program needs no input: </dev/null", ExitCode.WAIT_TIMED_OUT)
         if (piece := file.read(_PIECE_BYTES)) == b"":
             return
         if piece is not None:

@@ -301,8 +301,8 @@ def lock_file(path: str, flags: int, operation: int) -> int:
     ``raftctl`` takes a shared lock for a moment, to see whether a node runs. This must not make a starting node fail.
     So wait up to ``_LOCK_WAIT_S`` for an exclusive lock.
     """
-    deadline = time.monotonic() + (_LOCK_WAIT_S if operation == fcntl.LOCK_EX else 0)
-    while time.monotonic() < deadline:
+    deadline = time.monotonic() + _LOCK_WAIT_S
+    while operation == fcntl.LOCK_EX and time.monotonic() < deadline:
         with suppress(LockHeld):
             return _lock(path, flags, operation)
         time.sleep(_LOCK_WAIT_S / 100)

@@ -271,11 +271,8 @@ def _check_majority(
     stores: Sequence[StoreRemains], unusable: Container[str], configuration: Configuration
 ) -> None:
     """Refuse a recovery if the nodes can elect a leader: they know more than any backup."""
-    usable = {
-        store.identity.store_id: store.identity.name
-        for store in stores
-        if store.identity.name not in unusable
-    }
+    identities = [store.identity for store in stores]
+    usable = {one.store_id: one.name for one in identities if one.name not in unusable}
     if has_quorum(configuration, usable):
         raise StorageError(
             f"nothing has to be recovered: {', '.join(sorted(usable.values()))} are intact, and a majority",

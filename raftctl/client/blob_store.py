@@ -10,13 +10,13 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from raftctl.client.models import BlobRef, BlobStat
+from raftctl.errors import naming_file
 from raftd.tasks.files import check_special
 
 if TYPE_CHECKING:
     from raftctl.client.calls import Calls
     from raftctl.client.channel import Router
     from raftctl.client.transfer import Transfers
-from raftctl.errors import naming_file
 
 
 class BlobStore:

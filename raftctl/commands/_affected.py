@@ -51,7 +51,7 @@ async def cancel_everything(asked: Invocation, *, mine: bool) -> None:
 
     replies: list[Affected] = []
     async with connect(asked) as client:
-        # For each job and task: whether it runs, and its age.
+        # For each job and task: whether it runs, and a number that is lower for newer ones.
         found = {
             job.job_id: (job.running > 0, -job.first_task_id)
             async for job in client.jobs(unfinished=True)
@@ -61,13 +61,13 @@ async def cancel_everything(asked: Invocation, *, mine: bool) -> None:
         async for task in client.tasks(states=[TaskState.PENDING, TaskState.RUNNING]):
             if task.job_id not in found and is_meant(task):
                 found[task.task_id] = task.state is TaskState.RUNNING, -int(task.task_id[1:])
-        # Within one request, the leader takes care that none of them starts. Several requests need an order:
-        # what runs comes last, because it frees slots, and the newest first, because it may wait for an older one.
-        ids = sorted(found, key=found.__getitem__, reverse=True)
-        for start in reversed(range(0, len(ids), _TOGETHER)):
-            replies[:0] = await client.cancel(*ids[start : start + _TOGETHER])
+        # The leader starts no task during a request, but it can between two. So cancel running work last, because that
+        # frees slots. And cancel newer work first, because it may start when older work ends.
+        ids = sorted(found, key=found.__getitem__)
+        for start in range(0, len(ids), _TOGETHER):
+            replies += await client.cancel(*ids[start : start + _TOGETHER])
     if replies:
-        show_affected(asked, replies, "cancelled_count", _cancelled_line)
+        show_affected(asked, replies[::-1], "cancelled_count", _cancelled_line)
     else:
         output.say(asked, "there was nothing to cancel")
 

@@ -378,9 +378,8 @@ async def _retry(asked: Invocation, words: list[str], *, failed_only: bool) -> N
     accepted: list[tuple[str, Accepted]] = []
     failure: RaftdError | asyncio.CancelledError | None = None
     async with connect(asked) as client:
-        ids = await named_work(
-            client, words, with_retries=False
-        )  # a job and a retry would run the same task twice
+        # Retrying both a job and an earlier retry of one of its tasks would run this task twice.
+        ids = await named_work(client, words, with_retries=False)
         if failed_only and (tasks := [ident for ident in ids if not ident.startswith("j")]):
             raise UsageError(
                 f"--failed is for jobs, and {tasks[0]} is a task", "raftctl task retry j1 --failed"

@@ -233,10 +233,8 @@ class Programs:
 
     def _receive(self, timeout_ms: int | None) -> None:
         """Wait until raftd sends a request, a child ends, or the time is over."""
-        if (
-            self._children.wait([self._link.channel.fileno()], timeout_ms)
-            and not self._link.channel.receive()
-        ):
+        channel = self._link.channel
+        if self._children.wait([channel.fileno()], timeout_ms) and not channel.receive():
             self._children.exit()  # raftd has ended
 
     def _pass_on_requests(self, pid: int) -> None:

@@ -183,9 +183,8 @@ class Slot:
 
     def _report(self, report: EndReport, *, of_interpreter: bool = False) -> None:
         """Report the end of an attempt of which no process is left, and wait until raftd has read its output."""
-        report.has_output = (
-            of_interpreter or has_unread_output()
-        )  # the slot cannot see an interpreter's pipes
+        # The slot cannot see whether the pipes of an interpreter are empty.
+        report.has_output = of_interpreter or has_unread_output()
         if not self._channel.send(report):
             self._children.exit()
         if report.has_output:

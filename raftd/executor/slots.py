@@ -306,12 +306,10 @@ class SlotPool:
     def output_of(self, link: SlotLink, pipes: OutputPipes | None = None) -> AttemptOutput | None:
         """See ``LinkOwner.output_of``."""
         attempt = self._core.current(link.slot)
-        if attempt is None or pipes not in (
-            None,
-            OutputPipes(attempt.assignment.kind, attempt.assignment.program),
-        ):
+        if attempt is None:
             return None
-        return self._outputs.get(attempt)
+        is_own = pipes is None or pipes == OutputPipes(attempt.assignment.kind, attempt.assignment.program)
+        return self._outputs.get(attempt) if is_own else None
 
     def on_frames(self, link: SlotLink, frames: list[Frame]) -> bool:
         """See ``LinkOwner.on_frames``."""

@@ -409,9 +409,8 @@ class Sessions:
                     session.leaving = True
                     self._report_attached()
                 now_ms = self._cluster_clock.now_ms()
-                ended = [
-                    in_cluster_time(end, message.clock_ms, now_ms) for end in self._own_ends(session, message)
-                ]
+                own = self._own_ends(session, message)
+                ended = [in_cluster_time(end, message.clock_ms, now_ms) for end in own]
                 if message.waiting is not None:
                     self._spawn(session, self._set_waiting(session, message.waiting, ended))
                 elif ended:

@@ -217,9 +217,8 @@ class ConsensusService(ConsensusServicer):
         if first is None:
             raise InvalidRequest("the snapshot has no chunks")
         # This call has no ticket. The sender shows its start on its connection for messages.
-        if not self._accepts(
-            caller_identity(context.invocation_metadata() or ()).store_id, Start(), first.header
-        ):
+        caller = caller_identity(context.invocation_metadata() or ())
+        if not self._accepts(caller.store_id, Start(), first.header):
             raise PeerUnreachable(
                 f"this snapshot is not from the latest known start of {first.header.sender_name}"
             )

@@ -80,9 +80,8 @@ class WaitingServer:
             await abort_with(context, WrongIdentity(f"{caller.name} calls {wanted}; this is {own}"))
         self.was_called_by_itself |= caller.store_id == local.store_id
         store_id = pb.LatestStartRequest.FromString(request).store_id
-        return latest_start_response(
-            self._latest(store_id), self._members(), self._removed
-        ).SerializeToString()
+        response = latest_start_response(self._latest(store_id), self._members(), self._removed)
+        return response.SerializeToString()
 
     async def _refuse(self, _: AsyncIterator[bytes], context: Context) -> None:
         await abort_with(context, self._refusal)
