@@ -176,8 +176,10 @@ def test_a_worker_reads_blobs_from_members_and_stores_results_there(tmp_path: Pa
             assert known.holders == ("n1",), (
                 "the directory lists this copy, but only copies on members count as replicas"
             )
-            ref, holders = await worker.blobs.put(b"result" * 100_000, 1)
-            assert holders == ("n1",), "the worker's copy does not count as a replica"
+            ref = await worker.blobs.put(b"result" * 100_000, 1)
+            known = queries.blob(server._machine.state, ref.digest)
+            assert known is not None
+            assert known.holders == ("n1",), "the worker's copy does not count as a replica"
             here = {path.name: path.parent.name for path in (config.data_dir / "blobs").glob("*/*")}
             assert here == dict.fromkeys((put.blob.digest, kept.digest, ref.digest), "cache")
             async with channel_to(config.listen) as of_worker:

@@ -121,12 +121,7 @@ class Attempt(Struct, eq=False):
         return 1 + len(self.assignment.extra_slots)
 
     def end(
-        self,
-        outcome: AttemptOutcome,
-        reason: str,
-        result: bytes | BlobRef | None,
-        holders: tuple[str, ...],
-        now_ms: int,
+        self, outcome: AttemptOutcome, reason: str, result: bytes | BlobRef | None, now_ms: int
     ) -> AttemptEnded:
         """Return the message that reports the end of the attempt to the leader."""
         report = self.report
@@ -148,7 +143,7 @@ class Attempt(Struct, eq=False):
                 )
         ids = (self.assignment.task_id, self.assignment.attempt, self.assignment.token)
         return AttemptEnded(
-            *ids, outcome, reason, result, holders, started_ms, ended_ms, output_files, exit_status
+            *ids, outcome, reason, result, (), started_ms, ended_ms, output_files, exit_status
         )
 
     def snapshot(self) -> RunningAttempt:

@@ -137,13 +137,10 @@ class Clock(Protocol):
 class ResultStore(Protocol):
     """Stores large results."""
 
-    async def put(self, data: bytes, task_id: int) -> tuple[BlobRef, tuple[str, ...]]:
-        """Store the bytes; return when a majority of the voters has written and fsynced them.
+    async def put(self, data: bytes, task_id: int) -> BlobRef:
+        """Store the bytes; return when a majority of the voters has fsynced them, and the log lists these nodes.
 
         The cluster keeps them at least until the running attempt of this task has ended.
-
-        Returns:
-            The reference to the bytes, and the names of the nodes that have them.
 
         Raises:
             RaftdError: after a retryable error the executor retries until the lease is lost or the attempt is stopped;

@@ -181,7 +181,7 @@ class SlotCore:
             return []
         refusal = self._refusal(assignment)
         if refusal:
-            ended = Attempt(assignment, "").end(AttemptOutcome.NOT_STARTED, refusal, None, (), now_ms)
+            ended = Attempt(assignment, "").end(AttemptOutcome.NOT_STARTED, refusal, None, now_ms)
             return [EndAttempt(None, ended, False)]
         slot = self._use_slot(assignment.slot)
         slot.newest = assignment.token
@@ -316,10 +316,8 @@ class SlotCore:
         slot.resend_at = len(slot.sent) // 2
         return self._take_actions()
 
-    def on_stored(
-        self, token: FencingToken, stored: tuple[BlobRef, tuple[str, ...]] | str, now_ms: int
-    ) -> list[Action]:
-        """Handle the answer to ``StoreResult``: the blob and the nodes that have it, or why it can never be stored."""
+    def on_stored(self, token: FencingToken, stored: BlobRef | str, now_ms: int) -> list[Action]:
+        """Handle the answer to ``StoreResult``: the blob, or why it can never be stored."""
         self._now_ms = now_ms
         attempt = self._attempts[token]
         report = attempt.report
@@ -327,7 +325,7 @@ class SlotCore:
         if isinstance(stored, str):
             self._finish(attempt, AttemptOutcome.FAILED, report.reason or stored)
         else:
-            self._finish(attempt, REPORTED_AS[report.outcome], report.reason, *stored)
+            self._finish(attempt, REPORTED_AS[report.outcome], report.reason, stored)
         return self._take_actions()
 
     def on_timer(self, key: TimerKey, now_ms: int) -> list[Action]:
@@ -591,12 +589,11 @@ class SlotCore:
         outcome: AttemptOutcome,
         reason: str = "",
         result: bytes | BlobRef | None = None,
-        holders: tuple[str, ...] = (),
     ) -> None:
         """Report the end of an attempt, unless it was discarded. Call this only if nothing of it runs any more."""
         del self._attempts[attempt.assignment.token]
         self._leave_slot(attempt, Phase.ENDED)
-        ended = None if attempt.discarded else attempt.end(outcome, reason, result, holders, self._now_ms)
+        ended = None if attempt.discarded else attempt.end(outcome, reason, result, self._now_ms)
         slot = self._slots[attempt.assignment.slot]
         self._do(EndAttempt(attempt, ended, slot.attempt_count > slot.refill_at))
 

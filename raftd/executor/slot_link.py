@@ -284,9 +284,6 @@ _RETRY_MAX_S = 1.0
 
 Done = TypeVar("Done")
 
-Stored = tuple[BlobRef, tuple[str, ...]]
-"""The reference to a stored result, and the names of the nodes that have it."""
-
 
 class Results:
     """Transfers results and blobs for the slots, with retries.
@@ -303,7 +300,7 @@ class Results:
         self._fetch_timeout_s = fetch_timeout_ms / 1000
         self._transfers: dict[asyncio.Task[None], SlotLink] = {}
 
-    async def store(self, path: bytes, task_id: int) -> Stored | str:
+    async def store(self, path: bytes, task_id: int) -> BlobRef | str:
         """Store a slot's result file and remove the file; retry until it succeeds or is cancelled.
 
         Returns:
@@ -321,7 +318,7 @@ class Results:
         if path:
             Path(os.fsdecode(path)).unlink(missing_ok=True)
 
-    async def _put(self, data: bytes, task_id: int) -> Stored | str:
+    async def _put(self, data: bytes, task_id: int) -> BlobRef | str:
         try:
             return await _retry(
                 lambda: self._store.put(data, task_id), f"storing a result of {len(data)} bytes"

@@ -222,11 +222,8 @@ class ResultBlobs:
         self._fetcher = fetcher
         self._directory = directory
 
-    async def put(self, data: bytes, task_id: int) -> tuple[BlobRef, tuple[str, ...]]:
+    async def put(self, data: bytes, task_id: int) -> BlobRef:
         """Store a blob of a task's running attempt on a majority of the voters, and add it to the blob directory.
-
-        Returns:
-            The blob and the names of the nodes that have it.
 
         Raises:
             RaftdError: too few voters could be reached, or there is no leader. It is safe to try again.
@@ -250,19 +247,17 @@ class ResultBlobs:
             size_bytes = os.fstat(file.fileno()).st_size
             frames = _frames(file, size_bytes)
             if size_bytes <= SMALL_BYTES:
-                return (await self.put(await join_frames(frames, size_bytes), task_id))[0]
+                return await self.put(await join_frames(frames, size_bytes), task_id)
             ref = await self._local.put(frames, size_bytes=size_bytes, pinned=self._counts)
-        return (await self._publish(ref, task_id))[0]
+        return await self._publish(ref, task_id)
 
-    async def _publish(
-        self, ref: BlobRef, task_id: int, small: bytes | None = None
-    ) -> tuple[BlobRef, tuple[str, ...]]:
+    async def _publish(self, ref: BlobRef, task_id: int, small: bytes | None = None) -> BlobRef:
         """Take the three steps for a small blob with these bytes, or for a large one that is on this node."""
         with suppress(BlobNotFound):  # during an upgrade, the leader ignores the task and looks for the blob
             await self._writer.enter(ref, (), task_id)
         holders = await self._replicate(ref) if small is None else (await self._small.store([small]))[1]
         await self._writer.enter(ref, holders)
-        return ref, holders
+        return ref
 
     async def _replicate(self, ref: BlobRef) -> tuple[str, ...]:
         voters = list(self._directory.voters())

@@ -101,6 +101,8 @@ class AttemptEnded(Message):
     The executor repeats this on every connection until the leader answers that the end is ``recorded``.
 
     Attributes:
+        blob_holders: the nodes that have the result. Empty if the log lists them already, as it does for a result that
+            the executor has stored. Executors of version 0.2.0 name them only here.
         started_at_ms, ended_at_ms: on the executor's monotonic clock; 0 if the attempt was not started.
         exit_status: as in ``Attempt``.
     """

@@ -200,17 +200,16 @@ class FakeStore:
         self.refusals: list[RaftdError] = []
         self.puts = 0
 
-    async def put(self, data: bytes, task_id: int = 0) -> tuple[BlobRef, tuple[str, ...]]:
+    async def put(self, data: bytes, task_id: int = 0) -> BlobRef:
         self.puts += 1
         if self.refusals:
             raise self.refusals.pop(0)
         digest = hashlib.sha256(data).hexdigest()
         self.kept[digest] = data
-        return BlobRef(digest, len(data)), ("n1", "n2")
+        return BlobRef(digest, len(data))
 
     async def put_file(self, path: Path, task_id: int) -> BlobRef:
-        ref, _ = await self.put(await asyncio.to_thread(path.read_bytes), task_id)
-        return ref
+        return await self.put(await asyncio.to_thread(path.read_bytes), task_id)
 
     async def fetch(self, digest: str) -> Path:
         if self.refusals:

@@ -293,7 +293,7 @@ class SlotWorld:
         """End a wait of an attempt."""
         self.do(self.core.end_waiting(token(counter)))
 
-    def stored(self, counter: int, stored: tuple[BlobRef, tuple[str, ...]] | str) -> None:
+    def stored(self, counter: int, stored: BlobRef | str) -> None:
         """End the storing of a result."""
         self.storing.remove(counter)
         self.do(self.core.on_stored(token(counter), stored, self.now_ms))

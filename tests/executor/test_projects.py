@@ -32,7 +32,7 @@ async def sent(rig: Rig, directory: Path, task: Assignment) -> Assignment:
     archive = directory.with_suffix(".tar")
     archive.unlink(missing_ok=True)
     pack(files_below(directory), archive)
-    digest = (await rig.store.put(archive.read_bytes()))[0].digest
+    digest = (await rig.store.put(archive.read_bytes())).digest
     return replace(task, files={PROJECT: digest})
 
 

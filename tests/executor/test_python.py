@@ -60,7 +60,7 @@ async def test_a_function_gets_its_arguments_and_returns_its_value(tmp_path: Pat
 
 async def test_large_call_is_passed_as_a_blob(tmp_path: Path) -> None:
     async with rig(tmp_path) as one:
-        ref, _ = await one.store.put(cloudpickle.dumps((len, ("x" * 1_000_000,), {})))
+        ref = await one.store.put(cloudpickle.dumps((len, ("x" * 1_000_000,), {})))
         end = await one.run(replace(assignment(1, "python", VERSION), files={STDIN: ref.digest}))
         assert isinstance(end.result, bytes)
         assert cloudpickle.loads(end.result) == 1_000_000
@@ -68,7 +68,7 @@ async def test_large_call_is_passed_as_a_blob(tmp_path: Path) -> None:
 
 async def test_call_without_its_input_is_not_started(tmp_path: Path) -> None:
     async with rig(tmp_path, fetch_timeout_ms=2_000) as one:
-        ref, _ = await one.store.put(cloudpickle.dumps((len, ("xyz",), {})))
+        ref = await one.store.put(cloudpickle.dumps((len, ("xyz",), {})))
         one.store.refusals = [PeerUnreachable("n2 is down"), NoLeader("nobody leads")]
         end = await one.run(replace(assignment(1, "python", VERSION), files={STDIN: ref.digest}))
         assert end.outcome is AttemptOutcome.SUCCEEDED, "the fetch is retried"

@@ -403,8 +403,8 @@ def test_the_slot_runs_the_next_attempt_while_a_result_is_stored() -> None:
     world.read()
     world.run()
     assert world.outcomes() == {2: SUCCEEDED}
-    world.stored(1, (BLOB, ("n1", "n2")))
-    assert (world.ended[1].result, world.ended[1].blob_holders) == (BLOB, ("n1", "n2"))
+    world.stored(1, BLOB)
+    assert world.ended[1].result == BLOB
 
 
 def test_an_attempt_fails_if_its_result_cannot_be_stored() -> None:

@@ -191,7 +191,7 @@ class RandomSlots(SlotWorld):
                 self._add_reason(counter, AttemptOutcome.FAILED)
                 self.stored(counter, "the disk is damaged")
             else:
-                self.stored(counter, (BLOB, ("n1",)))
+                self.stored(counter, BLOB)
 
     # --- the record -------------------------------------------------------------------------------------------------
 

@@ -350,7 +350,6 @@ async def test_storing_a_large_result_is_retried(tmp_path: Path) -> None:
         assert end.outcome is AttemptOutcome.SUCCEEDED
         assert isinstance(end.result, BlobRef)
         assert rig.store.kept[end.result.digest] == b"x" * 100_000
-        assert end.blob_holders == ("n1", "n2")
         assert rig.store.puts == 3
         assert not list((tmp_path / "work").rglob("*.result"))
 
@@ -384,7 +383,7 @@ async def test_result_over_the_limit_fails_the_attempt(tmp_path: Path) -> None:
 
 async def test_task_can_fetch_blobs_and_report_progress(tmp_path: Path) -> None:
     async with Rig(tmp_path, kinds=("test-blob",), task_env=with_test_kinds()) as rig:
-        ref, _ = await rig.store.put(b"seven")
+        ref = await rig.store.put(b"seven")
         end = await rig.run(assignment(1, "test-blob", ref.digest))
         assert end.result == b"seven"
         end = await rig.run(assignment(2, "test-blob", "0" * 64))
@@ -433,7 +432,6 @@ async def test_failure_can_have_a_result(tmp_path: Path) -> None:
         assert (end.outcome, end.reason) == (AttemptOutcome.FAILED, "as asked")
         assert isinstance(end.result, BlobRef)
         assert rig.store.kept[end.result.digest] == b"e" * 100_000
-        assert end.blob_holders == ("n1", "n2")
         for counter, amount in ((3, "0"), (4, "200001")):
             end = await rig.run(assignment(counter, "test-fails", amount))
             assert (end.outcome, end.reason, end.result) == (AttemptOutcome.FAILED, "as asked", None)

@@ -41,9 +41,9 @@ async def sent(
 ) -> Assignment:
     """Return a task that gets the submitter's directory, variables and modules (its surroundings) as blobs."""
     if modules:
-        found.modules = (await rig.store.put(encode_modules(modules)))[0].digest
+        found.modules = (await rig.store.put(encode_modules(modules))).digest
     key, blob = encrypt(found)
-    digest = (await rig.store.put(blob))[0].digest
+    digest = (await rig.store.put(blob)).digest
     return replace(task, files={SURROUNDINGS: digest}, env={SURROUNDINGS_VARIABLE: key})
 
 

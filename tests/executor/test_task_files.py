@@ -21,7 +21,7 @@ def sh(counter: int, script: str, files: dict[str, str], *outputs: str, **more: 
 
 async def test_a_program_reads_and_returns_files(tmp_path: Path) -> None:
     async with Rig(tmp_path) as rig:
-        digests = {name: (await rig.store.put(name.encode()))[0].digest for name in ("input", "stdin")}
+        digests = {name: (await rig.store.put(name.encode())).digest for name in ("input", "stdin")}
         files = {"a dir/data.csv": digests["input"], "-": digests["stdin"], f"blob:{'0' * 64}": "0" * 64}
 
         script = "cat 'a dir/data.csv' - > all.txt; mkdir plots; echo 1 > plots/1; ls; touch private"
@@ -56,7 +56,7 @@ async def test_a_task_with_files_does_not_run_in_the_directory_of_its_submitter(
     )
     env = {SURROUNDINGS_VARIABLE: str(path)}
     async with Rig(tmp_path, kinds=("shell", "python")) as rig:
-        digest = (await rig.store.put(b"input"))[0].digest
+        digest = (await rig.store.put(b"input")).digest
         end = await rig.run(sh(1, "cat data; echo changed > data", {"data": digest}, env=env))
         assert (end.result, end.output_files) == (b"input", ())
         assert (await rig.run(sh(2, "cat data", {}, env=env))).result == b"unchanged"

@@ -101,13 +101,13 @@ class NodeBlobs:
 
     # Methods for the slots.
 
-    async def put(self, data: bytes, task_id: int) -> tuple[BlobRef, tuple[str, ...]]:
+    async def put(self, data: bytes, task_id: int) -> BlobRef:
         if self._host.state.format < 5:
             raise InvalidRequest("older formats do not keep the blobs of attempts")
         return await self._results.put(data, task_id)
 
     async def put_file(self, path: Path, task_id: int) -> BlobRef:
-        return (await self.put(content_of(bytes(path)), task_id))[0]
+        return await self.put(content_of(bytes(path)), task_id)
 
     async def fetch(self, digest: str) -> Path:
         return await self._results.fetch(digest)

@@ -18,10 +18,10 @@ from raftd.executor.frames import Frame, RunRequest
 from raftd.executor.logs import LogStore
 from raftd.executor.memory import OomMonitor
 from raftd.executor.slot_actions import Action
-from raftd.executor.slot_link import Results, SlotLink, Stored
+from raftd.executor.slot_link import Results, SlotLink
 from raftd.executor.slots import SlotPool
 from raftd.scheduler.attach import Assignment, AttemptEnded
-from raftd.scheduler.model import AttemptOutcome, FencingToken
+from raftd.scheduler.model import AttemptOutcome, BlobRef, FencingToken
 from tests.executor.slot_world import check_agreement
 from tests.sim.blobs import NodeBlobs, content_of
 from tests.sim.executor import SlotProcess, Supervisor
@@ -103,7 +103,7 @@ class SimulatedResults(Results):
         super().__init__(blobs, blobs, 0)
         self._random = random
 
-    async def store(self, path: bytes, task_id: int) -> Stored | str:
+    async def store(self, path: bytes, task_id: int) -> BlobRef | str:
         await sleep(3 * self._random.random() ** 4)
         if self._random.random() < 0.1:
             return "the disk is damaged"
