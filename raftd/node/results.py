@@ -69,7 +69,7 @@ class Directory:
         Raises:
             RaftdError: no leader answered, or this node did not catch up in time.
         """
-        await self._node.read_barrier(timeout=ASK_TIMEOUT_S)
+        await self.refresh()
         return self.record(digest)
 
     def unused(self, records: Sequence[BlobRecord]) -> list[str]:

@@ -44,7 +44,7 @@ from raftd.errors import (
 from raftd.join_file import WORKER
 from raftd.raft.types import NO_NODE, NodeId
 from raftd.scheduler.model import FencingToken
-from raftd.services.status import DEFAULT_DEADLINE_S, Context, OwnCall, abort_with
+from raftd.services.status import Context, abort_with, own_call
 from raftd.transport.base import USER_KEY, CallerIdentity, LocalNode, caller_identity, hex_id
 from raftd.transport.caller import PEER_REFUSED_KEY
 from raftd.transport.faults import FaultTable
@@ -271,9 +271,9 @@ class CurrentAttempts:
             # This node has already applied the start of the attempt, but the attempt is not current. So it has ended.
             return False
         # This node may not have applied the start of the attempt yet. Wait until its state is up to date.
-        call: Any = OwnCall(DEFAULT_DEADLINE_S)
         return await self._forwarder.read_here(
-            call, lambda timeout_s: self._node.read(lambda: self._is_current(attempt), timeout=timeout_s)
+            own_call(),
+            lambda timeout_s: self._node.read(lambda: self._is_current(attempt), timeout=timeout_s),
         )
 
     def _is_current(self, attempt: AttemptId) -> bool:

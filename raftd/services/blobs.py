@@ -10,7 +10,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import AsyncGenerator, AsyncIterator, Callable, Sequence
 from contextlib import aclosing
-from typing import Protocol, cast
+from typing import Protocol
 
 from raftd.blobs.cleanup import verify
 from raftd.blobs.local import BlobDirectory, Fetcher, LocalBlobs, join_frames
@@ -39,7 +39,7 @@ from raftd.scheduler.model import BlobRef
 from raftd.scheduler.replies import Affected, Named, Recorded, Refused, Reply
 from raftd.scheduler.state import State
 from raftd.services.forwarding import Forwarder, was_forwarded
-from raftd.services.status import DEFAULT_DEADLINE_S, Context, OwnCall, remaining_s, served
+from raftd.services.status import DEFAULT_DEADLINE_S, Context, own_call, remaining_s, served
 from raftd.transport.base import ACCEPTED_KEY, LocalNode, caller_identity
 from raftd.transport.caller import Purpose
 
@@ -133,7 +133,7 @@ class BlobsService(BlobsServicer):
         # The holders keep a new blob only for a while (``raftd.blobs.cleanup``), so do not wait for a leader as long as
         # the client would.
         request = pb.RecordBlobRequest(blob=_encode_ref(ref), holders=holders)
-        record = await self._record(request, cast("Context", OwnCall(DEFAULT_DEADLINE_S)))
+        record = await self._record(request, own_call())
         return pb.PutResponse(blob=_encode_ref(ref), holders=record.holders)
 
     async def _receive(
@@ -208,7 +208,7 @@ class BlobsService(BlobsServicer):
     async def enter(self, ref: BlobRef, holders: Sequence[str], task_id: int = 0) -> None:
         """See ``raftd.node.results.DirectoryWriter``."""
         request = pb.RecordBlobRequest(blob=_encode_ref(ref), holders=holders, task_id=task_id)
-        await self._record(request, cast("Context", OwnCall(DEFAULT_DEADLINE_S)))
+        await self._record(request, own_call())
 
     # --- read ---------------------------------------------------------------------------------------------------
 
@@ -382,7 +382,7 @@ class BlobsService(BlobsServicer):
         Raises:
             RaftdError: there is no leader, or no quorum.
         """
-        await self._remove(pb.RemoveBlobsRequest(), cast("Context", OwnCall(DEFAULT_DEADLINE_S)))
+        await self._remove(pb.RemoveBlobsRequest(), own_call())
         await self._node.read_barrier(timeout=DEFAULT_DEADLINE_S)
 
     async def _propose(self, command: Command, context: Context) -> Reply:

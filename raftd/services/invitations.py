@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import hashlib
 from collections.abc import Callable
-from typing import Any, TypeAlias
+from typing import TypeAlias
 
 from raftd.config import check_name
 from raftd.config import hex_id as parse_hex_id
@@ -18,7 +18,7 @@ from raftd.scheduler.state import State
 from raftd.services.admin import Consensus, execute
 from raftd.services.auth import InvitationTokens, Stores, attempt_key
 from raftd.services.forwarding import Forwarder
-from raftd.services.status import DEFAULT_DEADLINE_S, Context, OwnCall
+from raftd.services.status import Context, own_call
 from raftd.transport.base import LocalNode, hex_id
 
 Issue: TypeAlias = Callable[[bytes, int], bytes]
@@ -137,9 +137,8 @@ class Invitations:
             return True
         # This node may not have applied the invitation yet. Wait until its state is up to date. Strangers cannot cause
         # this, because only nodes can make such a token.
-        call: Any = OwnCall(DEFAULT_DEADLINE_S)
         return await self._forwarder.read_here(
-            call, lambda timeout_s: self._node.read(is_known, timeout=timeout_s)
+            own_call(), lambda timeout_s: self._node.read(is_known, timeout=timeout_s)
         )
 
 

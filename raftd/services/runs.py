@@ -11,7 +11,7 @@ from collections import deque
 from collections.abc import Callable, Coroutine, Iterable, Mapping, Sequence
 from functools import partial
 from itertools import islice
-from typing import Any, TypeAlias, cast
+from typing import Any, TypeAlias
 
 from raftd.blobs.packs import SMALL_BYTES
 from raftd.codec.api import encode_end, encode_refusal
@@ -26,10 +26,9 @@ from raftd.scheduler.model import Task
 from raftd.scheduler.state import State
 from raftd.services.forwarding import Forwarder
 from raftd.services.status import (
-    DEFAULT_DEADLINE_S,
     Context,
-    OwnCall,
     check_fields,
+    own_call,
     refuse,
     version_of_caller,
 )
@@ -468,7 +467,7 @@ class Runs:
         submissions = [submission for _, request in requests for submission in request.submit.submissions]
         together = pb.SubmitRequest(submissions=submissions)
         try:
-            return (await self._submissions.submit(together, _own_call(), len(requests))).replies
+            return (await self._submissions.submit(together, own_call(), len(requests))).replies
         except (RaftdError, CallFailed) as failure:
             error = failure.error() if isinstance(failure, CallFailed) else failure
             if isinstance(error, InvalidRequest) and len(requests) > 1:
@@ -498,7 +497,7 @@ class Runs:
                     stream.found(task)
 
         await self._forwarder.read_here(
-            _own_call(), lambda timeout_s: self._node.read(look_up, timeout=timeout_s)
+            own_call(), lambda timeout_s: self._node.read(look_up, timeout=timeout_s)
         )
 
 
@@ -522,7 +521,3 @@ def _check(request: pb.RunRequest) -> None:
                 "the Run stream waits only for single tasks, not for arrays",
                 try_="to submit arrays without waiting for them, set RunRequest.number",
             )
-
-
-def _own_call() -> Context:
-    return cast("Context", OwnCall(DEFAULT_DEADLINE_S))

@@ -14,7 +14,7 @@ import inspect
 import logging
 import time
 from collections.abc import AsyncIterator, Callable
-from typing import Any, Never, TypeAlias, TypeVar
+from typing import Any, Never, TypeAlias, TypeVar, cast
 
 import grpc
 from google.protobuf.message import Message
@@ -198,6 +198,11 @@ class OwnCall:
 
     def set_trailing_metadata(self, metadata: Metadata) -> None:
         """Do nothing: this call has no client that could use the leader's address."""
+
+
+def own_call() -> Context:
+    """Return an ``OwnCall`` with the default deadline, for code that expects a gRPC context."""
+    return cast("Context", OwnCall(DEFAULT_DEADLINE_S))
 
 
 def remaining_s(context: Context, default_s: float = DEFAULT_DEADLINE_S) -> float:
