@@ -152,7 +152,9 @@ def name_process(name: str) -> None:
 
 
 def name_of(pid: int) -> str:
-    """Return the short name of a process, as top shows it (Linux); an empty string if the process is gone."""
+    """Return the short name of a process, as top shows it; an empty string if the process is gone."""
+    if not LINUX:
+        return "a process"
     try:
         with open(f"/proc/{pid}/comm", errors="replace") as file:
             return file.read().strip()
