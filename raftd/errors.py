@@ -66,7 +66,7 @@ REPLACE_STORE = (
 )
 
 HANDLER_FAILED = "internal error; the log of this node has the details"
-"""What a node answers after an unexpected exception. By this text, clients tell it from a failure of gRPC itself."""
+"""What a node answers after an unexpected exception. Clients use this text to distinguish it from errors of gRPC."""
 
 
 class ExitCode(IntEnum):

@@ -149,7 +149,7 @@ def _main_source() -> bytes:
     """Return the content of the main file; empty if there is none that ``multiprocessing`` would import."""
     main = sys.modules["__main__"]
     file = getattr(main, "__file__", "")
-    # Such a file usually does its work without looking at `__name__`.
+    # A __main__.py usually does its work without looking at `__name__`, so importing it would run the program again.
     if os.path.isfile(file) and os.path.basename(file) != "__main__.py":
         return Path(file).read_bytes()
     log.warning(_NO_MAIN_FILE)

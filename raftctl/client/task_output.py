@@ -28,7 +28,7 @@ CONSUME_TRIES = 120
 """How often to connect again, with pauses of 0.5 s, before a program loses a complete output."""
 
 REPORTED_FAILURES = 2
-"""The caller learns of this many failures in a row. After a single one, another node usually answers."""
+"""Tell the caller after this many failures in a row. After a single one, another node usually answers."""
 
 
 def stdout_in_record(task: Task) -> bytes | None:

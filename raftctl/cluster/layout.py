@@ -346,8 +346,8 @@ class ClusterDirectory:
         """Return the state of a node's last process.
 
         Other machines and containers may have the same files, but cannot see the process. So a node is gone only if the
-        lock of its data directory is free. But some network file systems do not show the locks of other machines. So a
-        process that another machine has started counts as running until its ``pid.json`` is deleted.
+        lock of its data directory is free. If another machine has started the process, its ``pid.json`` must be gone,
+        too, because some network file systems do not show the locks of other machines.
         """
         process = self.process(name)
         if process is not None:

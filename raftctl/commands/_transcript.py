@@ -141,9 +141,9 @@ class Transcript:
             return None
         new, differs = stream.take(chunk.data)
         if differs:
-            self._problem = "it has started again, and has written something else than before"
+            self._problem = "it has started again, and its output is not the same as before"
             self._say(
-                f"{self._task_id} writes something else than before, so stdout ends here; waiting for its end"
+                f"{self._task_id} now writes different output, so stdout ends here; waiting for its end"
             )
         elif not stream.is_behind:
             self.close()  # the rest is new, and cannot differ

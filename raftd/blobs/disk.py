@@ -438,7 +438,7 @@ class DiskBlobs:
         return BlobStat(BlobRef(digest, held.size_bytes), held.pinned) if held else None
 
     def idle(self, for_ms: int) -> Iterable[tuple[str, int]]:
-        """Return the blobs that were not stored or read for this long, and when they were. Does not block."""
+        """Return the blobs that were not used for this long, each with the time of its last use. Does not block."""
         until_ms = self._clock_ms() - for_ms
         return [(digest, one.used_ms) for digest, one in self._held.copy().items() if one.used_ms <= until_ms]
 

@@ -132,7 +132,7 @@ class Children:
         return kernel.children(os.getpid(), table) - self.kept
 
     def has_others(self) -> bool:
-        """Return whether there is a child that ``kill_others`` can kill. It counts until ``has_ended`` reaps it."""
+        """Return whether there is a child that ``kill_others`` can kill. Zombies count until they are reaped."""
         return bool(kernel.children_of_this_process() - self.kept - self._refused)
 
     def kill_others(self) -> dict[int, str]:

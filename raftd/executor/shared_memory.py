@@ -66,7 +66,7 @@ class Notes:
 
 
 def _tell_tracker(tracker: Any, command: str, name: str, kind: str) -> None:
-    """Keep shared memory from the resource tracker of ``multiprocessing``.
+    """Hide shared memory from the resource tracker of ``multiprocessing``.
 
     When the interpreter dies, the tracker would also remove memory of the submitter that a function has only opened.
     """

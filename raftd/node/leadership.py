@@ -103,7 +103,7 @@ class Leadership:
         self._given_up: set[tuple[str, int]] = set()
         self._incarnations: dict[str, int] = {}
         self._unreachable_ms: dict[str, int] = {}
-        """When this node, also as a follower, has applied that another one is unreachable, by name."""
+        """For each unreachable node, the time at which this node learned that from the log. Followers note it, too."""
         self.next_plan_ms = 0
         self.wake_ms = 0
         self._full_plan_ms = 0
@@ -341,7 +341,7 @@ class Leadership:
 
     @contextmanager
     def placing_nothing(self) -> Iterator[None]:
-        """During the ``with`` block, give no task to a node."""
+        """Assign no task to any node during the ``with`` block."""
         self._pause_count += 1
         try:
             yield

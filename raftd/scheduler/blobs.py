@@ -50,6 +50,7 @@ def record_blob(ctx: ApplyContext, command: RecordBlob) -> Reply:
         state.add_stored(task, ref.digest)
     if known is None and (command.is_copy or not command.holders):
         return Recorded(ref.digest, ()) if command.is_copy or command.task_id else _unknown(ref.digest)
+    # A copy must not change `BlobRecord.is_payload`. `record_holders` keeps the old value if it gets True.
     return Recorded(ref.digest, record_holders(state, ref, command.holders, is_payload=command.is_copy))
 
 

@@ -2,7 +2,7 @@
 
 Usually the main file of the program is not executed again. Instead, functions and classes of the main program become
 attributes of ``__main__`` when they arrive with a call. Everything else that the program has defined is unpickled when
-somebody asks for it (``MainProgram.definitions``), because that can import modules which most calls do not need.
+it is first used (``MainProgram.definitions``), because that can import modules which most calls do not need.
 
 Each call contains the global variables that its function uses, and a stamp of each value. A variable is assigned only
 if its stamp differs from the last one. So what a function or initializer has done to it stays, until the program

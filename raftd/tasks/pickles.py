@@ -105,7 +105,7 @@ _NAMED = FunctionType, type, _lru_cache_wrapper
 
 
 def _has_name(value: Any, names: Mapping[str, object]) -> bool:
-    """Return whether this is a function or class of the main program that its name finds among `names`."""
+    """Return whether this is a function or class of the main program, and `names` has it under its own name."""
     if not issubclass(type(value), _NAMED) or value.__module__ not in MAIN_NAMES:
         return False
     name, *inner = value.__qualname__.split(".")

@@ -94,7 +94,7 @@ def test_no_file_is_left_if_it_is_not_needed_or_the_disk_is_full(
 ) -> None:
     assert print_attempts([[b"ab"], [b"x", b"y"], [b"a", b"bc"]]) == (b"ab|c", "")
     monkeypatch.setattr(_transcript, "FREE_BYTES", 1 << 62)
-    assert print_attempts([[b"a"], [b"b"]])[1].endswith("something else than before")
+    assert print_attempts([[b"a"], [b"b"]])[1].endswith("not the same as before")
     assert not list(tmp_path.iterdir())
 
 
