@@ -40,6 +40,10 @@ if TYPE_CHECKING:
 Req = TypeVar("Req")
 Res = TypeVar("Res")
 
+# Otherwise gRPC restarts its threads in each fork of the program, such as a manager or a pool of multiprocessing, and
+# the fork often crashes. Tasks get `os.environ`, which `putenv` does not change.
+os.putenv("GRPC_ENABLE_FORK_SUPPORT", os.environ.get("GRPC_ENABLE_FORK_SUPPORT", "0"))
+
 # `RoundTimes` starts with the limits that are called FIRST_*, and doubles them until they reach LONGEST_*.
 FIRST_PROBE_S = 0.25
 FIRST_TRY_S = 2.0

@@ -404,12 +404,10 @@ def test_a_client_cannot_be_used_after_fork(cluster: FakeCluster, slots: FakeSlo
     able to exit.
     """
     slots.hold()
-    # gRPC's own fork handler sometimes aborts the child, if another thread was in a call.
-    alone = {"PYTHONPATH": str(ROOT), "GRPC_ENABLE_FORK_SUPPORT": "0"}
     packed = pickle.dumps(cluster.endpoints).hex()
     ended = subprocess.run(
         [sys.executable, "-W", "ignore", "-c", FORKING_PROGRAM, packed],
-        env={**os.environ, **alone},
+        env={**os.environ, "PYTHONPATH": str(ROOT)},
         capture_output=True,
         text=True,
         timeout=60,
