@@ -27,6 +27,7 @@ class Children:
 
     Attributes:
         kept: the children that ``kill_others`` spares, with everything below them: the interpreters.
+        idle: the interpreters that ``wait`` kills when their program ends, each with a descriptor that shows this.
         was_terminated: whether this process has received SIGTERM since the caller last set this to False. The
             supervisor sends it to stop the attempt, and systemd to stop the node.
         cpu_ms: the CPU time of all children that have ended, except those in ``kept``.
@@ -34,6 +35,7 @@ class Children:
 
     def __init__(self, supervisor: int) -> None:
         self.kept: set[int] = set()
+        self.idle: dict[int, int] = {}
         self.was_terminated = False
         self.cpu_ms = 0
         self._supervisor = supervisor
@@ -82,7 +84,7 @@ class Children:
             The descriptors that are readable, or closed at the other end.
         """
         poll = select.poll()
-        for fd in (self._wake, *fds):
+        for fd in (self._wake, *fds, *self.idle.values()):
             poll.register(fd, select.POLLIN)
         if not kernel.LINUX:
             timeout_ms = _PARENT_CHECK_MS if timeout_ms is None else min(timeout_ms, _PARENT_CHECK_MS)
@@ -90,6 +92,12 @@ class Children:
         if self._wake in readable:
             readable.remove(self._wake)
             os.read(self._wake, 4096)
+        for pid, fd in list(self.idle.items()):
+            if fd in readable:
+                readable.remove(fd)
+                # `kill_others` would also find them, but a program may be running.
+                kernel.send_signal(kernel.descendants((pid,), kernel.process_table()), signal.SIGKILL)
+                self.kill(pid)
         if not kernel.LINUX:
             self._exit_if_orphaned()
         return readable
@@ -122,6 +130,7 @@ class Children:
 
     def kill(self, pid: int) -> None:
         """Kill one child with its process group, and wait for the end of the child."""
+        self.idle.pop(pid, None)
         self.kept.discard(pid)
         if self._statuses.pop(pid, None) is None and _is_child(pid):
             kernel.send_signal((-pid, pid), signal.SIGKILL)

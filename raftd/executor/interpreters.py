@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import importlib
 import os
-import select
 import socket
 import subprocess
 import sys
@@ -126,8 +125,11 @@ class Interpreters:
         self._count = 0
 
     def find(self, request: RunRequest) -> InterpreterProcess | None:
-        """Return the interpreter for this attempt, if there is one."""
-        return self._kept.get(owner_of(request))
+        """Return the interpreter for this attempt, if there is one. It is not idle any more."""
+        process = self._kept.get(owner_of(request))
+        if process is not None:
+            self._children.idle.pop(process.pid, None)
+        return process
 
     def start(self, launch: Launch, threads: int) -> InterpreterProcess:
         """Start the interpreter for an attempt.
@@ -181,9 +183,11 @@ class Interpreters:
         process.idle_since_ms = kernel.boottime_ms()
         if process.owner.token:
             self.remove(process)
+        elif process.program_fd >= 0:
+            self._children.idle[process.pid] = process.program_fd
 
     def end_old(self) -> None:
-        """End interpreters that have ended by themselves, that were idle for too long, or whose program has ended.
+        """Remove interpreters that have ended, or that were idle for too long.
 
         No interpreter may have the queue.
         """
@@ -193,12 +197,8 @@ class Interpreters:
         kept_count = 1 if is_scarce else KEPT_COUNT
         for position, process in enumerate(by_age):
             is_old = now_ms - process.idle_since_ms >= KEPT_MS or position >= kept_count
-            if is_old or self._children.has_ended(process.pid) or _is_readable(process.program_fd):
+            if is_old or self._children.has_ended(process.pid):
                 self.remove(process)
-
-    def program_fds(self) -> list[int]:
-        """Return descriptors that become readable when ``end_old`` has something to do."""
-        return [process.program_fd for process in self._kept.values() if process.program_fd >= 0]
 
     def timeout_ms(self) -> int | None:
         """Return after which time ``end_old`` must be called, or None if there is no interpreter."""
@@ -352,11 +352,3 @@ def _open_program(request: RunRequest) -> int:
         return os.open(os.devnull, os.O_RDONLY)  # it has ended, and this is always readable
     except OSError:  # a sandbox does not allow pidfd_open, or there are too many open files
         return -1
-
-
-def _is_readable(fd: int) -> bool:
-    if fd < 0:
-        return False
-    poll = select.poll()
-    poll.register(fd, select.POLLIN)
-    return bool(poll.poll(0))

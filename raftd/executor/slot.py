@@ -107,8 +107,7 @@ class Slot:
     def _next_request(self) -> RunRequest:
         while True:
             self._interpreters.end_old()
-            fds = [self._queue.fileno(), *self._interpreters.program_fds()]
-            if self._queue.fileno() in self._children.wait(fds, self._interpreters.timeout_ms()):
+            if self._children.wait([self._queue.fileno()], self._interpreters.timeout_ms()):
                 try:
                     request = take_request(self._queue, self._channel, wait=False)
                 except BlockingIOError:
