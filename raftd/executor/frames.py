@@ -49,6 +49,7 @@ class RunRequest(Frame, tag=1):
         reported_bytes: larger results are passed in a file.
         leftover_wait_ms: see ``config.ExecutorConfig``.
         is_last: as in ``raftd.scheduler.attach.Assignment``.
+        limits_output: whether raftd lets the attempt fail if it prints too much. It may notice that after the end.
     """
 
     task_id: int
@@ -72,6 +73,7 @@ class RunRequest(Frame, tag=1):
     reported_bytes: int = 256 * 1024
     leftover_wait_ms: int = 0
     is_last: bool = False
+    limits_output: bool = False
 
     def environment(self, submitted: Mapping[bytes, bytes]) -> dict[str, str]:
         """Return the environment variables that the attempt gets in addition to those that its submitter has sent.

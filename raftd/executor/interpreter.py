@@ -61,7 +61,7 @@ from raftd.executor.frames import (
 )
 from raftd.executor.launch import Launch, set_limits
 from raftd.executor.limits import Limits, ProcessLimits
-from raftd.executor.programs import open_payload
+from raftd.executor.programs import open_payload, search_path
 from raftd.executor.shared_memory import Notes
 from raftd.executor.supervisor import LOCK_FD, QUEUE_FD, SOCKET_FD
 from raftd.scheduler.files import PROJECT
@@ -266,9 +266,7 @@ class Interpreter:
         # A stop or an exceeded limit may have interrupted the task anywhere, so its modules may be in a broken state.
         # And if the task runs again, no thread or child of this attempt may run at the same time.
         is_final = report.outcome == "succeeded" or (report.outcome == "failed" and request.is_last)
-        can_continue = (
-            is_clean and is_final and not (kind.isolated or over or _has_left_too_much(request.limits))
-        )
+        can_continue = is_clean and is_final and not (kind.isolated or over or _has_left_too_much(request))
         report.ended_at_ms = kernel.boottime_ms()
         return report, can_continue
 
@@ -293,6 +291,9 @@ class Interpreter:
         directory = None if is_private else launch.directory()
         # Stay there after the attempt: a thread that it has started may still open files with relative paths.
         os.chdir(directory or (self._link.make_workdir() if kind.workdir or is_private else self._own_dir))
+        if self._project_dir is not None:  # those of the submitter name another virtual environment
+            launch.env[b"VIRTUAL_ENV"] = os.fsencode(sys.prefix)
+            launch.env[b"PATH"] = os.fsencode(f"{sys.prefix}/bin{os.pathsep}{search_path(launch.env)}")
         self._environment.set(launch.env_in(os.getcwd()))
         if launch.found is not None:
             surroundings = importlib.import_module("raftd.tasks.surroundings")
@@ -360,17 +361,19 @@ class Interpreter:
             self._limits = None
 
 
-def _has_left_too_much(limits: Limits) -> bool:
+def _has_left_too_much(request: RunRequest) -> bool:
     """Return whether the threads and children that tasks have left must not stay.
 
-    If the node sets limits, none may stay, because nothing limits them between two attempts.
+    If the node sets limits, none may stay, because nothing limits them between two attempts. The same applies if
+    raftd may still let the attempt fail, and the task would run again.
     """
-    if limits and _thread._count():
+    is_strict = request.limits or (request.limits_output and not request.is_last)
+    if is_strict and _thread._count():
         # The thread of a gRPC client ends when the client is deleted, and after joblib.Parallel that is the garbage
         # collector's work. This takes much less time than starting another process.
         gc.collect()
     children = kernel.children_of_this_process()
-    return bool(children or _thread._count()) if limits else len(children) > MAX_CHILDREN
+    return bool(children or _thread._count()) if is_strict else len(children) > MAX_CHILDREN
 
 
 def serve(slot: int, interpreter: Interpreter) -> NoReturn:

@@ -458,6 +458,7 @@ class SlotPool:
             slots=attempt.slot_count,
             leftover_wait_ms=config.leftover_wait_ms,
             is_last=assignment.is_last,
+            limits_output=config.output_over_bytes > 0,
         )
 
     def _send(self, action: Send) -> list[Action] | None:

@@ -35,10 +35,11 @@ def alive(pids: set[int]) -> set[int]:
     return pids & process_table().keys()
 
 
+@pytest.mark.parametrize("meanwhile", ["nothing", "function", "program"])
 async def test_threads_and_children_stay_until_their_program_ends(
-    tmp_path: Path, program: subprocess.Popen[bytes]
+    tmp_path: Path, program: subprocess.Popen[bytes], meanwhile: str
 ) -> None:
-    async with rig(tmp_path) as one:
+    async with Rig(tmp_path, kinds=("python", "shell"), task_env=dict(os.environ)) as one:
         name, found = f"name.{program.pid}", Surroundings(env=dict(os.environb))
         pids = await result(one, sent(tmp_path, found, call(1, leaves)), name)
         failed = await one.run(replace(call(2, int, "no number"), program=name))
@@ -46,8 +47,15 @@ async def test_threads_and_children_stay_until_their_program_ends(
         await result(one, call(3, os.getpid), "another")
         assert await result(one, call(4, threading.active_count), name) == 2
         assert alive(pids) == pids
+        if meanwhile != "nothing":
+            is_function = meanwhile == "function"
+            one.leader.start(
+                call(5, time.sleep, 1000) if is_function else assignment(5, "shell", "sleep", "1000")
+            )
+            await running_on_slot(one, 5)
         program.kill()
         await eventually(lambda: not alive(pids), WAIT_S, "the interpreter and the daemon to end")
+        assert bool(one.executor._pool.tokens()) == (meanwhile != "nothing")
 
 
 @pytest.mark.parametrize("how", ["stopped", "retried"])
@@ -70,6 +78,12 @@ async def test_nothing_is_left_when_a_call_is_reported_that_may_run_again(tmp_pa
             one.leader.start(replace(call(2, int, "no number"), is_last=False))
         await one.leader.end_of(token(2))
         assert left == [set()]
+
+
+async def test_nothing_stays_if_a_call_may_run_again_because_of_its_output(tmp_path: Path) -> None:
+    async with rig(tmp_path, output_over_bytes=10) as one:
+        assert alive(await result(one, call(1, leaves)))
+        assert not alive(await result(one, replace(call(2, leaves), is_last=False)))
 
 
 async def test_threads_and_children_do_not_stay_on_a_node_with_limits(tmp_path: Path) -> None:

@@ -51,6 +51,8 @@ async def test_programs_and_functions_run_in_a_project_whose_packages_are_instal
     def answer() -> Any:
         import answer  # type: ignore[import-not-found]  # a module of the project
 
+        assert os.environ["VIRTUAL_ENV"] == sys.prefix
+        assert os.environ["PATH"].startswith(f"{sys.prefix}/bin:")
         return answer.VALUE, os.listdir()
 
     variables = {"PATH": f"{uv.parent}:{os.environ['PATH']}"}
