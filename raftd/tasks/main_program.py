@@ -124,6 +124,8 @@ def set_up() -> None:
         raise BrokenProcessPool(f"{SETUP_FAILED}: {type(error).__name__}: {error}") from error
     if SETUP.env:
         os.environ.update(SETUP.env)
+    for name in SETUP.unset:
+        os.environ.pop(name, None)
     if SETUP.cwd:
         os.chdir(SETUP.cwd)
 
@@ -142,6 +144,7 @@ def _run_setup(setup: Setup) -> None:
         SETUP.error = error
     else:
         SETUP.env = dict(os.environ.items() - env.items())
+        SETUP.unset = tuple(env.keys() - os.environ.keys())
         SETUP.cwd = "" if os.getcwd() == cwd else os.getcwd()
     finally:
         SETUP.is_running = False

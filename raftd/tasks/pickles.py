@@ -17,7 +17,7 @@ from collections import ChainMap
 from collections.abc import Mapping
 from collections.abc import Set as AbstractSet
 from functools import _lru_cache_wrapper, cached_property
-from types import CodeType, FunctionType, SimpleNamespace
+from types import CodeType, FunctionType, ModuleType, SimpleNamespace
 from typing import Any, ClassVar
 from weakref import WeakKeyDictionary
 
@@ -280,7 +280,11 @@ class CallPickler(_Pickler):
         if function.__globals__ is self.main:
             # Nodes of version 0.2.0 make this an attribute of the function, which does no harm.
             what = "the global variable {}, which the function {} uses,"
-            state[1]["_stamps"] = self._stamps_of(state[1]["__globals__"], what, function)
+            # Further names of the same objects must arrive together with them, or they would get other copies.
+            used = state[1]["__globals__"]
+            if ids := {id(one) for one in used.values() if type(one) not in _NEVER_COPIED}:
+                used.update({name: one for name, one in self.main.copy().items() if id(one) in ids})
+            state[1]["_stamps"] = self._stamps_of(used, what, function)
             if finish is not main_program.set_function:
                 state, finish = ((), state), main_program.set_defined_function
         if finish is main_program.set_function:
@@ -324,6 +328,8 @@ class _ResultPickler(_Pickler):
 
 
 _SIMPLE = frozenset((int, float, complex, bool, str, bytes, type(None)))
+_NEVER_COPIED = _SIMPLE | {FunctionType, ModuleType, type}
+"""For values of these types, it makes no difference whether they arrive in an interpreter twice."""
 
 
 def dump_result(value: object) -> bytes:

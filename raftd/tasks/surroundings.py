@@ -441,12 +441,14 @@ class _SetupProgress(Struct):
 
     Attributes:
         env: the environment variables that the main file and the initializer have set; None until they have succeeded.
+        unset: those that they have removed.
         cwd: the directory to which they have changed; empty if they have not.
     """
 
     is_running: bool = False
     error: BaseException | None = None
     env: dict[str, str] | None = None
+    unset: tuple[str, ...] = ()
     cwd: str = ""
 
 

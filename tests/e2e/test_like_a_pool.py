@@ -67,6 +67,8 @@ import functools, os, sys
 from pools import Pool
 
 MODEL, COUNT, CACHE, LIMIT, TABLE = None, 0, {}, None, None
+ALIAS = CACHE
+os.environ["PROXY"] = "of the program"
 MISSING = object()
 class Default: pass
 DEFAULT = Default()
@@ -83,6 +85,7 @@ def setup(number, table):
     MODEL, TABLE = [number], table
     globals()["LIMIT"] = 3
     os.environ["DEVICE"] = "gpu"
+    del os.environ["PROXY"]
     os.chdir("work")
     sys.setrecursionlimit(2345)
 
@@ -102,13 +105,16 @@ def count():
 
 def look(absent=MISSING, default=DEFAULT, seen=[]):
     seen.append(1)
-    assert default is DEFAULT
+    assert default is DEFAULT and "PROXY" not in os.environ
     assert absent is MISSING and all(value is MISSING for value in CACHE.values())
     place = os.environ["DEVICE"], os.path.basename(os.getcwd()), sys.getrecursionlimit()
     return MODEL, LIMIT, len(TABLE), len(seen), place
 
 def model():
     return MODEL
+
+def has_alias():
+    return ALIAS is CACHE
 
 with Pool(None, setup, (10, bytes(400_000))) as pool, Pool() as other:
     assert [pool.submit(count).result() for _ in range(2)][-1] == [(1, 1, 1), (2, 2, 2)]
@@ -118,6 +124,7 @@ with Pool(None, setup, (10, bytes(400_000))) as pool, Pool() as other:
     assert pool.submit(count).result()[-1] == (3, 3, 3)
     assert other.submit(model).result() is None
     assert [other.submit(count).result() for _ in range(2)][-1] == [(1, 1, 1), (2, 2, 2)]
+    assert other.submit(has_alias).result()
 """
 
 CHANGES = """
@@ -304,6 +311,10 @@ RATE = 2
 assert found.rate() == 2, "a result does not change the classes of the program"
 multiprocessing.current_process().authkey = sys.argv[1][::-1].encode()
 with_manager()
+with Pool() as pool:
+    for _ in range(8):  # a fork of a program with an open client used to crash in about half of the cases
+        with multiprocessing.Manager() as manager:
+            pool.submit(manager.Queue().put, 1).result()
 """
 
 
