@@ -280,12 +280,13 @@ def _silent_grpc() -> Iterator[None]:
     if "GRPC_VERBOSITY" in os.environ:
         yield
         return
-    # gRPC reads this variable when the first channel is created. Remove it again, so that no task inherits it.
-    os.environ["GRPC_VERBOSITY"] = "NONE"
+    # gRPC reads this variable when the first channel is created. Do not change `os.environ`: another thread may be
+    # copying it for a task.
+    os.putenv("GRPC_VERBOSITY", "NONE")
     try:
         yield
     finally:
-        del os.environ["GRPC_VERBOSITY"]
+        os.unsetenv("GRPC_VERBOSITY")
 
 
 def _contexts(trusted: bytes) -> tuple[ssl.SSLContext, ssl.SSLContext]:

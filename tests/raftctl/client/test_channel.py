@@ -6,6 +6,7 @@ import asyncio
 import hashlib
 import inspect
 import os
+import subprocess
 from dataclasses import replace
 
 import grpc
@@ -616,13 +617,17 @@ def test_a_task_on_a_worker_stores_and_reads_blobs(cluster: FakeCluster) -> None
 def test_grpc_prints_nothing_between_the_output_of_programs(monkeypatch: pytest.MonkeyPatch) -> None:
     """Without this, it prints a line such as "Got goaway" when a node stops, but not every time."""
     monkeypatch.delenv("GRPC_VERBOSITY", raising=False)
-    during: list[str | None] = []
-    monkeypatch.setattr(
-        grpc.aio, "insecure_channel", lambda *_, **__: during.append(os.environ.get("GRPC_VERBOSITY"))
-    )
+
+    def look() -> tuple[str, str | None]:
+        """Return the variable as gRPC and child processes see it, and as Python does."""
+        seen = subprocess.check_output(["sh", "-c", "echo $GRPC_VERBOSITY"], text=True)
+        return seen.strip(), os.environ.get("GRPC_VERBOSITY")
+
+    during = []
+    monkeypatch.setattr(grpc.aio, "insecure_channel", lambda *_, **__: during.append(look()))
     open_channel("127.0.0.1:1", (), None)
-    assert during == ["NONE"]
-    assert "GRPC_VERBOSITY" not in os.environ, "a task would inherit it"
+    assert during == [("NONE", None)], "another thread may be reading os.environ for a task"
+    assert look() == ("", None)
 
 
 def test_an_accepted_task_is_returned_even_if_the_client_is_closed_at_that_moment(
