@@ -1,5 +1,6 @@
 """Fixtures and settings for all tests: no test uses the clusters or the settings of the user who runs it."""
 
+import gc
 import os
 import signal
 from collections.abc import Iterator
@@ -61,6 +62,14 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
                 item.add_marker(pytest.mark.timeout(E2E_TIMEOUT_S))
     order = {name: place for place, name in enumerate(LONG_FILES)}
     items.sort(key=lambda item: order.get(item.path.stem, len(order)))
+
+
+def pytest_collection_finish() -> None:
+    """Keep the garbage collector away from the collected tests.
+
+    It needs 0.3 s to look at them. On a busy machine, that is longer than a command waits for a node in this process.
+    """
+    gc.freeze()
 
 
 @pytest.fixture(scope="session", autouse=True)
