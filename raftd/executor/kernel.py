@@ -403,7 +403,7 @@ def kill_descendants() -> None:
     """Kill all descendants of this process, and repeat that until none is left.
 
     This process must have called ``adopt_orphans``, so that daemons are among its descendants. If a process of
-    another user cannot be killed, return at once, because waiting for it could take for ever.
+    another user cannot be killed, return at once, because waiting for it could take forever.
     """
     with suppress(ChildProcessError):  # a process without children has no descendants
         while not send_signal(descendants((os.getpid(),), process_table()), signal.SIGKILL):
