@@ -109,8 +109,9 @@ class WaitingNotice:
             )
             try:
                 await call.read()
-                # The next function in this process may wait for a call that this one has made.
-                while not call.done() and self._token == attempt_token():  # noqa:ASYNC110  # there is no event
+                # The next function in this process may wait for a call that this one has made. Nothing announces its
+                # token, so poll for it.
+                while not call.done() and self._token == attempt_token():  # noqa:ASYNC110  # no event exists
                     await asyncio.sleep(LINGER_S)
             except aio.AioRpcError as error:
                 found = error_of(error, self._address)

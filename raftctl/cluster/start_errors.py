@@ -134,7 +134,7 @@ class Degraded(NotStarted):
         count = sum(node.name not in lost for node in record.members)
         self.message = f"no quorum: {count} of {len(record.members)} members run; {self.message}"
         self.exit_code = ExitCode.UNAVAILABLE
-        # There is no quorum, so `node replace` would fail. If it is only the alternative to --moved, keep the advice:
-        # --moved needs no quorum, unless another member is lost.
+        # `node replace` needs a quorum, so advise a recovery instead. Keep advice that also names --moved: that option
+        # works without a quorum, unless another member is lost.
         if any("node replace" in one.try_ and "--moved" not in one.try_ for one in failures):
             self.try_ = after_lost_majority(record.name)

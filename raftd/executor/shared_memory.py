@@ -75,7 +75,7 @@ def _tell_tracker(tracker: Any, command: str, name: str, kind: str) -> None:
 
 
 def _identify(path: str) -> str:
-    """Return a text that no other file in ``/dev/shm`` has had, also before a restart; empty if there is no file."""
+    """Return an id of this file that is unique even across restarts of the machine; empty if the file is missing."""
     try:
         return f"{Path('/proc/sys/kernel/random/boot_id').read_text().strip()}-{os.stat(path).st_ino}"
     except OSError:
