@@ -67,6 +67,7 @@ class AttemptLink:
         self._progress_at, self._done_sent = 0.0, False
         self._main = get_ident()
         self._sending = allocate_lock()  # held by other threads than the main one while they send
+        self._blocked_by_task: set[int] = set()  # threads that fork, and had blocked SIGTERM before
         self._blob_requests = 0  # the number of requests for blobs so far
 
     def begin(self, request: RunRequest) -> Any:
@@ -99,9 +100,29 @@ class AttemptLink:
         # member of an enum, which takes 5 us.
         _signal.signal(signal.SIGTERM, self._on_term)
 
-    def leave_to_parent(self) -> None:
-        """Do not use the socket in this process, which a task has forked. SIGTERM ends it, as multiprocessing needs."""
+    def prepare_for_forks(self) -> None:
+        """Let SIGTERM end the processes that tasks fork, as multiprocessing needs. They do not use the socket.
+
+        SIGTERM is blocked during the fork, because Python drops a signal that reaches the child before its handlers are
+        reset. A ``Pool`` that ends a worker so early would wait for it forever.
+        """
+        os.register_at_fork(
+            before=self._block_sigterm, after_in_parent=self._unblock_sigterm, after_in_child=self._in_child
+        )
+
+    def _block_sigterm(self) -> None:
+        if signal.SIGTERM in signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGTERM]):
+            self._blocked_by_task.add(get_ident())
+
+    def _unblock_sigterm(self) -> None:
+        if get_ident() in self._blocked_by_task:
+            self._blocked_by_task.remove(get_ident())
+        else:
+            signal.pthread_sigmask(signal.SIG_UNBLOCK, [signal.SIGTERM])
+
+    def _in_child(self) -> None:
         signal.signal(signal.SIGTERM, signal.SIG_DFL)
+        self._unblock_sigterm()
         # Only the thread ``_main`` reads the socket to raftd. No thread has the id 0, so the child never does.
         # It sends no progress either, because it cannot know whether the attempt has ended.
         self._main = 0

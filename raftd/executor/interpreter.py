@@ -149,7 +149,7 @@ class Interpreter:
     def serve(self) -> None:
         """Run attempts until the slot or raftd closes its socket, or until this process cannot run another one."""
         self._link.install_sigterm_handler()
-        os.register_at_fork(after_in_child=self._link.leave_to_parent)
+        self._link.prepare_for_forks()
         request = self._receive_from_slot()
         if request is None:
             return

@@ -172,6 +172,29 @@ async def test_process_pool_ends(tmp_path: Path) -> None:
         assert cloudpickle.loads(end.result) == [1, 2]
 
 
+async def test_sigterm_ends_a_child_that_was_just_forked(tmp_path: Path) -> None:
+    def ends_children() -> set[int]:
+        import select
+
+        statuses = set()
+        for _ in range(20):
+            pid = os.fork()
+            if pid == 0:
+                select.select([], [], [], WAIT_S / 2)
+                os._exit(0)
+            os.kill(pid, signal.SIGTERM)
+            statuses.add(os.waitstatus_to_exitcode(os.waitpid(pid, 0)[1]))
+            if 0 in statuses:
+                break
+        assert not signal.pthread_sigmask(signal.SIG_BLOCK, ())
+        return statuses
+
+    async with rig(tmp_path) as one:
+        end = await one.run(call(1, ends_children))
+        assert isinstance(end.result, bytes)
+        assert cloudpickle.loads(end.result) == {-signal.SIGTERM}
+
+
 async def test_process_without_its_first_thread_is_killed_with_its_attempt(
     tmp_path: Path, family: Family
 ) -> None:
