@@ -30,7 +30,7 @@ from raftd.errors import InvalidArguments
 from raftd.scheduler.files import from_utf8
 from raftd.tasks import render
 from raftd.tasks.context import LimitExceeded, NotStarted, TaskCancelled, TaskContext, TaskFailed
-from raftd.tasks.registry import Args, TaskKind, task
+from raftd.tasks.kind import Args, TaskKind, task
 from raftd.tasks.render import frame
 
 MAX_SLEEP_S = 7 * 24 * 3600.0

@@ -11,9 +11,15 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Protocol
 
 from raftd.scheduler.files import STDIN
+from raftd.tasks.failure import TaskFailed
 
 if TYPE_CHECKING:
     from raftd.tasks.files import TaskFiles
+
+__all__ = [
+    "BlobUnavailable", "Blobs", "LimitExceeded", "Link", "NotStarted", "TaskCancelled", "TaskContext", "TaskFailed",
+    "current_context", "set_current_context",
+]  # fmt: skip
 
 
 class TaskCancelled(BaseException):
@@ -30,22 +36,6 @@ class LimitExceeded(BaseException):
     Like ``TaskCancelled``, it is not an ``Exception``. A task that catches it has one or two seconds of CPU time to
     clean up.
     """
-
-
-class TaskFailed(Exception):
-    """Raised by a task that fails and wants to keep a result, for example details of the error.
-
-    Args:
-        reason: one line, shown to users.
-        result: the bytes of the result.
-        traceback_bytes: if this is not None, the node appends the end of the task's output to the result, without this
-            many last bytes of stderr. Tasks of the kind ``python`` use this.
-    """
-
-    def __init__(self, reason: str, result: bytes = b"", *, traceback_bytes: int | None = None) -> None:
-        super().__init__(reason)
-        self.result = bytes(result)
-        self.traceback_bytes = traceback_bytes
 
 
 class NotStarted(BaseException):
@@ -182,7 +172,7 @@ class TaskContext:
         if self._files is None:
             from raftd.tasks.files import TaskFiles  # not at the top, because few tasks have files
 
-            self._files = TaskFiles(self, self._digests)
+            self._files = TaskFiles(self._digests, self.input, self.blobs.put, lambda: self.workdir)
         return self._files
 
     @property

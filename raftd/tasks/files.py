@@ -21,7 +21,7 @@ import glob
 import os
 import stat
 import time
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from pathlib import Path
 from types import MappingProxyType
 from typing import TYPE_CHECKING, TypeAlias
@@ -29,7 +29,7 @@ from typing import TYPE_CHECKING, TypeAlias
 from raftd.errors import InvalidArguments
 from raftd.scheduler.files import PROJECT, STDIN, without_index
 from raftd.scheduler.model import MAX_FILE_NAME_CHARS, MAX_FILES
-from raftd.tasks.context import TaskContext, TaskFailed
+from raftd.tasks.failure import TaskFailed
 
 if TYPE_CHECKING:
     import tarfile
@@ -311,12 +311,18 @@ class TaskFiles(Mapping[str, Path]):
     The path of an input directory is a directory. Do not change input files: other tasks may read the same ones.
 
     Args:
-        context: the context of the task.
         files: the files in the record of the task.
+        fetch, store, workdir: ``input``, ``blobs.put`` and ``workdir`` of the task's context.
     """
 
-    def __init__(self, context: TaskContext, files: Mapping[str, str]) -> None:
-        self._context = context
+    def __init__(
+        self,
+        files: Mapping[str, str],
+        fetch: Callable[[str], Path],
+        store: Callable[[Path], str],
+        workdir: Callable[[], Path],
+    ) -> None:
+        self._fetch, self._put, self._workdir = fetch, store, workdir
         self._inputs = {name.removesuffix("/"): (name, digest) for name, digest in inputs_of(files).items()}
         self._unpacked: dict[str, Path] = {}
         self.outputs: dict[str, tuple[str, int]] = {}
@@ -327,10 +333,10 @@ class TaskFiles(Mapping[str, Path]):
         """Return the path of an input file or directory on this node."""
         full_name, digest = self._inputs[name.removesuffix("/")]
         if not full_name.endswith("/"):
-            return self._context.input(digest)
+            return self._fetch(digest)
         if digest not in self._unpacked:
-            directory = self._context.workdir / ".inputs" / digest
-            unpack(self._context.input(digest), directory)
+            directory = self._workdir() / ".inputs" / digest
+            unpack(self._fetch(digest), directory)
             self._unpacked[digest] = directory
         return self._unpacked[digest]
 
@@ -351,7 +357,7 @@ class TaskFiles(Mapping[str, Path]):
 
         for name, digest in self._inputs.values():
             target = directory / check_name(HERE if name == PROJECT else name)
-            source = self._context.input(digest)
+            source = self._fetch(digest)
             if name.endswith("/"):
                 unpack(source, target)
             else:
@@ -406,7 +412,7 @@ class TaskFiles(Mapping[str, Path]):
         self._store_archive(files, HERE)
 
     def _store_archive(self, files: Mapping[str, Path], name: str) -> None:
-        archive = self._context.workdir / f".{len(self.outputs)}.tar"
+        archive = self._workdir() / f".{len(self.outputs)}.tar"
         try:
             pack(files, archive)
             self._store(archive, name)
@@ -415,4 +421,4 @@ class TaskFiles(Mapping[str, Path]):
 
     def _store(self, source: Path, name: str) -> None:
         size_bytes = source.stat().st_size
-        self.outputs[name] = (self._context.blobs.put(source), size_bytes)
+        self.outputs[name] = (self._put(source), size_bytes)

@@ -8,7 +8,7 @@ from collections.abc import Mapping
 from pathlib import Path
 
 from raftd.tasks.context import TaskCancelled, TaskContext, set_current_context
-from raftd.tasks.registry import Result, TaskKind
+from raftd.tasks.kind import Result, TaskKind
 
 
 class LocalSlot:
