@@ -24,7 +24,9 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any, NoReturn
 
 import typer
+from typer.core import TyperCommand, TyperOption
 
+from raftd.config import SETTINGS, Config, hex_id, load
 from raftd.errors import (
     ConfigError,
     NameTaken,
@@ -36,12 +38,14 @@ from raftd.errors import (
 )
 
 if TYPE_CHECKING:
-    from raftd.config import Config as NodeConfig
     from raftd.join_file import JoinFile
 
 MOVED_HELP = (
     "Accept a data directory that was copied while its node was stopped. Never start the original again."
 )
+
+COMMON_SETTINGS = 10
+"""``raftd run --help`` shows this many settings: the first fields of ``Config``."""
 
 GC_THRESHOLD = 20_000
 """How many new objects start a garbage collection.
@@ -119,7 +123,6 @@ def init(
     when it starts for the first time.
     """
     from raftd import founding
-    from raftd.config import hex_id, load
 
     _check_output(output)
     if join + worker + bool(member) > 1:
@@ -157,160 +160,71 @@ def _check_output(output: str) -> None:
         raise ConfigError(f"--output must be plain or json, not {output}")
 
 
-# Options of `raftd run` whose help does not fit on the line of their parameter.
-Founders = Annotated[
-    list[str] | None,
-    typer.Option("--member", help="Create --data-dir first, for a founding node: see `raftd init --help`."),
-]
-Restore = Annotated[
-    str | None,
-    typer.Option(
-        metavar="EPOCH:CHECKSUM:FILE",
-        help="With --member: begin with this backup. For `cluster up --from`.",
-    ),
-]
-JoinPath = Annotated[
-    Path | None,
-    typer.Option(
-        help="A file from `cluster prepare` or `cluster invite` of raftctl, with all that a node needs."
-    ),
-]
-Join = Annotated[str | None, typer.Option(help="For a worker: addresses of members, HOST:PORT,...")]
-ExpectedStore = Annotated[str | None, typer.Option(help="Start only if the node has this store id.")]
-Advertise = Annotated[
-    str | None, typer.Option(help="HOST:PORT at which others reach this node. [default: --listen]")
-]
-Allow = Annotated[
-    list[str] | None, typer.Option(help="Allow a kind of task that is off by default: shell, python or all.")
-]
-Labels = Annotated[list[str] | None, typer.Option("--label", help="A label, KEY=VALUE. Repeatable.")]
-TokenFile = Annotated[Path | None, typer.Option(help="File with the secret that each call must contain.")]
-CertificateS = Annotated[
-    int | None,
-    typer.Option(help="Sign certificates for this many seconds. [default: members a year, workers a day]"),
-]
-FaultInjection = Annotated[
-    bool | None, typer.Option("--fault-injection", help="Allow clients to simulate network failures.")
-]
-Insecure = Annotated[
-    bool | None, typer.Option("--insecure", help="Accept calls from other machines, without encryption.")
-]
-VoteDelayMs = Annotated[
-    int | None,
-    typer.Option(help="Hold back each message of an election for this many ms, to watch elections."),
-]
-SnapshotEntries = Annotated[int | None, typer.Option(help="Take a snapshot after this many log entries.")]
-SnapshotLogBytes = Annotated[int | None, typer.Option(help="Take a snapshot after this many bytes of log.")]
-ComparisonS = Annotated[
-    int | None, typer.Option(help="Compare the states of all nodes after this many seconds; 0 for never.")
-]
-SlotNice = Annotated[int | None, typer.Option(help="Niceness of tasks: 0 (normal) to 19 (lowest priority).")]
-StopGraceMs = Annotated[int | None, typer.Option(help="Time between SIGTERM and SIGKILL of a task, in ms.")]
-OutputLimitBytes = Annotated[
-    int | None, typer.Option(help="Keep this many bytes of a task's stdout, and of its stderr.")
-]
-UnreadOutputBytes = Annotated[
-    int | None,
-    typer.Option(help="If this much output waits for `run` of raftctl, the program waits, too."),
-]
-TaskCpuMs = Annotated[int | None, typer.Option(help="Stop a task that uses more CPU time than this, in ms.")]
-TaskMemoryBytes = Annotated[
-    int | None, typer.Option(help="Stop a task that uses more bytes of memory than this.")
-]
-TaskFileBytes = Annotated[
-    int | None, typer.Option(help="Stop a task that writes a file with more bytes than this.")
-]
-TaskOutputBytes = Annotated[int | None, typer.Option(help="Stop a task that prints more bytes than this.")]
-TaskProcesses = Annotated[int | None, typer.Option(help="Stop a task that has more processes than this.")]
-LogFormat = Annotated[str | None, typer.Option(help="text, or json for one JSON object per line.")]
-Metrics = Annotated[
-    str | None,
-    typer.Option(
-        metavar="HOST:PORT",
-        help="Serve metrics for Prometheus. Everyone who can reach this address can read them: HTTP without a token.",
-    ),
-]
-Config = Annotated[Path | None, typer.Option(help="A TOML file with settings; options override it.")]
-Peers = Annotated[
-    list[str] | None,
-    typer.Option(
-        "--peer",
-        help="New address of a member, as NAME=STORE_ID@HOST:PORT, if it changed while this node was down.",
-    ),
-]
+class _RunCommand(TyperCommand):
+    """``raftd run``, which has an option for each setting. Their values reach the function as ``context.obj``."""
+
+    def __init__(self, *args: Any, **kwargs: Any) -> None:
+        super().__init__(*args, **kwargs)
+        self.params += [
+            TyperOption(
+                param_decls=[setting.name, setting.option],
+                is_flag=setting.type is bool,
+                multiple=setting.repeatable,
+                metavar=setting.forms[0],
+                help=setting.help,
+                hidden=position >= COMMON_SETTINGS,
+            )
+            for position, setting in enumerate(SETTINGS.values())
+        ]
+
+    def invoke(self, ctx: Any) -> Any:
+        ctx.obj = {name: ctx.params.pop(name) for name in SETTINGS}
+        return super().invoke(ctx)
 
 
-@app.command()
+def _show_all_options(context: typer.Context) -> None:
+    for option in context.command.params:
+        if isinstance(option, TyperOption):
+            option.hidden = False
+    typer.echo(context.get_help())
+
+
+@app.command(cls=_RunCommand)
 def run(
-    join_file: JoinPath = None,
-    data_dir: Annotated[Path | None, typer.Option(help="The directory that raftd init created.")] = None,
-    role: Annotated[str | None, typer.Option(help="member or worker. [default: member]")] = None,
-    founders: Founders = None,
-    restore: Restore = None,
-    join: Join = None,
-    peers: Peers = None,
-    name: Annotated[str | None, typer.Option(help="Start only if the node has this name.")] = None,
-    store_id: ExpectedStore = None,
-    cluster_id: Annotated[
-        str | None, typer.Option(help="Start only if the node's cluster has this id.")
+    context: typer.Context,
+    join_file: Annotated[
+        Path | None,
+        typer.Option(help="A file from `raftctl cluster prepare` or `invite`, with all that a node needs."),
     ] = None,
-    listen: Annotated[
-        str | None, typer.Option(help="HOST:PORT for gRPC calls. A node also uses the next two ports.")
+    config: Annotated[Path | None, typer.Option(help="A TOML file with settings.")] = None,
+    moved: Annotated[bool, typer.Option("--moved", help=MOVED_HELP, hidden=True)] = False,
+    founders: Annotated[
+        list[str] | None,
+        typer.Option("--member", help="Create --data-dir first, as `raftd init` does.", hidden=True),
     ] = None,
-    advertise: Advertise = None,
-    slots: Annotated[int | None, typer.Option(help="How many tasks run at the same time.")] = None,
-    allow: Allow = None,
-    labels: Labels = None,
-    token_file: TokenFile = None,
-    certificate_s: CertificateS = None,
-    fault_injection: FaultInjection = None,
-    insecure: Insecure = None,
-    tick_ms: Annotated[int | None, typer.Option(help="Length of a tick of Raft's clock, in ms.")] = None,
-    heartbeat_ticks: Annotated[int | None, typer.Option(help="Time between heartbeats, in ticks.")] = None,
-    election_ticks: Annotated[int | None, typer.Option(help="Shortest election timeout, in ticks.")] = None,
-    vote_delay_ms: VoteDelayMs = None,
-    segment_bytes: Annotated[int | None, typer.Option(help="Size of each log file, in bytes.")] = None,
-    snapshot_entries: SnapshotEntries = None,
-    snapshot_log_bytes: SnapshotLogBytes = None,
-    kept_entries: Annotated[int | None, typer.Option(help="Log entries to keep after a snapshot.")] = None,
-    comparison_s: ComparisonS = None,
-    trace: Annotated[Path | None, typer.Option(help="Write each step of Raft to this file, as JSON.")] = None,
-    slot_nice: SlotNice = None,
-    stop_grace_ms: StopGraceMs = None,
-    output_limit_bytes: OutputLimitBytes = None,
-    unread_output_bytes: UnreadOutputBytes = None,
-    task_cpu_ms: TaskCpuMs = None,
-    task_memory_bytes: TaskMemoryBytes = None,
-    task_file_bytes: TaskFileBytes = None,
-    task_output_bytes: TaskOutputBytes = None,
-    task_processes: TaskProcesses = None,
-    log_file: Annotated[Path | None, typer.Option(help="File for the node's log. [default: stderr]")] = None,
-    log_file_bytes: Annotated[
-        int | None, typer.Option(help="Rotate the log file at this size, in bytes.")
+    restore: Annotated[
+        str | None,
+        typer.Option(
+            metavar="EPOCH:CHECKSUM:FILE", help="With --member: begin with this backup.", hidden=True
+        ),
     ] = None,
-    log_level: Annotated[str | None, typer.Option(help="debug, info, warning or error.")] = None,
-    log_format: LogFormat = None,
-    metrics: Metrics = None,
-    config: Config = None,
-    moved: Annotated[bool, typer.Option("--moved", help=MOVED_HELP)] = False,
+    help_all: Annotated[bool, typer.Option("--help-all", help="Show all options and exit.")] = False,
 ) -> None:
     """Run a node until SIGTERM or Ctrl-C.
-
-    You can leave out the word "run": raftd --role worker --join ...
 
     With --join-file, no other option is necessary. The first start creates the data directory, below
     ~/.local/state/raftd unless --data-dir names another. It waits until all members are up.
 
-    A worker that starts for the first time creates its data directory, and needs --name for that.
+    --help shows the ten settings that people change first, and --help-all shows all. Each setting is also an
+    environment variable and a key of the --config file: --log-level is RAFTD_LOG_LEVEL and log_level. (--label and
+    --peer are labels and peers there.) An option overrides a variable, which overrides the file.
+
+    You can leave out the word "run": raftd --join-file FILE
     """
-    flags = {
-        key: value
-        for key, value in locals().items()
-        if key not in ("config", "moved", "founders", "restore", "join_file")
-        and value is not None
-        and value != []
-    }
-    settings, joined = _load(flags, config, join_file)
+    if help_all:
+        _show_all_options(context)
+        return
+    settings, joined = _load(context.obj, config, join_file)
     if founders or restore:
         _create_founder(settings, founders or (), restore)
     from raftd.process import serve
@@ -318,7 +232,7 @@ def run(
     raise typer.Exit(serve(settings, moved=moved, joined=joined))
 
 
-def _create_founder(settings: NodeConfig, founders: Sequence[str], restore: str | None) -> None:
+def _create_founder(settings: Config, founders: Sequence[str], restore: str | None) -> None:
     """Create the data directory of a founding node, from a backup if there is one."""
     from raftd import founding
 
@@ -335,12 +249,8 @@ def _create_founder(settings: NodeConfig, founders: Sequence[str], restore: str 
     )
 
 
-def _load(
-    flags: dict[str, Any], file: Path | None, join_file: Path | None
-) -> tuple[NodeConfig, JoinFile | None]:
+def _load(flags: dict[str, Any], file: Path | None, join_file: Path | None) -> tuple[Config, JoinFile | None]:
     """Return the settings of the node, and its join file."""
-    from raftd.config import load
-
     if join_file is None:
         return load(flags, os.environ, file), None
     from raftd.join_file import read

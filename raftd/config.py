@@ -1,21 +1,21 @@
-"""The settings of one node, from command-line flags, environment variables and a TOML file.
+"""The settings of one node, from options, environment variables and a TOML file.
 
-A flag overrides an environment variable, which overrides the file, which overrides the default. All values are checked
-here, once. Settings of the whole cluster (limits, retention, leases) are replicated instead, because all nodes must use
-the same values: see ``raftd.scheduler.model.Settings``.
+An option overrides an environment variable, which overrides the file, which overrides the default. All values are
+checked here, once. Settings of the whole cluster (limits, retention, leases) are replicated instead, because all nodes
+must use the same values: see ``raftd.scheduler.model.Settings``.
 """
-
-from __future__ import annotations
 
 import difflib
 import ipaddress
 import re
 import sys
 import tomllib
-from collections.abc import Callable, Mapping
-from dataclasses import dataclass, field, fields
+from collections.abc import Mapping
 from pathlib import Path
-from typing import Any
+from typing import Annotated, Any, Literal, get_args, get_origin
+
+import msgspec
+from msgspec import Meta
 
 from raftd.addresses import MAX_PORT, MAX_TEXT_CHARS, connection_port, split_address
 from raftd.errors import ConfigError
@@ -37,109 +37,141 @@ NAME = r"[A-Za-z0-9][A-Za-z0-9._-]{0,63}"
 
 _MEMBER = re.compile(rf"(?P<name>{NAME})=(?P<store>[0-9a-fA-F]{{1,16}})@(?P<address>\S+)")
 
+_KIB, _MIB, _GIB = 1 << 10, 1 << 20, 1 << 30
 
-@dataclass(frozen=True, slots=True)
-class Config:
+_BOOLEANS = {"yes": True, "on": True, "no": False, "off": False}
+"""Words that are accepted beside true, false, 1 and 0."""
+
+
+class Config(msgspec.Struct, frozen=True):
     """All settings of ``raftd run``.
 
-    A field's name is also its key in the TOML file and, in capitals after ``RAFTD_``, its environment variable.
+    Each field with a ``Meta`` is a setting. The field ``tick_ms`` is the option ``--tick-ms``, the variable
+    ``RAFTD_TICK_MS`` and the key ``tick_ms`` of the file; its description is the help text. ``raftd run --help`` shows
+    the first ten, so keep those that people change most often at the top.
 
-    Attributes:
-        data_dir: directory with the node's identity, log, blobs and captured output. ``raftd init`` creates it; a
-            worker can create it when it starts.
-        role: ``member`` (holds the log and executes tasks) or ``worker`` (only executes tasks).
-        join: for a worker: addresses of some members. The worker asks them for the leader and for the other members.
-        peers: for a member: current addresses of other members, each as ``NAME=STORE_ID@HOST:PORT``. Needed only if
-            they changed while this node was down.
-        store_id: the store id that ``data_dir`` must have, and that a new worker gets. None accepts any.
-        name: the node name that ``data_dir`` must have. Empty accepts any.
-        cluster_id: the cluster id that ``data_dir`` must have. None accepts any.
-        listen: ``host:port`` on which gRPC is served. A member also listens on ``connection_port`` of this port.
-        advertise: ``host:port`` under which other nodes reach this node. Empty means the same as ``listen``.
-        slots: how many attempts run at the same time.
-        allow: task kinds that only run if they are named here (``shell``, ``python``), or ``all``.
-        labels: pairs of text that describe the node. A task can require them.
-        token_file: file with the token that every call must carry. None means that no token is needed.
-        join_file: the join file from which this node gets its certificates, and which a member needs at each start.
-            None if the cluster is not encrypted. Only ``raftd run --join-file`` sets it.
-        certificate_s: how long the certificates that this node signs are valid, in seconds. 0 means a year for members,
-            and a day for workers.
-        one_machine: whether all nodes of the cluster run on this machine. Then they all sleep when it does, so this
-            time does not count for leases. ``raftctl cluster up`` sets it. Listening on loopback does not prove it.
-        fault_injection: whether this node accepts ``Admin.SetFaults``, which simulates network partitions.
-        insecure: whether to serve on an address that is not loopback, although nothing is encrypted.
-        tick_ms: length of one tick of Raft's clock, in milliseconds.
-        heartbeat_ticks: ticks between two heartbeats of a leader.
-        election_ticks: shortest election timeout, in ticks. Each timeout is drawn at random from election_ticks to
-            2 x election_ticks - 1 ticks (Raft paper, section 5.2).
-        vote_delay_ms: how long each message of an election is held back, so that people can watch it. An election takes
-            four times as long.
-        segment_bytes: size of one log segment, in bytes; allocated when the segment is created.
-        snapshot_entries: a snapshot is taken when this many entries were applied since the last one.
-        snapshot_log_bytes: a snapshot is also taken when those entries have this many bytes.
-        kept_entries: how many entries before a snapshot stay in the log, for followers that lack only the latest
-            entries.
-        comparison_s: the leader lets all nodes compare their states after this many seconds; 0 for never.
-        trace: file that receives one line of JSON for each step of the Raft core. None writes no trace.
-        slot_nice: CPU priority of the slots (0 to 19; a higher number means a lower priority), so that tasks do not
-            delay heartbeats.
-        stop_grace_ms: time between SIGTERM and SIGKILL when an attempt is stopped, in milliseconds.
-        output_limit_bytes: how much of an attempt's stdout and of its stderr is kept. If there is more, the middle is
-            left out.
-        unread_output_bytes: how much of a complete output (``raftctl run``) is kept until its client has read it. Then
-            the program waits.
-        task_cpu_ms, task_memory_bytes, task_file_bytes, task_output_bytes, task_processes: limits of one attempt; an
-            attempt that exceeds one is ended (docs/writing-tasks.md). 0 means no limit. ``task_output_bytes`` limits
-            all that is written to stdout and stderr, including what ``output_limit_bytes`` leaves out.
-        log_file: file for this node's own log messages. None means stderr.
-        log_file_bytes: size at which the log file is replaced by a new one; one old file is kept.
-        log_level: debug, info, warning or error.
-        log_format: text, or json for one JSON object per line (docs/monitoring.md).
-        metrics: ``host:port`` on which Prometheus can read the metrics of this node. Empty means that it has none.
+    A field without a ``Meta`` is not a setting: only the join file gives it a value.
     """
 
-    data_dir: Path
-    role: str = "member"
-    join: tuple[str, ...] = ()
-    peers: tuple[str, ...] = ()
-    store_id: int | None = None
-    name: str = ""
-    cluster_id: int | None = None
-    listen: str = f"127.0.0.1:{DEFAULT_PORT}"
-    advertise: str = ""
-    slots: int = 1
-    allow: tuple[str, ...] = ()
-    labels: Mapping[str, str] = field(default_factory=dict)
-    token_file: Path | None = None
+    data_dir: Annotated[Path, Meta(description="The directory for the node's log, blobs and output.")]
+    name: Annotated[
+        str, Meta(description="The node's name. A data directory of another name is refused.")
+    ] = ""
+    listen: Annotated[
+        str, Meta(description="HOST:PORT for gRPC calls. A node also uses the next two ports.")
+    ] = f"127.0.0.1:{DEFAULT_PORT}"
+    advertise: Annotated[str, Meta(description="HOST:PORT that others call, if it is not --listen.")] = ""
+    slots: Annotated[int, Meta(ge=1, le=1024, description="How many tasks run at the same time.")] = 1
+    allow: Annotated[
+        tuple[str, ...],
+        Meta(description="Allow a kind of task that is off by default: shell, python or all."),
+    ] = ()
+    labels: Annotated[
+        Mapping[str, str], Meta(description="A label that tasks can require, as KEY=VALUE.", title="label")
+    ] = {}
+    log_file: Annotated[Path | None, Meta(description="Write log messages to this file, not to stderr.")] = (
+        None
+    )
+    log_level: Annotated[
+        Literal["debug", "info", "warning", "error"], Meta(description="The lowest level that is logged.")
+    ] = "info"
+    metrics: Annotated[
+        str,
+        Meta(
+            description="Serve metrics for Prometheus at HOST:PORT. Everyone who can reach it can read them."
+        ),
+    ] = ""
+
+    # The node in its cluster.
     join_file: Path | None = None
-    certificate_s: int = 0
-    one_machine: bool = False
-    fault_injection: bool = False
-    insecure: bool = False
-    tick_ms: int = 50
-    heartbeat_ticks: int = 9
-    election_ticks: int = 20
-    vote_delay_ms: int = 0
-    segment_bytes: int = 16 * 1024 * 1024
-    snapshot_entries: int = 20_000
-    snapshot_log_bytes: int = 64 * 1024 * 1024
-    kept_entries: int = 5_000
-    comparison_s: int = 600
-    trace: Path | None = None
-    slot_nice: int = 5
-    stop_grace_ms: int = 5_000
-    output_limit_bytes: int = 1024 * 1024
-    unread_output_bytes: int = 256 * 1024 * 1024
-    task_cpu_ms: int = 0
-    task_memory_bytes: int = 0
-    task_file_bytes: int = 0
-    task_output_bytes: int = 0
-    task_processes: int = 0
-    log_file: Path | None = None
-    log_file_bytes: int = 16 * 1024 * 1024
-    log_level: str = "info"
-    log_format: str = "text"
-    metrics: str = ""
+    role: Annotated[Literal["member", "worker"], Meta(description="A worker only runs tasks.")] = "member"
+    join: Annotated[tuple[str, ...], Meta(description="For a worker: HOST:PORT of a member.")] = ()
+    store_id: Annotated[int | None, Meta(description="Start only if the node has this store id.")] = None
+    cluster_id: Annotated[int | None, Meta(description="Start only if the cluster has this id.")] = None
+    token_file: Annotated[Path | None, Meta(description="File with the secret that each call needs.")] = None
+    insecure: Annotated[bool, Meta(description="Serve other machines without encryption.")] = False
+    peers: Annotated[
+        tuple[str, ...],
+        Meta(
+            description="NAME=STORE_ID@HOST:PORT of a member whose address changed while this node was down.",
+            title="peer",
+        ),
+    ] = ()
+    certificate_s: Annotated[
+        int,
+        Meta(
+            ge=0,
+            le=1 << 40,
+            description="Sign certificates for this many seconds; 0: a year for members, a day for workers.",
+        ),
+    ] = 0
+    one_machine: Annotated[
+        bool, Meta(description="All nodes run on this machine, so its sleep does not count for leases.")
+    ] = False
+    fault_injection: Annotated[bool, Meta(description="Allow clients to simulate network failures.")] = False
+
+    # Raft. Each election timeout is drawn from election_ticks to 2 x election_ticks - 1 (Raft paper, section 5.2).
+    tick_ms: Annotated[int, Meta(ge=1, le=10_000, description="Length of a tick of Raft's clock.")] = 50
+    heartbeat_ticks: Annotated[int, Meta(ge=1, le=1_000, description="Time between two heartbeats.")] = 9
+    election_ticks: Annotated[int, Meta(ge=2, le=10_000, description="Shortest election timeout.")] = 20
+    vote_delay_ms: Annotated[
+        int, Meta(ge=0, le=60_000, description="Delay each message of an election, so that people can watch.")
+    ] = 0
+    trace: Annotated[Path | None, Meta(description="Write each step of Raft to this file, as JSON.")] = None
+
+    # The log and the state.
+    segment_bytes: Annotated[
+        int, Meta(ge=64 * _KIB, le=_GIB, description="Size of each file of the Raft log.")
+    ] = 16 * _MIB
+    snapshot_entries: Annotated[
+        int, Meta(ge=1, le=1 << 40, description="Take a snapshot after this many log entries.")
+    ] = 20_000
+    snapshot_log_bytes: Annotated[
+        int,
+        Meta(ge=4 * _KIB, le=1 << 40, description="Take a snapshot after this many bytes of log entries."),
+    ] = 64 * _MIB
+    kept_entries: Annotated[
+        int, Meta(ge=0, le=1 << 40, description="Keep this many entries of a snapshot, for slow followers.")
+    ] = 5_000
+    comparison_s: Annotated[
+        int, Meta(ge=0, le=1 << 40, description="Compare the states of all nodes this often; 0: never.")
+    ] = 600
+
+    # Tasks. The limits are for one attempt, and 0 means no limit (docs/writing-tasks.md).
+    slot_nice: Annotated[
+        int, Meta(ge=0, le=19, description="Niceness of tasks; 19 is the lowest priority.")
+    ] = 5
+    stop_grace_ms: Annotated[
+        int, Meta(ge=0, le=3_600_000, description="Time between SIGTERM and SIGKILL of a task.")
+    ] = 5_000
+    output_limit_bytes: Annotated[
+        int,
+        Meta(ge=_KIB, le=_GIB, description="Keep this much of each stdout and stderr: its start and end."),
+    ] = _MIB
+    unread_output_bytes: Annotated[
+        int,
+        Meta(ge=_KIB, le=1 << 40, description="A program waits if this much output waits for `raftctl run`."),
+    ] = 256 * _MIB
+    task_cpu_ms: Annotated[
+        int, Meta(ge=0, le=1 << 40, description="Stop a task that uses more CPU time.")
+    ] = 0
+    task_memory_bytes: Annotated[
+        int, Meta(ge=0, le=1 << 50, description="Stop a task that uses more memory.")
+    ] = 0
+    task_file_bytes: Annotated[
+        int, Meta(ge=0, le=1 << 50, description="Stop a task that writes a larger file.")
+    ] = 0
+    task_output_bytes: Annotated[int, Meta(ge=0, le=1 << 40, description="Stop a task that prints more.")] = 0
+    task_processes: Annotated[int, Meta(ge=0, le=1 << 20, description="Stop a task with more processes.")] = 0
+
+    # Log messages.
+    log_file_bytes: Annotated[
+        int,
+        Meta(ge=4 * _KIB, le=1 << 40, description="Rotate --log-file at this size; one old file is kept."),
+    ] = 16 * _MIB
+    log_format: Annotated[
+        Literal["text", "json"], Meta(description="With json, each log message is one JSON object.")
+    ] = "text"
 
     @property
     def address(self) -> str:
@@ -147,16 +179,99 @@ class Config:
         return self.advertise or self.listen
 
 
-def hex_id(source: str, value: Any) -> int:
+class Setting:
+    """One field of ``Config``: what users call it, and how their values are read.
+
+    Attributes:
+        type: the type of the field, without its ``Meta``.
+        option: its option of ``raftd run``. If the option has another name than the field, that is the ``title``.
+        repeatable: whether the option can be given several times.
+    """
+
+    def __init__(self, field: msgspec.structs.FieldInfo) -> None:
+        self._field = field
+        self.type, self._meta = get_args(field.type)
+        self.name = field.name
+        self.option = "--" + (self._meta.title or field.name).replace("_", "-")
+        self.repeatable = get_origin(self.type) in (tuple, Mapping)
+
+    @property
+    def help(self) -> str:
+        """The description, with the default value."""
+        default = self._field.default
+        if self.repeatable:
+            return f"{self._meta.description} Repeatable."
+        if default is msgspec.NODEFAULT or not default:
+            return f"{self._meta.description}"
+        return f"{self._meta.description} [default: {default}]"
+
+    @property
+    def forms(self) -> tuple[str, str]:
+        """What a value looks like: a placeholder for the help, and words for an error."""
+        if get_origin(self.type) is Literal:
+            *others, last = get_args(self.type)
+            return "|".join((*others, last)), f"{', '.join(others)} or {last}"
+        return {
+            int: ("N", f"a whole number from {self._meta.ge} to {self._meta.le}"),
+            bool: ("", "true or false"),
+            Path: ("PATH", "a path"),
+            Path | None: ("PATH", "a path"),
+            tuple[str, ...]: ("TEXT", "a list of words"),
+            Mapping[str, str]: ("TEXT", "a list of KEY=VALUE"),
+        }.get(self.type, ("TEXT", "text"))
+
+    def parse(self, source: str, value: object) -> object:
+        """Convert and check a value. ``source`` names the option, variable or file that it came from, for the error."""
+        if self.name in ("store_id", "cluster_id"):
+            return hex_id(source, value)
+        try:
+            return msgspec.convert(self._split(value), self._field.type, strict=False, dec_hook=_to_path)
+        except msgspec.ValidationError:
+            raise ConfigError(f"{source} = {value!r} must be {self.forms[1]}") from None
+
+    def _split(self, value: object) -> object:
+        """Translate the spellings that msgspec does not know: ``yes``, ``a,b`` and ``key=value``."""
+        if self.type is bool and isinstance(value, str):
+            return _BOOLEANS.get(value.lower(), value)
+        if not self.repeatable or isinstance(value, Mapping):
+            return value
+        words = _split_words(value) if isinstance(value, str) else msgspec.convert(value, list[str])
+        if get_origin(self.type) is tuple:
+            return _split_words(" ".join(words))
+        pairs = [word.partition("=") for word in words if word]
+        valid = all(key and equals for key, equals, _ in pairs)
+        return {key: text for key, _, text in pairs} if valid else value
+
+
+def _split_words(text: str) -> list[str]:
+    return text.replace(",", " ").split()
+
+
+def _to_path(_: type, value: object) -> Path:
+    if not isinstance(value, str | Path) or not value:
+        raise ValueError("not a path")  # msgspec turns it into a ValidationError
+    return Path(value).expanduser()
+
+
+SETTINGS = {
+    field.name: Setting(field)
+    for field in msgspec.structs.fields(Config)
+    if get_origin(field.type) is Annotated
+}
+
+REMOVED = frozenset({"lease_reads"})
+"""Settings of earlier versions. They have no effect, but files that contain them must still load."""
+
+
+def hex_id(source: str, value: object) -> int:
     """Parse the id of a cluster or a store. ``source`` is the name of the flag or setting, for the error.
 
     Raises:
         ConfigError: the value is not 1 to 16 hex digits, or it is 0.
     """
-    text = _text(source, value)
-    if not re.fullmatch(r"[0-9a-fA-F]{1,16}", text) or not int(text, 16):
-        raise ConfigError(f"{source} {text[:MAX_TEXT_CHARS]!r} must be 1 to 16 hex digits, and not 0")
-    return int(text, 16)
+    if not isinstance(value, str) or not re.fullmatch(r"[0-9a-fA-F]{1,16}", value) or not int(value, 16):
+        raise ConfigError(f"{source} {value!r:.{MAX_TEXT_CHARS}} must be 1 to 16 hex digits, and not 0")
+    return int(value, 16)
 
 
 def check_name(source: str, name: str) -> str:
@@ -226,132 +341,6 @@ def _is_any_address(host: str) -> bool:
         return False
 
 
-def _integer(low: int, high: int) -> Callable[[str, Any], int]:
-    def parse(name: str, value: Any) -> int:
-        if isinstance(value, bool) or not isinstance(value, int | str):
-            raise ConfigError(f"{name} = {value!r} is not a whole number")
-        try:
-            number = int(value)
-        except ValueError:
-            raise ConfigError(f"{name} = {value!r} is not a whole number") from None
-        if not low <= number <= high:
-            raise ConfigError(f"{name} = {number} must be from {low} to {high}")
-        return number
-
-    return parse
-
-
-def _boolean(name: str, value: Any) -> bool:
-    if isinstance(value, bool):
-        return value
-    known = {
-        "1": True,
-        "true": True,
-        "yes": True,
-        "on": True,
-        "0": False,
-        "false": False,
-        "no": False,
-        "off": False,
-    }
-    if isinstance(value, str) and value.lower() in known:
-        return known[value.lower()]
-    raise ConfigError(f"{name} = {value!r} must be true or false")
-
-
-def _text(name: str, value: Any) -> str:
-    if not isinstance(value, str):
-        raise ConfigError(f"{name} = {value!r} is not text")
-    return value
-
-
-def _path(name: str, value: Any) -> Path:
-    if isinstance(value, Path):
-        return value
-    text = _text(name, value)
-    if not text:
-        raise ConfigError(f"{name} is empty")
-    return Path(text).expanduser()
-
-
-def _words(name: str, value: Any) -> tuple[str, ...]:
-    if isinstance(value, str):
-        return tuple(word for word in value.replace(",", " ").split() if word)
-    if isinstance(value, list | tuple) and all(isinstance(word, str) for word in value):
-        return tuple(word for word in value if word)
-    raise ConfigError(f"{name} = {value!r} is not a list of words")
-
-
-def _pairs(name: str, value: Any) -> dict[str, str]:
-    if isinstance(value, Mapping):
-        return {_text(name, key): _text(name, word) for key, word in value.items()}
-    pairs = {}
-    for word in _words(name, value):
-        key, separator, text = word.partition("=")
-        if not separator or not key:
-            raise ConfigError(f"{name}: {word!r} is not of the form key=value")
-        pairs[key] = text
-    return pairs
-
-
-_PARSERS: dict[str, Callable[[str, Any], Any]] = {
-    "data_dir": _path,
-    "role": _text,
-    "join": _words,
-    "peers": _words,
-    "store_id": hex_id,
-    "name": _text,
-    "cluster_id": hex_id,
-    "listen": _text,
-    "advertise": _text,
-    "slots": _integer(1, 1024),
-    "allow": _words,
-    "labels": _pairs,
-    "token_file": _path,
-    "certificate_s": _integer(0, 1 << 40),
-    "one_machine": _boolean,
-    "fault_injection": _boolean,
-    "insecure": _boolean,
-    "tick_ms": _integer(1, 10_000),
-    "heartbeat_ticks": _integer(1, 1_000),
-    "election_ticks": _integer(2, 10_000),
-    "vote_delay_ms": _integer(0, 60_000),
-    "segment_bytes": _integer(64 * 1024, 1 << 30),
-    "snapshot_entries": _integer(1, 1 << 40),
-    "snapshot_log_bytes": _integer(4096, 1 << 40),
-    "kept_entries": _integer(0, 1 << 40),
-    "comparison_s": _integer(0, 1 << 40),
-    "trace": _path,
-    "slot_nice": _integer(0, 19),
-    "stop_grace_ms": _integer(0, 3_600_000),
-    "output_limit_bytes": _integer(1024, 1 << 30),
-    "unread_output_bytes": _integer(1024, 1 << 40),
-    "task_cpu_ms": _integer(0, 1 << 40),
-    "task_memory_bytes": _integer(0, 1 << 50),
-    "task_file_bytes": _integer(0, 1 << 50),
-    "task_output_bytes": _integer(0, 1 << 40),
-    "task_processes": _integer(0, 1 << 20),
-    "log_file": _path,
-    "log_file_bytes": _integer(4096, 1 << 40),
-    "log_level": _text,
-    "log_format": _text,
-    "metrics": _text,
-}
-
-
-REMOVED = frozenset({"lease_reads"})
-"""Settings of earlier versions. They have no effect, but files that contain them must still load."""
-
-
-def parse_setting(key: str, source: str, value: Any) -> Any:
-    """Parse and check the value of one setting. ``source`` is the name of the flag or variable, for the error.
-
-    Raises:
-        ConfigError: the value is wrong.
-    """
-    return _PARSERS[key](source, value)
-
-
 def load(
     flags: Mapping[str, Any],
     environment: Mapping[str, str],
@@ -363,7 +352,7 @@ def load(
     """Combine and check all settings of a node.
 
     Args:
-        flags: values from the command line; None means that a flag was not given.
+        flags: values from the command line; None or () means that an option was not given.
         environment: environment variables; ``RAFTD_SLOTS`` sets ``slots``, and so on.
         file: a TOML file, or None.
         joined: settings from a join file. Each of the others overrides them.
@@ -373,44 +362,43 @@ def load(
     Raises:
         ConfigError: a value is wrong, a key is unknown, or two values contradict each other.
     """
-    values: dict[str, Any] = {}
-    sources: dict[str, str] = {}
+    values: dict[str, Any] = {"join_file": join_file}
+    sources = {key: f"the default of {key}" for key in SETTINGS}
 
-    def take(key: str, value: Any, source: str) -> None:
-        values[key] = parse_setting(key, source, value)
+    def take(key: str, value: object, source: str) -> None:
+        values[key] = SETTINGS[key].parse(source, value) if key in SETTINGS else value
         sources[key] = source
 
     for key, value in (joined or {}).items():
         take(key, value, f"{key} in the join file")
     if file is not None:
         for key, value in _read_file(file).items():
-            if key in REMOVED:
-                continue
-            if key not in _PARSERS:
+            if key in SETTINGS:
+                take(key, value, f"{file}: {key}")
+            elif key not in REMOVED:
                 raise ConfigError(f"{file}: unknown setting {key!r}", try_=_suggest(key))
-            take(key, value, f"{file}: {key}")
-    for key in _PARSERS:
+    for key in SETTINGS:
         variable = ENVIRONMENT_PREFIX + key.upper()
         if variable in environment:
             take(key, environment[variable], variable)
     for key, value in flags.items():
-        if value is not None:
-            take(key, value, "--" + key.replace("_", "-"))
+        if value not in (None, ()):
+            take(key, value, SETTINGS[key].option)
     if "data_dir" not in values and nodes_dir is not None:
         values["data_dir"] = nodes_dir / values["name"]
     if "data_dir" not in values:
         raise ConfigError(
             "no data directory given", try_="raftd run --data-dir DIR (raftd init creates the directory)"
         )
-    config = Config(**values, join_file=join_file)
-    _check(config, {f.name: sources.get(f.name, f"the default of {f.name}") for f in fields(Config)})
+    config = Config(**values)
+    _check(config, sources)
     return config
 
 
 def _suggest(key: str) -> str:
-    """Return a hint for an unknown setting: the most similar name, or the names of all settings if none is similar."""
-    close = difflib.get_close_matches(key.lower().replace("-", "_"), _PARSERS, n=1, cutoff=0.75)
-    return f"did you mean {close[0]}?" if close else f"the settings are {', '.join(_PARSERS)}"
+    """Return a hint for an unknown setting: the most similar name, if there is one."""
+    close = difflib.get_close_matches(key.lower().replace("-", "_"), SETTINGS, n=1, cutoff=0.75)
+    return f"did you mean {close[0]}?" if close else "raftd run --help-all lists the settings"
 
 
 def _read_file(file: Path) -> dict[str, Any]:
@@ -460,8 +448,6 @@ def _check(config: Config, sources: Mapping[str, str]) -> None:
             "could not reach others without encryption",
             try_="leave out --insecure",
         )
-    if config.role not in ("member", "worker"):
-        raise ConfigError(f"{sources['role']} = {config.role!r} must be member or worker")
     for address in config.join:
         split_reachable_address(sources["join"], address)
     for peer in config.peers:
@@ -486,12 +472,6 @@ def _check(config: Config, sources: Mapping[str, str]) -> None:
         raise ConfigError(
             f"{sources['labels']}: at most {MAX_LABELS} labels, of at most {MAX_TEXT_CHARS} characters each"
         )
-    if config.log_level not in ("debug", "info", "warning", "error"):
-        raise ConfigError(
-            f"{sources['log_level']} = {config.log_level!r} must be debug, info, warning or error"
-        )
-    if config.log_format not in ("text", "json"):
-        raise ConfigError(f"{sources['log_format']} = {config.log_format!r} must be text or json")
     if config.metrics and not split_address(config.metrics)[1]:
         raise ConfigError(f"{sources['metrics']} = {config.metrics} needs a fixed port")
     for key in LINUX_ONLY:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import logging
+import re
 import sys
 from collections.abc import Callable, Iterator
 from pathlib import Path
@@ -11,7 +12,7 @@ from pathlib import Path
 import pytest
 
 from raftd import cli, founding, join_file, process
-from raftd.config import Config
+from raftd.config import SETTINGS, Config
 from raftd.errors import (
     ConfigError,
     InvalidRequest,
@@ -175,7 +176,7 @@ def test_invalid_options_of_init_are_refused(
 @pytest.mark.parametrize("size", ["0", "-1", "65535", str(1 << 40)])
 def test_init_and_run_have_the_same_limits_for_segments(raftd: Raftd, tmp_path: Path, size: str) -> None:
     code, _, err = raftd(*init(tmp_path / "data")[:-1], size)
-    assert (code, f"--segment-bytes = {size} must be from" in err) == (2, True)
+    assert (code, f"--segment-bytes = {size} must be a whole number from" in err) == (2, True)
     assert not (tmp_path / "data").exists()
 
 
@@ -320,9 +321,31 @@ def test_insecure_is_an_option_without_a_value(raftd: Raftd, tmp_path: Path) -> 
 
 def test_version_and_help_are_printed(raftd: Raftd) -> None:
     assert raftd("version")[1].startswith("raftd 0.")
-    code, out, _ = raftd("run", "--help")
-    assert code == 0
-    assert "--insecure" in out
+    for option, count in (("--help", 10), ("--help-all", len(SETTINGS))):
+        code, out, _ = raftd("run", option)
+        shown = [
+            one
+            for one in SETTINGS.values()
+            if re.search(rf"^  {one.option}\s", out.split("Options:")[1], re.M)
+        ]
+        assert (code, len(shown), "--help-all" in out) == (0, count, True)
+
+
+def test_options_become_settings(raftd: Raftd, monkeypatch: pytest.MonkeyPatch) -> None:
+    served: list[Config] = []
+    monkeypatch.setattr(process, "serve", lambda config, **_: served.append(config))
+    monkeypatch.setenv("RAFTD_ALLOW", "shell")
+    monkeypatch.setenv("RAFTD_ONE_MACHINE", "yes")
+    raftd("--data-dir", "/d", "--label", "a=1,2", "--label=b=x y", "--tick-ms", "7")
+    raftd("--data-dir", "/d", "--allow=")
+    first, second = served
+    assert (first.labels, first.tick_ms, first.allow, first.one_machine) == (
+        {"a": "1,2", "b": "x y"},
+        7,
+        ("shell",),
+        True,
+    )
+    assert second.allow == ()
 
 
 @pytest.mark.parametrize(

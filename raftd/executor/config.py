@@ -1,7 +1,6 @@
 """What an executor gets from its node: settings, and the interfaces of the other parts that it uses.
 
-``raftd.wiring`` makes the settings from ``raftd.config``. Limits that must be equal on all nodes are not settings of
-one node. They come with the lease or with the assignment.
+Limits that must be equal on all nodes are not settings of one node. They come with the lease or with the assignment.
 """
 
 from __future__ import annotations
@@ -14,8 +13,7 @@ from pathlib import Path
 from typing import Protocol, TypeAlias
 
 from raftd.config import Config
-from raftd.errors import ConfigError
-from raftd.executor.limits import NONE, Limits
+from raftd.executor.limits import Limits
 from raftd.scheduler.attach import AttachDown, AttachUp
 from raftd.scheduler.model import BlobRef, FencingToken, TaskId
 
@@ -25,25 +23,16 @@ class ExecutorConfig:
     """The identity of an executor, and how it runs attempts.
 
     Attributes:
-        data_dir: the node's data directory. **The caller must hold its lock**, because the executor kills all processes
-            that an earlier run of this node has left.
+        node: the node's settings. **The caller must hold the lock of their data directory**, because the executor kills
+            all processes that an earlier run of this node has left.
         store_id: the node's store id; it marks every process that the executor starts.
         role: voter, learner or worker.
-        address: the address of this node's gRPC server, which the leader records.
-        slots: how many attempts run at a time; slots are numbered from 0.
         kinds: the kinds of task that this node offers; an attempt of another kind is not started.
         start: a random number that this process has chosen when it started. If the leader gets two different numbers
             for the same store id and incarnation, two processes run with copies of one data directory.
-        stop_grace_ms: the time between SIGTERM and SIGKILL.
         leftover_wait_ms: after a program has ended, the processes that it has started may run for this long.
-        nice: is added to the niceness of the slots, so that tasks do not slow down the node; 0 changes nothing.
-        output_limit_bytes: how much of stdout, and of stderr, is kept for one attempt; a longer stream loses its
-            middle.
-        unread_output_bytes: how much of a complete output may wait for its client. Then the program waits, too.
-        limits: what one attempt may use; an attempt that exceeds a limit fails.
         stall_timeouts_ms: by kind of task: an attempt whose processes have used no CPU time for this long is stopped
             and fails. Kinds that are not listed may wait for any time.
-        output_over_bytes: an attempt that writes more to stdout and stderr together is stopped and fails; 0: no limit.
         inline_result_bytes: the limit for kinds whose results must be in the record of the task.
         reported_result_bytes: results up to this size are sent with the end of the attempt. The executor stores larger
             ones itself, in the result store.
@@ -58,24 +47,15 @@ class ExecutorConfig:
         client_variables: more environment variables with which clients in a task connect to the cluster.
     """
 
-    data_dir: Path
+    node: Config
     cluster_id: int
     store_id: int
     name: str
     role: str = "voter"
-    address: str = ""
-    slots: int = 1
     kinds: tuple[str, ...] = ()
-    labels: Mapping[str, str] = field(default_factory=dict)
     start: int = 0
-    stop_grace_ms: int = 5_000
     leftover_wait_ms: int = 10_000
-    nice: int = 0
-    output_limit_bytes: int = 1024 * 1024
-    unread_output_bytes: int = 256 * 1024 * 1024
-    limits: Limits = NONE
     stall_timeouts_ms: Mapping[str, int] = field(default_factory=dict)
-    output_over_bytes: int = 0
     inline_result_bytes: int = 4_096
     reported_result_bytes: int = 256 * 1024
     result_limit_bytes: int = 256 * 1024 * 1024
@@ -89,29 +69,17 @@ class ExecutorConfig:
     attempt_token: Callable[[TaskId, FencingToken], str] = lambda task_id, token: ""
     client_variables: Mapping[str, str] = field(default_factory=dict)
 
-    def __post_init__(self) -> None:
-        if not 1 <= self.slots <= 1024:
-            raise ConfigError(f"slots {self.slots} is out of range: 1 to 1024")
-        if not 0 <= self.nice <= 19:
-            raise ConfigError(f"nice {self.nice} is out of range: 0 to 19")
-        if self.stop_grace_ms < 0:
-            raise ConfigError(f"stop grace {self.stop_grace_ms} ms is negative")
+    @property
+    def limits(self) -> Limits:
+        """What one attempt may use."""
+        node = self.node
+        return Limits(node.task_cpu_ms, node.task_memory_bytes, node.task_file_bytes, node.task_processes)
 
     def base_env(self) -> dict[str, str]:
         """Return the environment of the slots, which every task inherits."""
         if self.task_env is not None:
             return dict(self.task_env)
         return {k: v for k, v in os.environ.items() if not k.startswith(("RAFTD_", "RAFTCTL_"))}
-
-
-def limits_of(config: Config) -> Limits:
-    """Return the limits of each attempt from the settings of a node."""
-    return Limits(
-        cpu_ms=config.task_cpu_ms,
-        memory_bytes=config.task_memory_bytes,
-        file_bytes=config.task_file_bytes,
-        processes=config.task_processes,
-    )
 
 
 # --- other parts of the node -----------------------------------------------------------------------------------------

@@ -85,9 +85,9 @@ class Executor:
         self._config = config
         self._fatal = fatal
         self.logs = LogStore(
-            config.data_dir / "attempts",
-            config.output_limit_bytes,
-            unread_limit_bytes=config.unread_output_bytes,
+            config.node.data_dir / "attempts",
+            config.node.output_limit_bytes,
+            unread_limit_bytes=config.node.unread_output_bytes,
         )
         self._memory = OomMonitor(clock)
         self._slots_changed = asyncio.Event()
@@ -127,7 +127,7 @@ class Executor:
             RaftdError: the supervisor cannot be started, or an earlier one does not end.
         """
         self.logs.load()
-        work = self._config.data_dir / "work"
+        work = self._config.node.data_dir / "work"
         old = list(work.iterdir()) if work.exists() else []
         await self._supervisor.start()
         await asyncio.to_thread(remove_trees, old)  # the processes that used these directories are dead now
@@ -144,7 +144,7 @@ class Executor:
             async with asyncio.timeout(grace_ms / 1000):
                 # Do this first. Otherwise the leader would assign the stopped tasks to this node again.
                 self._attach.leave()
-                kill_after_ms = min(self._config.stop_grace_ms, max(0, grace_ms - _END_RESERVE_MS))
+                kill_after_ms = min(self._config.node.stop_grace_ms, max(0, grace_ms - _END_RESERVE_MS))
                 self._pool.stop_all(f"node {self._config.name} is shutting down", kill_after_ms)
                 await self._pool.wait_empty()
                 await self._attach.all_recorded()
@@ -175,7 +175,7 @@ class Executor:
 
     async def wait_slots_ready(self) -> None:
         """Wait until the processes of all slots are ready."""
-        while self.slots_ready < self._config.slots:
+        while self.slots_ready < self._config.node.slots:
             self._slots_changed.clear()
             await self._slots_changed.wait()
 

@@ -136,13 +136,13 @@ class SlotPool:
         self._on_progress = on_progress
         self._on_slots = on_slots
         self._on_waiting = on_waiting
-        self._core = SlotCore(config.name, config.slots, config.kinds, config.stop_grace_ms)
+        self._core = SlotCore(config.name, config.node.slots, config.kinds, config.node.stop_grace_ms)
         self._links: dict[int, SlotLink] = {}  # the connection to the process of each slot that has one
         self._outputs: dict[Attempt, AttemptOutput] = {}
         self._storing: dict[Attempt, asyncio.Task[None]] = {}
         self._timers: dict[TimerKey, asyncio.TimerHandle] = {}
         self._closed = False
-        self._work_dir = config.data_dir.absolute() / "work"
+        self._work_dir = config.node.data_dir.absolute() / "work"
         self._changed = asyncio.Event()  # set when an attempt has ended
         self.control: SlotControl
         self.stalls = StallWatch(config.stall_timeouts_ms, self._stall_candidates, self._stop_stalled)
@@ -388,7 +388,7 @@ class SlotPool:
     # --- too much output, and stalled attempts ----------------------------------------------------------------------
 
     def _stop_for_output(self, attempt: Attempt) -> None:
-        why = limit_error(self._config.output_over_bytes, "bytes of output", "task_output_bytes")
+        why = limit_error(self._config.node.task_output_bytes, "bytes of output", "task_output_bytes")
         self._fail(attempt, why)
 
     def _stall_candidates(self) -> dict[Attempt, int]:
@@ -444,7 +444,7 @@ class SlotPool:
             result_limit_bytes=config.result_limit_bytes,
             limits=config.limits,
             credentials={
-                "RAFTCTL_ADDRESS": config.address,
+                "RAFTCTL_ADDRESS": config.node.address,
                 "RAFTCTL_TOKEN": config.attempt_token(assignment.task_id, assignment.token),
                 "RAFTD_NODE": config.name,
                 "RAFTD_PRIORITY": str(assignment.priority),
@@ -458,7 +458,7 @@ class SlotPool:
             slots=attempt.slot_count,
             leftover_wait_ms=config.leftover_wait_ms,
             is_last=assignment.is_last,
-            limits_output=config.output_over_bytes > 0,
+            limits_output=config.node.task_output_bytes > 0,
         )
 
     def _send(self, action: Send) -> list[Action] | None:
@@ -498,8 +498,10 @@ class SlotPool:
                 assignment.task_id, assignment.attempt, complete=assignment.complete_output
             )
             self._outputs[attempt] = output
-            if self._config.output_over_bytes:
-                output.call_when_over(self._config.output_over_bytes, lambda: self._stop_for_output(attempt))
+            if self._config.node.task_output_bytes:
+                output.call_when_over(
+                    self._config.node.task_output_bytes, lambda: self._stop_for_output(attempt)
+                )
 
     def _store_result(self, action: StoreResult) -> None:
         attempt = action.attempt

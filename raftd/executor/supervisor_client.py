@@ -78,7 +78,7 @@ def mark_of(config: ExecutorConfig) -> int:
 
     It depends on the store id and on the inode of the data directory, so a copy of the directory has another mark.
     """
-    inode = config.data_dir.stat().st_ino
+    inode = config.node.data_dir.stat().st_ino
     digest = hashlib.sha256(f"{config.store_id} {inode}".encode()).digest()
     return (1 << 62) | int.from_bytes(digest[:8], "big") >> 2
 
@@ -196,13 +196,13 @@ class SupervisorClient:
 
     def _launch(self, loop: asyncio.AbstractEventLoop) -> None:
         config = self._config
-        (config.data_dir / "work").mkdir(0o700, parents=True, exist_ok=True)
+        (config.node.data_dir / "work").mkdir(0o700, parents=True, exist_ok=True)
         ours, theirs = socket.socketpair()
         with theirs:
             command = [
                 config.python, "-m", "raftd.executor.supervisor",
-                str(theirs.fileno()), str(config.data_dir.absolute()), str(mark_of(config)),
-                str(config.slots), str(config.nice), str(INHERITED_LIMIT),
+                str(theirs.fileno()), str(config.node.data_dir.absolute()), str(mark_of(config)),
+                str(config.node.slots), str(config.node.slot_nice), str(INHERITED_LIMIT),
                 str(int(kernel.counts_sleep())),
             ]  # fmt: skip
             self._process = subprocess.Popen(
@@ -210,7 +210,7 @@ class SupervisorClient:
                 stdin=subprocess.DEVNULL,
                 pass_fds=[theirs.fileno()],
                 env=self._env(),
-                cwd=config.data_dir,
+                cwd=config.node.data_dir,
                 start_new_session=True,
             )
         ours.setblocking(False)

@@ -17,7 +17,7 @@ from raftd.blobs.replicate import Replicator
 from raftd.blobs.small import SmallBlobs
 from raftd.config import ALLOW_ALL, Config
 from raftd.errors import DiskFull, OldCopy, StorageError, StoreTwice
-from raftd.executor.config import BlobStore, ExecutorConfig, LeaderWatch, ResultStore, limits_of
+from raftd.executor.config import BlobStore, ExecutorConfig, LeaderWatch, ResultStore
 from raftd.executor.copies import Outbox
 from raftd.executor.executor import Executor
 from raftd.filesystem import RealFileSystem
@@ -139,22 +139,13 @@ class Parts:
         config, local = self.config, self.local
         return Executor(
             ExecutorConfig(
-                data_dir=config.data_dir,
+                node=config,
                 cluster_id=local.cluster_id,
                 store_id=local.store_id,
                 start=local.start,
                 name=local.name,
                 role=role,
-                address=config.address,
-                slots=config.slots,
                 kinds=self.registry.offered(self._allow),
-                labels=config.labels,
-                stop_grace_ms=config.stop_grace_ms,
-                nice=config.slot_nice,
-                output_limit_bytes=config.output_limit_bytes,
-                unread_output_bytes=config.unread_output_bytes,
-                output_over_bytes=config.task_output_bytes,
-                limits=limits_of(config),
                 stall_timeouts_ms=self.registry.stall_timeouts_ms(),
                 attempt_token=AttemptTokens(local).make,
                 client_variables=client_variables(config, local),

@@ -8,12 +8,16 @@ from collections.abc import Callable, Mapping
 from contextlib import AbstractAsyncContextManager
 from pathlib import Path
 from types import TracebackType
-from typing import Self
+from typing import Any, Self
 
+from msgspec import structs
+
+from raftd.config import SETTINGS, Config
 from raftd.errors import BlobNotFound, PeerUnreachable, RaftdError
 from raftd.executor.attempts import RunningAttempt
 from raftd.executor.config import ExecutorConfig
 from raftd.executor.executor import Executor
+from raftd.executor.limits import NONE, Limits
 from raftd.scheduler.attach import (
     Assignment,
     AttachDown,
@@ -317,24 +321,28 @@ KINDS = ("noop", "sleep", "shell", "render-tile")
 class Rig(AbstractAsyncContextManager["Rig"]):
     """An executor with real processes and a fake leader; all processes end with the `async with` block."""
 
-    def __init__(self, directory: Path, *, lease_ms: int = 20_000, **settings: object) -> None:
+    def __init__(
+        self, directory: Path, *, lease_ms: int = 20_000, limits: Limits = NONE, **settings: Any
+    ) -> None:
+        """``settings`` are fields of ``Config`` or of ``ExecutorConfig``."""
         self.leader = FakeLeader(lease_ms=lease_ms)
         self.leaders = FakeLeaders((self.leader.name, "nowhere:1"))
         self.network = FakeNetwork(self.leader)
         self.store = FakeStore(directory)
         self.incarnations = Incarnations()
         self.fatal: list[BaseException] = []
-        values: dict[str, object] = {
-            "data_dir": directory,
+        settings.setdefault("slot_nice", 0)
+        of_node = {key: settings.pop(key) for key in SETTINGS if key in settings}
+        of_node |= {f"task_{key}": value for key, value in structs.asdict(limits).items()}
+        values: dict[str, Any] = {
+            "node": Config(directory, **of_node),
             "cluster_id": 7,
             "store_id": int.from_bytes(hashlib.sha256(str(directory).encode()).digest()[:8], "big"),
             "name": "n1",
             "kinds": KINDS,
-            "nice": 0,
-            "stop_grace_ms": 5_000,
             "reported_result_bytes": 4_096,  # so that a result of some kilobytes needs the result store
         }
-        self.config = ExecutorConfig(**(values | settings))  # type: ignore[arg-type]  # tests override any of them
+        self.config = ExecutorConfig(**(values | settings))
         self.executor = Executor(
             self.config,
             incarnation=1,

@@ -8,6 +8,7 @@ from pathlib import Path
 import pytest
 from msgspec.structs import replace
 
+from raftd.config import Config
 from raftd.errors import (
     DiskFull,
     IncarnationLost,
@@ -53,7 +54,12 @@ class Stage:
         self.running: asyncio.Task[None] | None = None
         self.loop = AttachLoop(
             ExecutorConfig(
-                Path("unused"), cluster_id=7, store_id=9, name="n5", slots=2, kinds=("noop",), progress_ms=10
+                Config(Path("unused"), slots=2),
+                cluster_id=7,
+                store_id=9,
+                name="n5",
+                kinds=("noop",),
+                progress_ms=10,
             ),
             1,
             self.incarnations.next,

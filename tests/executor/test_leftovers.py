@@ -81,7 +81,7 @@ async def test_nothing_is_left_when_a_call_is_reported_that_may_run_again(tmp_pa
 
 
 async def test_nothing_stays_if_a_call_may_run_again_because_of_its_output(tmp_path: Path) -> None:
-    async with rig(tmp_path, output_over_bytes=10) as one:
+    async with rig(tmp_path, task_output_bytes=10) as one:
         assert alive(await result(one, call(1, leaves)))
         assert not alive(await result(one, replace(call(2, leaves), is_last=False)))
 

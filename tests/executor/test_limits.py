@@ -138,7 +138,7 @@ async def test_program_over_the_file_limit_is_killed(tmp_path: Path) -> None:
 
 @pytest.mark.parametrize("kind", ["test-greedy", "test-greedy-isolated"])
 async def test_endless_output_fails(tmp_path: Path, kind: str) -> None:
-    async with rig(tmp_path, output_limit_bytes=2_000, output_over_bytes=100_000) as one:
+    async with rig(tmp_path, output_limit_bytes=2_000, task_output_bytes=100_000) as one:
         end = await one.run(assignment(1, kind, "output", "1000000000000"))
         assert end.outcome is AttemptOutcome.FAILED
         assert end.reason == "over this node's limit of 100000 bytes of output (task_output_bytes)"
@@ -147,7 +147,7 @@ async def test_endless_output_fails(tmp_path: Path, kind: str) -> None:
 
 
 async def test_too_much_output_fails_also_if_the_task_has_ended(tmp_path: Path) -> None:
-    async with rig(tmp_path, output_over_bytes=10_000) as one:
+    async with rig(tmp_path, task_output_bytes=10_000) as one:
         for counter, amount in ((1, "10000"), (2, "11000")):
             await one.run(assignment(counter, "test-greedy", "output", amount))
         outcomes = [end.outcome for end in one.leader.ended]

@@ -8,7 +8,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from raftd.errors import ConfigError
+from raftd.config import Config
 from raftd.executor import kernel
 from raftd.executor.attach import Lease, Plan, reconcile
 from raftd.executor.config import ExecutorConfig
@@ -154,17 +154,11 @@ def test_describe_status(status: int, words: str) -> None:
     assert describe_status(status) == words
 
 
-@pytest.mark.parametrize("wrong", [{"slots": 0}, {"nice": 20}, {"stop_grace_ms": -1}])
-def test_invalid_settings_raise(tmp_path: Path, wrong: dict[str, int]) -> None:
-    with pytest.raises(ConfigError):
-        ExecutorConfig(tmp_path, cluster_id=1, store_id=2, name="n1", **wrong)  # type: ignore[arg-type]  # invalid on purpose
-
-
 def test_tasks_do_not_inherit_raftd_variables(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("RAFTD_TOKEN", "secret")
     monkeypatch.setenv("RAFTCTL_CLUSTER", "mine")
     monkeypatch.setenv("COLOUR", "green")
-    env = ExecutorConfig(tmp_path, cluster_id=1, store_id=2, name="n1").base_env()
+    env = ExecutorConfig(Config(tmp_path), cluster_id=1, store_id=2, name="n1").base_env()
     assert env["COLOUR"] == "green"
     assert not {"RAFTD_TOKEN", "RAFTCTL_CLUSTER"} & env.keys()
 

@@ -81,7 +81,7 @@ def interpreters(rig: Rig, index: int = 0) -> set[int]:
 
 def keeps_first_interpreter(rig: Rig) -> bool:
     """Return whether the first interpreter that a slot has started still exists."""
-    return any((rig.config.data_dir / "work").glob("*/python-1"))
+    return any((rig.config.node.data_dir / "work").glob("*/python-1"))
 
 
 async def running_on_slot(rig: Rig, counter: int) -> None:

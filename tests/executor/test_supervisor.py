@@ -304,7 +304,7 @@ async def test_shutdown_returns_running_attempts(tmp_path: Path, family: Family)
 
 
 async def test_slots_have_the_configured_priority(tmp_path: Path) -> None:
-    async with Rig(tmp_path, nice=7) as rig:
+    async with Rig(tmp_path, slot_nice=7) as rig:
         end = await rig.run(assignment(1, "shell", "cat", "/proc/self/stat", "/proc/self/autogroup"))
         assert isinstance(end.result, bytes)
         stat, _, autogroup = end.result.decode().partition("\n")

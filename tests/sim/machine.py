@@ -15,6 +15,7 @@ from random import Random
 from typing import TYPE_CHECKING, Any, cast
 
 from raftd.codec.digest import StateDigest
+from raftd.config import Config
 from raftd.errors import RaftdError, ShuttingDown, StorageError, Unavailable
 from raftd.executor.attach import AttachLoop
 from raftd.executor.config import ExecutorConfig
@@ -325,17 +326,19 @@ class SimulatedNode:
     def _make_executor(self, plan: Plan) -> None:
         machine = self.machine
         config = ExecutorConfig(
-            data_dir=Path(DATA),
+            node=Config(
+                Path(DATA),
+                listen=f"{machine.name}:1",
+                slots=plan.slots,
+                labels=own_labels(plan.seed, machine.store_id),
+                stop_grace_ms=GRACE_MS,
+            ),
             cluster_id=CLUSTER_ID,
             store_id=machine.store_id,
             name=machine.name,
-            address=f"{machine.name}:1",
-            slots=plan.slots,
             kinds=KINDS,
-            labels=own_labels(plan.seed, machine.store_id),
             lease_ms=plan.settings.lease_ms,
             heartbeat_ms=plan.settings.lease_ms // 3,
-            stop_grace_ms=GRACE_MS,
         )
         self.pool = SimulatedPool(
             config, self.process, machine.supervisor, self.blobs, self.world.checks.fail

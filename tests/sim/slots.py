@@ -149,7 +149,7 @@ class SimulatedPool(SlotPool):
             config,
             supervisor.clock,
             SimulatedResults(blobs, supervisor.random),
-            LogStore(config.data_dir, 0),
+            LogStore(config.node.data_dir, 0),
             EnoughMemory(),
             on_ended=self._check_end,
             on_progress=lambda: None,
