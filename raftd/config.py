@@ -108,7 +108,10 @@ class Config(msgspec.Struct, frozen=True):
     one_machine: Annotated[
         bool, Meta(description="All nodes run on this machine, so its sleep does not count for leases.")
     ] = False
-    fault_injection: Annotated[bool, Meta(description="Allow clients to simulate network failures.")] = False
+    cuts_file: Annotated[
+        Path | None,
+        Meta(description="Simulate the network failures in this file, which raftctl chaos writes."),
+    ] = None
 
     # Raft. Each election timeout is drawn from election_ticks to 2 x election_ticks - 1 (Raft paper, section 5.2).
     tick_ms: Annotated[int, Meta(ge=1, le=10_000, description="Length of a tick of Raft's clock.")] = 50
@@ -259,7 +262,7 @@ SETTINGS = {
     if get_origin(field.type) is Annotated
 }
 
-REMOVED = frozenset({"lease_reads"})
+REMOVED = frozenset({"fault_injection", "lease_reads"})
 """Settings of earlier versions. They have no effect, but files that contain them must still load."""
 
 

@@ -45,8 +45,7 @@ imports no other module of the project.
     │   ├── WrongIdentity             wrong cluster, store or node
     │   ├── IncarnationLost           the lease of a node has ended, or the node has started again
     │   │   └── OldCopy               the data directory is an old copy
-    │   ├── StoreTwice                two processes use copies of one data directory
-    │   └── FaultInjectionOff
+    │   └── StoreTwice                two processes use copies of one data directory
     ├── StorageError                  a disk failed, or its data is damaged                  exit 1
     └── UnknownFormat                 data or a request of a newer version                   exit 1
         └── VersionTooOld             the cluster does not work with this version any more
@@ -403,12 +402,6 @@ class StoreTwice(Refused):
     """
 
     code = "store_twice"
-
-
-class FaultInjectionOff(Refused):
-    """The node was started without fault injection."""
-
-    code = "fault_injection_off"
 
 
 class StorageError(RaftdError):

@@ -147,7 +147,7 @@ def test_only_the_machine_at_the_address_of_the_member_can_start(
 
 def test_an_answer_of_another_store_does_not_count(machines: Machines, tmp_path: Path) -> None:
     async def scenario() -> None:
-        caller = Caller(machines.local(1), FaultTable("n1", tmp_path / "faults", False))
+        caller = Caller(machines.local(1), FaultTable("n1", None))
         async with serving(machines.member(2)):
             with pytest.raises(WrongIdentity, match=r"n1 calls store 0000000000000003 .* this is n2"):
                 await ask_latest_start(caller, RemoteNode("n3", 3, machines.addresses[1]), 30)

@@ -121,14 +121,10 @@ def test_a_worker_runs_tasks_and_its_output_is_read_from_any_member(tmp_path: Pa
 
 def test_a_cut_separates_a_worker_from_the_leader(tmp_path: Path) -> None:
     async def scenario() -> None:
-        member = founded(tmp_path, 1, fault_injection=True)
-        config = worker_config(tmp_path, member.listen, fault_injection=True)
-        async with (
-            running(member) as (_, stub),
-            working(config) as worker,
-            channel_to(member.listen) as at_member,
-            channel_to(config.listen) as at_worker,
-        ):
+        at_member, at_worker = tmp_path / "cuts-n1.json", tmp_path / "cuts-w1.json"
+        member = founded(tmp_path, 1, cuts_file=at_member)
+        config = worker_config(tmp_path, member.listen, cuts_file=at_worker)
+        async with running(member) as (_, stub), working(config) as worker:
             await eventually(lambda: worker.executor.attached_to == "n1", 30, "it is attached")
 
             async def registered() -> bool:
@@ -136,12 +132,11 @@ def test_a_cut_separates_a_worker_from_the_leader(tmp_path: Path) -> None:
                 return any(row.name == "w1" and row.health == "up" for row in status.nodes)
 
             await until(registered, "it is registered")
-            one_way = admin_pb2.SetFaultsRequest(add=[admin_pb2.Cut(from_node="w1", to_node="n1")])
             # It must be enough that one of the two nodes knows that the connection is cut.
-            for admin in (AdminStub(at_member), AdminStub(at_worker)):
-                await admin.SetFaults(one_way, timeout=20)
+            for file in (at_member, at_worker):
+                file.write_text('[["w1", "n1"]]')
                 await eventually(lambda: not worker.executor.attached_to, 30, "it is cut off")
-                await admin.SetFaults(admin_pb2.SetFaultsRequest(heal=True), timeout=20)
+                file.unlink()
                 await eventually(
                     lambda: worker.executor.attached_to == "n1", 30, "the worker is attached again"
                 )

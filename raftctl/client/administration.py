@@ -238,39 +238,6 @@ class Administration:
         request = admin.BackupRequest(allow_missing=allow_missing, without_results=without_results)
         return await write_backup(self._router, Path(path), request, timeout_s, force=force)
 
-    async def faults(self, node: str, *, timeout_s: float | None = None) -> n.Faults:
-        """Return the network faults that a node simulates."""
-        answer = await self._ask(node, lambda s: s.admin.GetFaults, admin.GetFaultsRequest(), timeout_s)
-        return n.Faults(answer.fault_injection, tuple(wire.CUT.from_message(cut) for cut in answer.cuts))
-
-    async def set_faults(
-        self,
-        node: str,
-        *,
-        add: Iterable[n.Cut] = (),
-        remove: Iterable[n.Cut] = (),
-        heal: bool = False,
-        timeout_s: float | None = None,
-    ) -> tuple[n.Cut, ...]:
-        """Change the network faults that a node simulates. Return all its faults after the change.
-
-        Args:
-            node: its name or address.
-            add: faults to add. A `Cut` drops the messages from one node to another.
-            remove: faults to remove.
-            heal: whether to remove all existing faults first.
-
-        Raises:
-            FaultInjectionOff: the node was started without fault injection.
-        """
-        request = admin.SetFaultsRequest(
-            add=[wire.CUT.to_message(cut) for cut in add],
-            remove=[wire.CUT.to_message(cut) for cut in remove],
-            heal=heal,
-        )
-        answer = await self._ask(node, lambda s: s.admin.SetFaults, request, timeout_s)
-        return tuple(wire.CUT.from_message(cut) for cut in answer.cuts)
-
     # --- records that the whole cluster shares ------------------------------------------------------------------------
 
     async def set_eligibility(

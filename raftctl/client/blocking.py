@@ -319,10 +319,6 @@ class BlockingCalls(ABC):
         """
         return self._run(self._client.explain(task_id, stale=stale))
 
-    def faults(self, node: str, *, timeout_s: float | None = None) -> n.Faults:
-        """Return the network faults that a node simulates."""
-        return self._run(self._client.faults(node, timeout_s=timeout_s))
-
     def forget_node(self, node: str, *, timeout_s: float | None = None) -> None:
         """Delete the record of a node that is lost and is not a member.
 
@@ -557,30 +553,6 @@ class BlockingCalls(ABC):
         """
         return self._run(
             self._client.set_eligibility(node, eligibility, deadline_ms=deadline_ms, timeout_s=timeout_s)
-        )
-
-    def set_faults(
-        self,
-        node: str,
-        *,
-        add: Iterable[n.Cut] = (),
-        remove: Iterable[n.Cut] = (),
-        heal: bool = False,
-        timeout_s: float | None = None,
-    ) -> tuple[n.Cut, ...]:
-        """Change the network faults that a node simulates. Return all its faults after the change.
-
-        Args:
-            node: its name or address.
-            add: faults to add. A `Cut` drops the messages from one node to another.
-            remove: faults to remove.
-            heal: whether to remove all existing faults first.
-
-        Raises:
-            FaultInjectionOff: the node was started without fault injection.
-        """
-        return self._run(
-            self._client.set_faults(node, add=add, remove=remove, heal=heal, timeout_s=timeout_s)
         )
 
     def set_labels(

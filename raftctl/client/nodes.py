@@ -27,6 +27,13 @@ class PeerProgress(Record):
     pending_snapshot: int | None = None
 
 
+class Cut(Record):
+    """A simulated network fault: messages from `from_node` to `to_node` are dropped."""
+
+    from_node: str
+    to_node: str
+
+
 class NodeInfo(Record):
     """The identity and state of a node, as the node reports them.
 
@@ -46,6 +53,7 @@ class NodeInfo(Record):
             time. None if all is well, or if the cluster is not encrypted.
         other_states: the members whose replicated state differed from that of this node in the last comparison.
         format: the format in which the cluster stores its data; 0 if the node does not know it.
+        cuts: the simulated network faults from and to this node.
     """
 
     name: str
@@ -80,6 +88,7 @@ class NodeInfo(Record):
     old_certificate_ends_ms: int | None = None
     other_states: tuple[str, ...] = ()
     format: int = 0
+    cuts: tuple[Cut, ...] = ()
 
 
 class Member(Record):
@@ -161,20 +170,6 @@ class SnapshotTaken(Record):
     term: int
     size_bytes: int
     first_index: int
-
-
-class Cut(Record, order=True):
-    """A simulated network fault: messages from `from_node` to `to_node` are dropped."""
-
-    from_node: str
-    to_node: str
-
-
-class Faults(Record):
-    """The network faults that a node simulates, and whether the node was started with fault injection."""
-
-    fault_injection: bool
-    cuts: tuple[Cut, ...]
 
 
 class RaftEvent(Record):

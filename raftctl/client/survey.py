@@ -94,11 +94,7 @@ class Survey:
             info = wire.NODE_INFO.from_message(answer)
             if answer.clock_ms:  # nodes of version 0.1.0 do not send it
                 self.clocks_ahead_ms[info.name] = -shift_between(asked_ms, answer.clock_ms, now_ms())
-            if info.fault_injection:
-                faults = await self._router.ask(
-                    asked, lambda s: s.admin.GetFaults, admin.GetFaultsRequest(), self._answer_s, worker
-                )
-                self.cuts.update((cut.from_node, cut.to_node) for cut in faults.cuts)
+            self.cuts.update((cut.from_node, cut.to_node) for cut in info.cuts)
         except errors.Unavailable:
             return None
         if not worker:

@@ -48,7 +48,6 @@ EXPLANATION = Mirror(m.Explanation, pb.ExplainResponse)
 LOG_CHUNK = Mirror(m.LogChunk, pb.LogsResponse)
 NODE_INFO = Mirror(n.NodeInfo, admin_pb2.NodeInfoResponse, only_message=["clock_ms"])
 SETTING = Mirror(n.Setting, admin_pb2.Setting)
-CUT = Mirror(n.Cut, admin_pb2.Cut)
 NODE_LOG = Mirror(n.NodeLog, admin_pb2.ReadLogResponse)
 _RAFT_EVENT = Mirror(
     n.RaftEvent,

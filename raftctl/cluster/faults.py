@@ -1,33 +1,37 @@
 """Deliberate faults: kill, pause and resume nodes, and cut the connections between them.
 
 A cut is a pair of node names: messages from the first node to the second are dropped. The sender does not send them,
-and the receiver ignores them. So it is enough if one of the two nodes knows the cut. If a node is down or paused, new
-cuts for it are stored in ``pending-faults.json``, and sent when the node runs again.
+and the receiver ignores them. All cuts of a cluster are in one file, which every node reads
+(`raftd.transport.faults`).
 
-Killing and pausing do not take the cluster's lock: a node can be killed while ``cluster up`` still waits for it. Only
-processes that are identified by pid and start time get signals (`raftctl.cluster.process`).
+Faults do not take the cluster's lock: a node can be killed, or a partition healed, while ``cluster start`` still waits
+for it. Only processes that are identified by pid and start time get signals (`raftctl.cluster.process`).
 """
 
 from __future__ import annotations
 
 import json
 import signal
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Sequence
 from dataclasses import dataclass
 from itertools import permutations, product
-from pathlib import Path
-from typing import TYPE_CHECKING, Protocol
+from typing import Protocol
+
+import msgspec
 
 from raftctl.cluster.cuts import Pair
-from raftctl.cluster.layout import ClusterDirectory, ClusterRecord, NodeRecord, write_json
+from raftctl.cluster.layout import BrokenState, ClusterDirectory, ClusterRecord, NodeRecord, replace_file
+from raftctl.cluster.locks import exclusive
 from raftctl.cluster.nodes import NodeProbe, look
 from raftctl.cluster.process import ProcessState, send_signal, wait_gone, wait_state
 from raftctl.errors import CliError, UsageError
 from raftctl.parsing import command_line
 from raftd.errors import ExitCode, RaftdError
 
-if TYPE_CHECKING:
-    from raftctl.cluster.nodes import LocalNodes
+LEADER = "leader"
+KILL_TIMEOUT_S = 10.0
+SIGNAL_TIMEOUT_S = 5.0
+LOCK_TIMEOUT_S = 10.0
 
 
 @dataclass(frozen=True, slots=True)
@@ -41,16 +45,6 @@ class FaultChange:
     add: frozenset[Pair] = frozenset()
     remove: frozenset[Pair] = frozenset()
     heal: bool = False
-
-    def of_node(self, name: str) -> FaultChange:
-        """Return the part of this change that contains cuts from or to this node."""
-        return FaultChange(_naming(self.add, name), _naming(self.remove, name), self.heal)
-
-    def then(self, later: FaultChange) -> FaultChange:
-        """Return a single change with the same effect as this change and then `later`."""
-        if later.heal:
-            return later
-        return FaultChange((self.add - later.remove) | later.add, self.remove | later.remove, self.heal)
 
     def __bool__(self) -> bool:
         return bool(self.add or self.remove or self.heal)
@@ -93,111 +87,35 @@ def heal(chosen: Sequence[str], names: Sequence[str]) -> FaultChange:
     return FaultChange(remove=_all_naming(chosen, names)) if chosen else FaultChange(heal=True)
 
 
-def pending(directory: ClusterDirectory, node_name: str) -> FaultChange:
-    """Return the change that this node has not received yet; usually an empty one."""
+def read_cuts(directory: ClusterDirectory) -> frozenset[Pair]:
+    """Return the cuts of a cluster. Raises BrokenState if their file is damaged."""
     try:
-        found = json.loads(_pending_file(directory, node_name).read_text(encoding="utf-8"))
-        return FaultChange(_pairs(found["add"]), _pairs(found["remove"]), bool(found["heal"]))
-    except (OSError, ValueError, KeyError, TypeError):
-        return FaultChange()
+        return msgspec.json.decode(directory.cuts_file.read_bytes(), type=frozenset[Pair])
+    except FileNotFoundError:
+        return frozenset()
+    except (ValueError, msgspec.DecodeError) as error:
+        raise BrokenState(
+            f"{directory.cuts_file} cannot be read: {error}", f"raftctl heal -c {directory.name}"
+        ) from None
 
 
-def remember(directory: ClusterDirectory, node_name: str, change: FaultChange) -> None:
-    """Store a change of the cuts for a node that cannot be reached now. Earlier stored changes remain in effect."""
-    whole = pending(directory, node_name).then(change)
-    found: Mapping[str, object] = {
-        "add": sorted(whole.add),
-        "remove": sorted(whole.remove),
-        "heal": whole.heal,
-    }
-    write_json(_pending_file(directory, node_name), found)
+def write_cuts(directory: ClusterDirectory, change: FaultChange) -> None:
+    """Change the cuts of a cluster. When this returns, the change holds for all nodes, also for those that start later.
 
-
-def forget(directory: ClusterDirectory, node_name: str) -> None:
-    """Delete the stored change for a node, because the node has received it."""
-    _pending_file(directory, node_name).unlink(missing_ok=True)
-
-
-def _pending_file(directory: ClusterDirectory, node_name: str) -> Path:
-    return directory.node(node_name) / "pending-faults.json"
-
-
-def _pairs(found: Iterable[Sequence[str]]) -> frozenset[Pair]:
-    return frozenset((str(sender), str(receiver)) for sender, receiver in found)
-
-
-def _naming(cuts: frozenset[Pair], name: str) -> frozenset[Pair]:
-    return frozenset(pair for pair in cuts if name in pair)
+    Cuts of nodes that the cluster no longer has are dropped, because a later node may get the same name.
+    """
+    with exclusive(f"{directory.name}.cuts", LOCK_TIMEOUT_S, str(directory.cuts_file)):
+        kept = frozenset() if change.heal else read_cuts(directory) - change.remove
+        names = set(directory.require().names)
+        cuts = sorted(pair for pair in kept | change.add if names.issuperset(pair))
+        if cuts:
+            replace_file(directory.cuts_file, json.dumps(cuts) + "\n", mode=0o600)
+        else:
+            directory.cuts_file.unlink(missing_ok=True)  # this works on a full disk, too
 
 
 def _all_naming(chosen: Sequence[str], names: Sequence[str]) -> frozenset[Pair]:
     return frozenset(pair for pair in permutations(names, 2) if not set(chosen).isdisjoint(pair))
-
-
-@dataclass(frozen=True, slots=True)
-class ChangeResult:
-    """Which nodes have received a change.
-
-    Attributes:
-        received: the nodes that apply the change now.
-        later: nodes that are down or paused. They get the change when they run again.
-        failed: the errors of the other nodes, by name.
-    """
-
-    received: tuple[str, ...]
-    later: tuple[str, ...]
-    failed: dict[str, RaftdError]
-
-
-def send_change(
-    directory: ClusterDirectory,
-    nodes: Sequence[NodeRecord],
-    change: FaultChange,
-    access: LocalNodes,
-    timeout_s: float,
-) -> ChangeResult:
-    """Send a change to all nodes that it concerns.
-
-    For a node that is down or paused, the change is stored until the node runs again.
-    """
-    from concurrent.futures import ThreadPoolExecutor
-
-    def one(node: NodeRecord) -> str | RaftdError:
-        part = change.of_node(node.name)
-        if node_status(directory, node).state is not ProcessState.RUNNING:
-            remember(directory, node.name, part)
-            return "later"
-        try:
-            access.tell(node, pending(directory, node.name).then(part), timeout_s)
-        except RaftdError as error:
-            return error
-        forget(directory, node.name)
-        return "received"
-
-    concerned = [node for node in nodes if change.of_node(node.name)]
-    with ThreadPoolExecutor(max(1, len(concerned))) as pool:
-        outcomes = dict(zip((node.name for node in concerned), pool.map(one, concerned), strict=True))
-    return ChangeResult(
-        tuple(name for name, outcome in outcomes.items() if outcome == "received"),
-        tuple(name for name, outcome in outcomes.items() if outcome == "later"),
-        {name: outcome for name, outcome in outcomes.items() if isinstance(outcome, RaftdError)},
-    )
-
-
-def send_missed_changes(
-    directory: ClusterDirectory, nodes: Sequence[NodeRecord], access: LocalNodes, timeout_s: float
-) -> None:
-    """Send the stored changes to nodes that run again. Raises RaftdError if one does not accept them."""
-    for node in nodes:
-        missed = pending(directory, node.name)
-        if missed:
-            access.tell(node, missed, timeout_s)
-            forget(directory, node.name)
-
-
-LEADER = "leader"
-KILL_TIMEOUT_S = 10.0
-SIGNAL_TIMEOUT_S = 5.0
 
 
 class LeaderProbe(NodeProbe, Protocol):

@@ -15,7 +15,7 @@ from msgspec.structs import replace
 
 from raftctl.client.errors import OutcomeUnknown
 from raftctl.cluster import ports
-from raftctl.cluster.faults import LEADER, node_status
+from raftctl.cluster.faults import LEADER, FaultChange, node_status, write_cuts
 from raftctl.cluster.launcher import Launcher
 from raftctl.cluster.layout import ClusterRecord, NodeRecord, new_id
 from raftctl.cluster.locks import exclusive
@@ -130,6 +130,7 @@ def forget(launcher: Launcher, name: str, *, keep_data: bool = False) -> Path | 
         if not keep_data:  # delete the files first: on a full disk, this makes room for the new record
             launcher.note_left(launcher.directory.remove(name))
         launcher.directory.write(launcher.directory.require().without_node(name))
+        write_cuts(launcher.directory, FaultChange())  # drops the cuts of this node
         return files if keep_data else None
 
 

@@ -16,7 +16,7 @@ from typing import Self
 from msgspec import structs
 
 from raftctl.cluster import ports
-from raftctl.cluster.faults import is_paused, pending, resume_nodes
+from raftctl.cluster.faults import is_paused, resume_nodes
 from raftctl.cluster.layout import BrokenState, ClusterDirectory, ClusterRecord, NodeRecord, new_id, utc_now
 from raftctl.cluster.locks import exclusive
 from raftctl.cluster.nodes import POLL_S, ClusterView, NodeProbe, NotReady, look, wait_for, wait_ready
@@ -83,8 +83,6 @@ class Launcher:
     Attributes:
         progress: called with the current step, for a line that is overwritten by the next step.
         note: called with messages that the user should still see afterwards.
-        send_missed_changes: called with nodes that run again. It sends them the network faults that the user has added
-            or removed while they were down.
         has_stayed: returns whether a node is certainly still a member, although its removal was requested.
     """
 
@@ -94,7 +92,6 @@ class Launcher:
     progress: Callable[[str], None] = ignore_message
     note: Callable[[str], None] = ignore_message
     lock_timeout_s: float = 10.0
-    send_missed_changes: Callable[[Sequence[NodeRecord]], None] = ignore_message
     has_stayed: Callable[[str], bool] = lambda _: False
 
     @property
@@ -215,7 +212,6 @@ class Launcher:
                 starting.start(record, [record.node(name) for name in down], deadline)
                 self._wait_serving(record, names, starting, deadline)
                 served = [name for name in names if name not in starting.failures]
-                self.send_missed_changes([record.node(name) for name in served])
                 started = tuple(name for name in served if name in starting.started)
                 if starting.failures:
                     raise NotStarted(started, starting.failed(record))
@@ -265,10 +261,8 @@ class Launcher:
         # A node that has not joined is started only by `node add`: it would not become ready by itself.
         down = [node.name for node in record.expected if node.name not in running]
         with self._starting(running) as starting:
-            self._send_missed_changes(record, resumed, starting, deadline)
             record = self._with_free_ports(record, down)
             starting.start(record, [record.node(name) for name in down], deadline)
-            self._send_missed_changes(record, down, starting, deadline)
             try:
                 seen = self._wait(record, starting, deadline) if wait else None
             except NotReady as late:
@@ -290,17 +284,6 @@ class Launcher:
         if resumed:
             self.note(f"resumed {', '.join(resumed)}")
         return resumed
-
-    def _send_missed_changes(
-        self, record: ClusterRecord, names: Sequence[str], starting: Starting, deadline: float
-    ) -> None:
-        """Send nodes the network faults that the user has added or removed while they were down.
-
-        For example, a node that has missed `heal` could not reach the others, and would never become ready.
-        """
-        missed = [name for name in names if pending(self.directory, name)]
-        self._wait_serving(record, missed, starting, deadline)
-        self.send_missed_changes([record.node(name) for name in missed if name not in starting.failures])
 
     def _wait_serving(
         self, record: ClusterRecord, names: Sequence[str], starting: Starting, deadline: float

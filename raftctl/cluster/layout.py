@@ -203,6 +203,11 @@ class ClusterDirectory:
         """Return the copy of the file given to ``cluster up --config``: later changes of that file have no effect."""
         return self.path / "raftd.toml"
 
+    @property
+    def cuts_file(self) -> Path:
+        """Return the file with the cuts between nodes, which all nodes read. It exists only while something is cut."""
+        return self.path / "cuts.json"
+
     def node(self, name: str) -> Path:
         """Return the directory of a node."""
         return self.path / name

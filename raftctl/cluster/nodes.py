@@ -22,8 +22,6 @@ from raftd.errors import ExitCode, RaftdError
 
 if TYPE_CHECKING:
     from raftctl.client import Client
-    from raftctl.client.nodes import Faults
-    from raftctl.cluster.faults import FaultChange
 
 POLL_S = 0.04
 # The pause between two rounds of requests is this much longer for each node. Otherwise, the requests would slow down
@@ -220,7 +218,7 @@ def _plural(lack: str) -> str:
 
 
 class LocalNodes:
-    """Asks the nodes of one local cluster for their state, and changes their network faults. Thread-safe.
+    """Asks the nodes of one local cluster for their state. Thread-safe.
 
     Use it as ``with LocalNodes(directory) as nodes``. The object also works after the cluster was deleted and created
     again.
@@ -270,25 +268,9 @@ class LocalNodes:
     def is_cut_off(self, node: NodeRecord, timeout_s: float) -> bool:
         """Whether fault injection drops messages from or to this node."""
         try:
-            return bool(self.faults_of(node, timeout_s).cuts)
+            return bool(self._client_for(node).node_info(node.name, timeout_s=timeout_s).cuts)
         except RaftdError:
             return False
-
-    def faults_of(self, node: NodeRecord, timeout_s: float) -> Faults:
-        """Return the network faults that the node simulates. Raises RaftdError if the node does not answer."""
-        return self._client_for(node).faults(node.name, timeout_s=timeout_s)
-
-    def tell(self, node: NodeRecord, change: FaultChange, timeout_s: float) -> None:
-        """Change the network faults that the node simulates. Raises RaftdError if the node refuses the change."""
-        from raftctl.client.nodes import Cut
-
-        self._client_for(node).set_faults(
-            node.name,
-            add=[Cut(*pair) for pair in sorted(change.add)],
-            remove=[Cut(*pair) for pair in sorted(change.remove)],
-            heal=change.heal,
-            timeout_s=timeout_s,
-        )
 
     def client(self) -> Client:
         """Return a client of the cluster with its current members, for calls that any member can answer."""

@@ -125,7 +125,7 @@ class RaftdCommand:
             *(f"--allow={kind}" for kind in options.allow or ("",)),
         ]
         if options.fault_injection:
-            arguments.append("--fault-injection")
+            arguments.append(f"--cuts-file={directory.cuts_file}")
         if options.metrics:
             arguments.append(f"--metrics={metrics_address(node)}")
         if options.log_format != "text":

@@ -8,13 +8,13 @@ from typing import Annotated, Any
 import typer
 
 from raftctl.cluster import faults
-from raftctl.cluster.cuts import in_words, isolated, sides
+from raftctl.cluster.cuts import Pair, in_words, isolated, sides
 from raftctl.cluster.faults import FaultChange
-from raftctl.cluster.layout import ClusterRecord, NodeRecord
+from raftctl.cluster.layout import BrokenState, ClusterRecord
+from raftctl.cluster.nodes import look
 from raftctl.commands.local import LocalCluster, change_cuts, local_cluster
 from raftctl.context import invocation
 from raftctl.output import emit, say
-from raftd.errors import RaftdError
 
 app = typer.Typer(
     add_completion=False, help="Cut connections between nodes, and heal them.", no_args_is_help=True
@@ -101,8 +101,11 @@ def heal(
     with local_cluster(invocation(ctx)) as cluster:
         record = cluster.record()
         chosen = _names(cluster, record, nodes or [])
-        before = _status(cluster, record)["cuts"]
-        cut_off = isolated([(one["from"], one["to"]) for one in before], record.names)
+        try:
+            before = _cuts(cluster, record)
+        except BrokenState:
+            before = []  # `heal` without nodes replaces the damaged file
+        cut_off = isolated(before, record.names)
         faults.check_leader_is_meant(nodes or [], cut_off, "cut off", "heal", chosen)
         change = faults.heal(chosen, record.names)
         _change(cluster, record, change, before)
@@ -132,7 +135,7 @@ def _names(cluster: LocalCluster, record: ClusterRecord, words: Sequence[str]) -
 
 
 def _change(
-    cluster: LocalCluster, record: ClusterRecord, change: FaultChange, before: Sequence[dict[str, str]] = ()
+    cluster: LocalCluster, record: ClusterRecord, change: FaultChange, before: Sequence[Pair] = ()
 ) -> None:
     """Cut or restore connections, and print which connections are cut afterwards.
 
@@ -143,7 +146,7 @@ def _change(
     found = _status(cluster, record)
     if found["groups"] and change.add:
         _note_lost_majority(cluster, record, found["groups"])
-    healed = "healed; " if any(one not in found["cuts"] for one in before) else ""
+    healed = "healed; " if set(before).difference(_cuts(cluster, record)) else ""
     emit(
         cluster.asked,
         found,
@@ -166,29 +169,29 @@ def _note_lost_majority(
         )
 
 
+def _cuts(cluster: LocalCluster, record: ClusterRecord) -> list[Pair]:
+    return sorted(faults.read_cuts(cluster.directory)) if record.options.fault_injection else []
+
+
 def _status(cluster: LocalCluster, record: ClusterRecord) -> dict[str, Any]:
-    from concurrent.futures import ThreadPoolExecutor
-
-    timeout_s = cluster.asked.timeout_s(LOOK_TIMEOUT_S)
-
-    def one(node: NodeRecord) -> dict[str, Any]:
-        row: dict[str, Any] = {"id": node.name, "answers": False, "fault_injection": None, "cuts": []}
-        if faults.node_status(cluster.directory, node).word != "running":
-            return row
-        try:
-            found = cluster.nodes.faults_of(node, timeout_s)
-        except RaftdError:
-            return row
-        cuts = [{"from": one.from_node, "to": one.to_node} for one in found.cuts]
-        return row | {"answers": True, "fault_injection": found.fault_injection, "cuts": cuts}
-
-    with ThreadPoolExecutor(len(record.nodes)) as pool:
-        rows = list(pool.map(one, record.nodes))
-    pairs = sorted({(one["from"], one["to"]) for row in rows for one in row["cuts"]})
+    pairs = _cuts(cluster, record)
+    cuts = [{"from": sender, "to": receiver} for sender, receiver in pairs]
+    running = [node for node in record.nodes if faults.node_status(cluster.directory, node).word == "running"]
+    # A node reads the file of cuts for its answer. So a new cut appears in its timeline now, not with its next message.
+    views = look(running, cluster.nodes, cluster.asked.timeout_s(LOOK_TIMEOUT_S)).views
+    rows = [
+        {
+            "id": name,
+            "answers": (view := views.get(name)) is not None,
+            "fault_injection": None if view is None else view.fault_injection,
+            "cuts": [one for one in cuts if name in one.values()],
+        }
+        for name in record.names
+    ]
     groups = sides(pairs, record.names)
     return {
         "cluster": cluster.name,
-        "cuts": [{"from": sender, "to": receiver} for sender, receiver in pairs],
+        "cuts": cuts,
         "groups": groups if groups is None or len(groups) > 1 else None,
         "nodes": rows,
         "silent": [row["id"] for row in rows if not row["answers"]],

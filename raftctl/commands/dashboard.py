@@ -82,7 +82,6 @@ def _pause(cluster: LocalCluster, node: NodeRecord) -> None:
 
 def _resume(cluster: LocalCluster, node: NodeRecord) -> None:
     faults.resume_nodes(cluster.directory, [node])
-    cluster.launcher.send_missed_changes([node])
 
 
 def _isolate(cluster: LocalCluster, node: NodeRecord) -> None:

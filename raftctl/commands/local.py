@@ -11,7 +11,7 @@ from typing import Annotated, Any
 import typer
 
 from raftctl.cluster import faults
-from raftctl.cluster.faults import FaultChange, node_status, send_change, send_missed_changes
+from raftctl.cluster.faults import FaultChange, node_status
 from raftctl.cluster.launcher import Launcher, UpOutcome
 from raftctl.cluster.layout import ClusterDirectory, ClusterRecord, NodeRecord
 from raftctl.cluster.nodes import LocalNodes, NotReady, has_stayed
@@ -20,7 +20,7 @@ from raftctl.cluster.process import ProcessState
 from raftctl.cluster.request import UpRequest
 from raftctl.cluster.start_errors import Degraded, StartFailed, last_lines
 from raftctl.context import Invocation
-from raftctl.errors import CliError, reported_error_try
+from raftctl.errors import CliError
 from raftctl.output import emit, print_error, progress, say
 from raftctl.parsing import command_line
 
@@ -28,7 +28,6 @@ SHOWN_LOGS = 2
 LOCK_TIMEOUT_S = 60.0
 """How long to wait while another command changes this cluster. That command may have to wait for nodes."""
 STAYED_TIMEOUT_S = 2.0
-TELL_TIMEOUT_S = 5.0
 
 Name = Annotated[
     str | None,
@@ -91,7 +90,6 @@ def local_cluster(asked: Invocation, *, only_reads: bool = False) -> Iterator[Lo
             progress=say_progress,
             note=lambda text: say(asked, f"note: {text}"),
             lock_timeout_s=asked.timeout_s(LOCK_TIMEOUT_S),
-            send_missed_changes=lambda found: send_missed_changes(directory, found, nodes, asked.timeout_s()),
             has_stayed=lambda name: has_stayed(nodes.client(), name, STAYED_TIMEOUT_S),
         )
         yield LocalCluster(asked, directory, nodes, launcher)
@@ -148,12 +146,7 @@ def _what_is_left(directory: ClusterDirectory, *, stops: bool) -> str:
 
 
 def change_cuts(cluster: LocalCluster, record: ClusterRecord, change: FaultChange) -> None:
-    """Cut or restore connections between nodes. Nodes that are down or paused get the change when they run again.
-
-    Raises:
-        CliError: fault injection is off, or a running node did not accept the change.
-    """
-    asked = cluster.asked
+    """Cut or restore connections between nodes. Raises CliError if fault injection is off."""
     # Only `heal` works without fault injection. Refuse all other commands, also `isolate` in a cluster with a single
     # node, where `change` is empty.
     if (change.add or not change) and not record.options.fault_injection:
@@ -161,22 +154,7 @@ def change_cuts(cluster: LocalCluster, record: ClusterRecord, change: FaultChang
             f"cluster {cluster.name!r} was started without fault injection",
             "raftctl cluster restart --fault-injection",
         )
-    received = send_change(
-        cluster.directory, record.nodes, change, cluster.nodes, asked.timeout_s(TELL_TIMEOUT_S)
-    )
-    if received.later:
-        say(
-            asked,
-            f"note: {', '.join(received.later)} cannot be reached now; the change is applied later",
-        )
-    if received.failed:
-        name, error = next(iter(received.failed.items()))
-        failed, reached = ", ".join(received.failed), ", ".join(received.received) or "none"
-        raise CliError(
-            f"{failed} did not accept the change ({name}: {error.message}); these nodes did: {reached}",
-            error.try_ or reported_error_try(error.message) or "run the same command again",
-            error.exit_code,
-        )
+    faults.write_cuts(cluster.directory, change)
 
 
 def why_silent(asked: Invocation, name: str) -> str:

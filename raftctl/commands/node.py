@@ -317,7 +317,6 @@ def resume(ctx: typer.Context, nodes: Nodes) -> None:
         faults.check_leader_is_meant(nodes, _in_state(cluster, "paused"), "paused", "node resume")
         chosen = _chosen(cluster, nodes)
         resumed = faults.resume_nodes(cluster.directory, chosen)
-        cluster.launcher.send_missed_changes(chosen)
         _report(cluster, chosen, resumed, "resumed", "not paused")
 
 

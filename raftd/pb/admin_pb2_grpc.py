@@ -144,16 +144,6 @@ class AdminStub(object):
                 request_serializer=raftd_dot_pb_dot_admin__pb2.JoinRequest.SerializeToString,
                 response_deserializer=raftd_dot_pb_dot_admin__pb2.JoinResponse.FromString,
                 _registered_method=True)
-        self.SetFaults = channel.unary_unary(
-                '/raftd.v1.Admin/SetFaults',
-                request_serializer=raftd_dot_pb_dot_admin__pb2.SetFaultsRequest.SerializeToString,
-                response_deserializer=raftd_dot_pb_dot_admin__pb2.SetFaultsResponse.FromString,
-                _registered_method=True)
-        self.GetFaults = channel.unary_unary(
-                '/raftd.v1.Admin/GetFaults',
-                request_serializer=raftd_dot_pb_dot_admin__pb2.GetFaultsRequest.SerializeToString,
-                response_deserializer=raftd_dot_pb_dot_admin__pb2.GetFaultsResponse.FromString,
-                _registered_method=True)
 
 
 class AdminServicer(object):
@@ -314,19 +304,6 @@ class AdminServicer(object):
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
-    def SetFaults(self, request, context):
-        """Simulates network partitions inside the node that receives the call. Needs a node started with --fault-injection.
-        """
-        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
-        context.set_details('Method not implemented!')
-        raise NotImplementedError('Method not implemented!')
-
-    def GetFaults(self, request, context):
-        """Missing associated documentation comment in .proto file."""
-        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
-        context.set_details('Method not implemented!')
-        raise NotImplementedError('Method not implemented!')
-
 
 def add_AdminServicer_to_server(servicer, server):
     rpc_method_handlers = {
@@ -439,16 +416,6 @@ def add_AdminServicer_to_server(servicer, server):
                     servicer.Join,
                     request_deserializer=raftd_dot_pb_dot_admin__pb2.JoinRequest.FromString,
                     response_serializer=raftd_dot_pb_dot_admin__pb2.JoinResponse.SerializeToString,
-            ),
-            'SetFaults': grpc.unary_unary_rpc_method_handler(
-                    servicer.SetFaults,
-                    request_deserializer=raftd_dot_pb_dot_admin__pb2.SetFaultsRequest.FromString,
-                    response_serializer=raftd_dot_pb_dot_admin__pb2.SetFaultsResponse.SerializeToString,
-            ),
-            'GetFaults': grpc.unary_unary_rpc_method_handler(
-                    servicer.GetFaults,
-                    request_deserializer=raftd_dot_pb_dot_admin__pb2.GetFaultsRequest.FromString,
-                    response_serializer=raftd_dot_pb_dot_admin__pb2.GetFaultsResponse.SerializeToString,
             ),
     }
     generic_handler = grpc.method_handlers_generic_handler(
@@ -1045,60 +1012,6 @@ class Admin(object):
             '/raftd.v1.Admin/Join',
             raftd_dot_pb_dot_admin__pb2.JoinRequest.SerializeToString,
             raftd_dot_pb_dot_admin__pb2.JoinResponse.FromString,
-            options,
-            channel_credentials,
-            insecure,
-            call_credentials,
-            compression,
-            wait_for_ready,
-            timeout,
-            metadata,
-            _registered_method=True)
-
-    @staticmethod
-    def SetFaults(request,
-            target,
-            options=(),
-            channel_credentials=None,
-            call_credentials=None,
-            insecure=False,
-            compression=None,
-            wait_for_ready=None,
-            timeout=None,
-            metadata=None):
-        return grpc.experimental.unary_unary(
-            request,
-            target,
-            '/raftd.v1.Admin/SetFaults',
-            raftd_dot_pb_dot_admin__pb2.SetFaultsRequest.SerializeToString,
-            raftd_dot_pb_dot_admin__pb2.SetFaultsResponse.FromString,
-            options,
-            channel_credentials,
-            insecure,
-            call_credentials,
-            compression,
-            wait_for_ready,
-            timeout,
-            metadata,
-            _registered_method=True)
-
-    @staticmethod
-    def GetFaults(request,
-            target,
-            options=(),
-            channel_credentials=None,
-            call_credentials=None,
-            insecure=False,
-            compression=None,
-            wait_for_ready=None,
-            timeout=None,
-            metadata=None):
-        return grpc.experimental.unary_unary(
-            request,
-            target,
-            '/raftd.v1.Admin/GetFaults',
-            raftd_dot_pb_dot_admin__pb2.GetFaultsRequest.SerializeToString,
-            raftd_dot_pb_dot_admin__pb2.GetFaultsResponse.FromString,
             options,
             channel_credentials,
             insecure,

@@ -1,7 +1,6 @@
 """The Admin service of a member: its identity and status, the membership, the leadership, nodes and settings.
 
-A node answers questions about itself, so this works without a leader. Changes are forwarded to the leader. Fault
-injection is in ``services.faults``.
+A node answers questions about itself, so this works without a leader. Changes are forwarded to the leader.
 """
 
 from __future__ import annotations
@@ -23,6 +22,7 @@ from raftd.errors import DeadlinePassed, InvalidRequest, from_code
 from raftd.node.clock import ClusterClock
 from raftd.node.members import ClusterWatch, Members
 from raftd.pb import admin_pb2 as pb
+from raftd.pb.admin_pb2_grpc import AdminServicer
 from raftd.raft.ready import Status
 from raftd.raft.types import Snapshot
 from raftd.scheduler.commands import Command, DeclareDead, ForgetNode, SetEligibility, SetLabels, SetSettings
@@ -32,7 +32,6 @@ from raftd.scheduler.settings import LIMITS
 from raftd.scheduler.state import State
 from raftd.services.auth import caller_name, known_caller
 from raftd.services.certified import old_certificate_ends_ms, required_keys
-from raftd.services.faults import FaultControl
 from raftd.services.forwarding import Forwarder
 from raftd.services.status import Context, remaining_s, served
 from raftd.transport.base import LocalNode, hex_id
@@ -108,7 +107,7 @@ Request = TypeVar("Request", bound=Message)
 Response = TypeVar("Response", bound=Message)
 
 
-class AdminService(FaultControl):
+class AdminService(AdminServicer):
     """Serves operators on one member.
 
     Args:
@@ -150,7 +149,7 @@ class AdminService(FaultControl):
         raft: RaftView,
         signing_keys: SigningKeys | None = None,
     ) -> None:
-        super().__init__(faults, lambda: {node.name for node in members.all_nodes()})
+        self._faults = faults
         self._signing_keys = signing_keys
         self._local = local
         self._incarnation = incarnation
@@ -190,7 +189,8 @@ class AdminService(FaultControl):
             first_index=status.first_index,
             last_index=status.last_index,
             peers=self._peers(status),
-            fault_injection=self.faults.enabled,
+            fault_injection=self._faults.enabled,
+            cuts=[pb.Cut(from_node=sender, to_node=receiver) for sender, receiver in self._faults.cuts],
             started_at_ms=self._started_at_ms,
             snapshot_index=status.snapshot_index,
             transfer_target=self._name(status.transfer_target),

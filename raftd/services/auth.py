@@ -88,8 +88,7 @@ NODE_CALLS = frozenset(
 )
 
 READ_CALLS = frozenset(
-    f"/raftd.v1.Admin/{name}"
-    for name in ("GetFaults", "Members", "NodeInfo", "ReadLog", "WatchMembers", "WatchRaft")
+    f"/raftd.v1.Admin/{name}" for name in ("Members", "NodeInfo", "ReadLog", "WatchMembers", "WatchRaft")
 )
 """Calls outside of ``USER_SERVICES`` that a running task may make with its own token. The SDK and the commands
 that show the cluster make these calls."""

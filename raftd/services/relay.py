@@ -15,7 +15,7 @@ from raftd.services.status import Context, remaining_s, served
 from raftd.transport.base import NODE_KEY, RemoteNode
 from raftd.transport.caller import Caller
 
-RELAYED = frozenset({"/raftd.v1.Admin/NodeInfo", "/raftd.v1.Admin/GetFaults"})
+RELAYED = frozenset({"/raftd.v1.Admin/NodeInfo"})
 
 
 class RelayInterceptor(grpc.aio.ServerInterceptor):

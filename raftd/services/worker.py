@@ -1,4 +1,4 @@
-"""The services of a worker: the output of its attempts, its identity, and fault injection.
+"""The services of a worker: the output of its attempts, and its identity.
 
 A worker has no log. It refuses every other call and names the leader.
 """
@@ -21,7 +21,6 @@ from raftd.pb.scheduler_pb2_grpc import SchedulerServicer
 from raftd.services.attempts import AttemptCalls, OwnAttempts
 from raftd.services.auth import AttemptTokens
 from raftd.services.certified import old_certificate_ends_ms
-from raftd.services.faults import FaultControl
 from raftd.services.logs import OpenOutput, answer
 from raftd.services.status import Context, served
 from raftd.transport.base import LocalNode, hex_id
@@ -102,7 +101,7 @@ class WorkerBlobs(_refusing(BlobsServicer)):  # type: ignore[misc]  # as above
         self._members = members
 
 
-class WorkerAdmin(FaultControl, _refusing(AdminServicer)):  # type: ignore[misc]  # as above
+class WorkerAdmin(_refusing(AdminServicer)):  # type: ignore[misc]  # as above
     """Answers operators on one worker.
 
     Args:
@@ -126,7 +125,7 @@ class WorkerAdmin(FaultControl, _refusing(AdminServicer)):  # type: ignore[misc]
         slots_ready: Callable[[], bool],
         faults: FaultTable,
     ) -> None:
-        super().__init__(faults, lambda: ())
+        self._faults = faults
         self._local = local
         self._name = local.name
         self._incarnation = incarnation
@@ -154,7 +153,10 @@ class WorkerAdmin(FaultControl, _refusing(AdminServicer)):  # type: ignore[misc]
             leader=leader,
             leader_address="" if remote is None else remote.address,
             term=self._members.term,
-            fault_injection=self.faults.enabled,
+            fault_injection=self._faults.enabled,
+            cuts=[
+                admin_pb2.Cut(from_node=sender, to_node=receiver) for sender, receiver in self._faults.cuts
+            ],
             started_at_ms=self._started_at_ms,
             slots_ready=self._slots_ready(),
             membership="worker",

@@ -1,22 +1,26 @@
 """Fault injection: simulated network partitions, in which nodes drop the traffic between them.
 
 A *cut* is a pair of node names: everything that the first node sends to the second one is dropped. Both nodes apply it.
-The cuts are also on disk, because a restart must not end a partition.
+All nodes of a local cluster read the same file of cuts, a JSON list of such pairs, which ``raftctl`` writes. So a cut
+also reaches nodes that are down or paused, and a restart does not end a partition.
 """
 
 from __future__ import annotations
 
-import json
-import os
-from collections.abc import Callable, Iterable
+import asyncio
+import logging
+from collections.abc import Callable
 from pathlib import Path
 
-from raftd.errors import FaultInjectionOff, StorageError
+import msgspec
+
+log = logging.getLogger(__name__)
 
 Cut = tuple[str, str]
 """(from, to): traffic from the first node to the second is dropped."""
 
-_FORMAT = 1
+POLL_S = 0.1
+_NO_CUTS = b"[]"
 
 
 class _Listener:
@@ -27,40 +31,44 @@ class _Listener:
 
 
 class FaultTable:
-    """The cuts (simulated network failures) that this node applies.
+    """The cuts (simulated network failures) from and to this node.
+
+    Every lookup reads the file, so a change holds as soon as it is written. This takes a few microseconds. A missing
+    file means that nothing is cut. While the file cannot be read, the cuts stay as they were.
 
     Args:
         local: this node's name.
-        file: the file with the cuts. It is read at once, but only if fault injection is enabled.
-        enabled: whether fault injection is enabled (``--fault-injection``).
-
-    Raises:
-        StorageError: the file cannot be read, or has an unknown format.
+        file: the file of cuts; None turns fault injection off.
     """
 
-    def __init__(self, local: str, file: Path, enabled: bool) -> None:
+    def __init__(self, local: str, file: Path | None) -> None:
         self._local = local
         self._file = file
-        self._enabled = enabled
-        self._cuts: frozenset[Cut] = _load(file) if enabled else frozenset()
+        self._content = _NO_CUTS
+        self._problem = ""
+        self._cuts: frozenset[Cut] = frozenset()
+        self._has_cuts = asyncio.Event()
         self._listeners: dict[_Listener, None] = {}
 
     @property
     def enabled(self) -> bool:
         """Whether this node was started with fault injection."""
-        return self._enabled
+        return self._file is not None
 
     @property
     def cuts(self) -> tuple[Cut, ...]:
         """All cuts that this node applies, sorted."""
+        self.refresh()
         return tuple(sorted(self._cuts))
 
     def drops_to(self, peer: str) -> bool:
         """Return whether messages from this node to ``peer`` are dropped."""
+        self.refresh()
         return (self._local, peer) in self._cuts
 
     def drops_from(self, peer: str) -> bool:
         """Return whether messages from ``peer`` to this node are dropped."""
+        self.refresh()
         return (peer, self._local) in self._cuts
 
     def on_change(self, listener: Callable[[], None]) -> Callable[[], None]:
@@ -73,66 +81,53 @@ class FaultTable:
 
         return stop
 
-    def change(self, add: Iterable[Cut], remove: Iterable[Cut], heal: bool) -> None:
-        """Add and remove cuts, write them to disk, then call the listeners.
+    async def watch(self) -> None:
+        """Read the file regularly while something is cut. Runs until it is cancelled.
 
-        Args:
-            add: cuts to add after the removals.
-            remove: cuts to remove.
-            heal: first remove all cuts.
-
-        Raises:
-            FaultInjectionOff: the node was not started with fault injection.
-            StorageError: the table could not be written; nothing was changed.
+        The next message notices a new cut. But a stream that a cut has blocked looks nothing up, and waits for its
+        listener. Without cuts, an idle node does not wake up for this.
         """
-        if not self._enabled:
-            raise FaultInjectionOff(
-                f"{self._local} was started without fault injection", try_="start it with --fault-injection"
-            )
-        cuts = frozenset() if heal else self._cuts - frozenset(remove)
-        cuts |= frozenset(cut for cut in add if self._local in cut and cut[0] != cut[1])
-        if cuts != self._cuts:
-            _store(self._file, cuts)
-            self._cuts = cuts
-            for entry in tuple(self._listeners):
-                if entry in self._listeners:
-                    entry.call()
+        while True:
+            await self._has_cuts.wait()
+            await asyncio.sleep(POLL_S)
+            self.refresh()
 
+    def refresh(self) -> None:
+        """Read the file, and call the listeners if the cuts of this node have changed."""
+        cuts = self._read()
+        if cuts == self._cuts:
+            return
+        self._cuts = cuts
+        if cuts:
+            self._has_cuts.set()
+        else:
+            self._has_cuts.clear()
+        for entry in tuple(self._listeners):
+            if entry in self._listeners:
+                entry.call()
 
-def _load(file: Path) -> frozenset[Cut]:
-    try:
-        document = json.loads(file.read_text(encoding="utf-8"))
-    except FileNotFoundError:
-        return frozenset()
-    except (OSError, ValueError) as error:
-        raise StorageError(
-            f"cannot read the injected faults in {file}: {error}", try_=f"remove {file}"
-        ) from None
-    cuts = document.get("cuts") if isinstance(document, dict) and document.get("format") == _FORMAT else None
-    if not isinstance(cuts, list) or not all(_is_cut(cut) for cut in cuts):
-        raise StorageError(f"{file} is not a fault table that this version knows", try_=f"remove {file}")
-    return frozenset((source, target) for source, target in cuts)
-
-
-def _is_cut(cut: object) -> bool:
-    return isinstance(cut, list) and len(cut) == 2 and all(isinstance(name, str) for name in cut)
-
-
-def _store(file: Path, cuts: frozenset[Cut]) -> None:
-    temporary = file.with_suffix(".tmp")
-    try:
-        with temporary.open("w", encoding="utf-8") as stream:
-            json.dump({"format": _FORMAT, "cuts": sorted(cuts)}, stream)
-            stream.flush()
-            os.fsync(stream.fileno())
-        temporary.replace(file)
-        directory = os.open(file.parent, os.O_RDONLY)
+    def _read(self) -> frozenset[Cut]:
+        if self._file is None:
+            return self._cuts
         try:
-            os.fsync(directory)
-        finally:
-            os.close(directory)
-    except OSError as error:
-        raise StorageError(f"cannot write the injected faults to {file}: {error.strerror}") from None
+            content = _content_of(self._file)
+            if content == self._content:
+                return self._cuts
+            cuts = msgspec.json.decode(content, type=list[Cut])
+        except (OSError, ValueError, msgspec.DecodeError) as error:
+            if str(error) != self._problem:
+                log.warning("cannot read %s: %s; the cuts stay as they were", self._file, error)
+            self._problem = str(error)
+            return self._cuts
+        self._content, self._problem = content, ""
+        return frozenset(cut for cut in cuts if self._local in cut)
+
+
+def _content_of(file: Path) -> bytes:
+    try:
+        return file.read_bytes()
+    except FileNotFoundError:
+        return _NO_CUTS
 
 
 class StreamGuard:

@@ -20,7 +20,6 @@ from raftd.transport.base import LocalNode, RemoteNode
 from raftd.transport.caller import Caller
 from raftd.transport.faults import FaultTable
 from raftd.transport.member_calls import StartReport, ask_latest_start
-from raftd.wiring.parts import FAULTS_FILE
 
 _PAUSE_S = 0.3
 _ANSWER_S = 5.0
@@ -61,7 +60,7 @@ async def ask_members(
     refusal = Unavailable(f"{local.name} {why}", try_="start the other members")
     removed = set(removed_stores)
     server = WaitingServer(config.listen, local, latest, lambda: tuple(known.values()), removed, refusal)
-    caller = Caller(local, FaultTable(local.name, config.data_dir / FAULTS_FILE, config.fault_injection))
+    caller = Caller(local, FaultTable(local.name, config.cuts_file))
     confirmed: set[int] = set()
     await server.start()
     try:

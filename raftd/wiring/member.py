@@ -268,6 +268,7 @@ class Server:
                 self._comparison.propose(),
                 finding,
                 probing,
+                self._parts.faults.watch(),
             )
             for work in (*works, self._confirm_removal()):
                 self._parts.watch(asyncio.create_task(work), started)

@@ -39,7 +39,6 @@ log = logging.getLogger(__name__)
 
 SERVER_GRACE_S = 1.0
 
-FAULTS_FILE = "faults.json"
 BLOBS_DIRECTORY = "blobs"
 
 Fatal = Callable[[BaseException], None]
@@ -88,7 +87,6 @@ class Parts:
 
     Raises:
         ConfigError: the token cannot be read, or ``config.allow`` names an unknown task kind.
-        StorageError: the file with injected network faults cannot be read.
     """
 
     def __init__(self, config: Config, directory: Directory, fatal: Fatal) -> None:
@@ -105,7 +103,7 @@ class Parts:
         self.registry.check_allowed(self._allow)
         for name, why in self.registry.broken.items():
             log.warning("ignoring the entry point %s in %s: %s", name, registry.GROUP, why)
-        self.faults = FaultTable(identity.name, config.data_dir / FAULTS_FILE, config.fault_injection)
+        self.faults = FaultTable(identity.name, config.cuts_file)
         self.caller = Caller(self.local, self.faults)
         blobs = config.data_dir / BLOBS_DIRECTORY
         self.blobs = LocalBlobs(DiskBlobs(blobs), Packs(RealFileSystem(), str(blobs / "packs")))

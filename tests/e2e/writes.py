@@ -17,7 +17,7 @@ from raftctl.client import AsyncClient
 from raftctl.client.errors import Unavailable
 from raftctl.client.models import Submission as OneTask
 from raftctl.endpoints import Endpoints
-from raftd.pb.admin_pb2 import GetFaultsRequest
+from raftd.pb.admin_pb2 import NodeInfoRequest
 from raftd.pb.admin_pb2_grpc import AdminStub
 from raftd.pb.scheduler_pb2 import Submission, SubmitRequest
 from raftd.pb.scheduler_pb2_grpc import SchedulerStub
@@ -181,7 +181,7 @@ async def _write_until_refused(address: str, token: str, payload: bytes) -> tupl
             return response.replies[0].refusal.code or ACKNOWLEDGED
 
         async def one_more() -> bool:
-            is_cut = bool((await admin.GetFaults(GetFaultsRequest(), metadata=signed)).cuts)
+            is_cut = bool((await admin.NodeInfo(NodeInfoRequest(), metadata=signed)).cuts)
             name = f"amid-{len(sent)}"
             sent[name] = asyncio.create_task(submit(name))
             if is_cut:

@@ -787,6 +787,7 @@ class _Handlers(MemberHandlers):
             leader_address=self.cluster.nodes[node.believes_in].address if node.believes_in else "",
             membership="voter",
             fault_injection=bool(node.cuts),
+            cuts=[admin_pb2.Cut(from_node=a, to_node=b) for a, b in node.cuts],
             late_ms=node.late_ms,
             disk_full=node.disk_full,
             old_certificate_ends_ms=node.old_certificate_ends_ms,
@@ -807,20 +808,6 @@ class _Handlers(MemberHandlers):
                 for other in self.cluster.nodes
                 if node.role == "leader" and other != node.name
             ],
-        )
-
-    def GetFaults(self, request: Any, context: grpc.ServicerContext) -> Any:
-        self.cluster.enter(self.node, "GetFaults", context)
-        cuts = [admin_pb2.Cut(from_node=a, to_node=b) for a, b in self.node.cuts]
-        return admin_pb2.GetFaultsResponse(fault_injection=True, cuts=cuts)
-
-    def SetFaults(self, request: Any, context: grpc.ServicerContext) -> Any:
-        self.cluster.enter(self.node, "SetFaults", context)
-        if request.heal:
-            self.node.cuts.clear()
-        self.node.cuts += [(cut.from_node, cut.to_node) for cut in request.add]
-        return admin_pb2.SetFaultsResponse(
-            cuts=[admin_pb2.Cut(from_node=a, to_node=b) for a, b in self.node.cuts]
         )
 
     def BlobPut(self, requests: Iterator[Any], context: grpc.ServicerContext) -> Any:

@@ -30,8 +30,8 @@ from raftd.services.status import remaining_s, served
 from raftd.storage.starts import Starts
 from raftd.transport.base import LocalNode, RemoteNode
 from raftd.transport.caller import Caller
-from raftd.transport.faults import FaultTable
 from tests.sim.disk import SimulatedDisk
+from tests.transport.cuts import OwnFaults
 
 CLUSTER = 0xC1
 TOKEN = "open sesame"
@@ -209,7 +209,7 @@ class Host:
 
     local: LocalNode
     node: FakeNode
-    faults: FaultTable
+    faults: OwnFaults
     caller: Caller
     forwarder: Forwarder
     scheduler: FakeScheduler
@@ -247,7 +247,7 @@ def make_host(
     """Create node ``n<number>`` with the store id ``number``; its port is bound, but the server is not started."""
     local = LocalNode(CLUSTER, number, f"n{number}", token, encryption=encryption)
     path.mkdir(exist_ok=True)
-    faults = FaultTable(local.name, path / f"faults-{number}.json", enabled=True)
+    faults = OwnFaults(local.name, path / f"faults-{number}.json")
     caller = Caller(local, faults)
     node = FakeNode()
     others: dict[int, RemoteNode] = {}

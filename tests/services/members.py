@@ -29,10 +29,10 @@ from raftd.services.server import ServerHost, Services
 from raftd.transport.base import LocalNode, RemoteNode
 from raftd.transport.caller import Caller
 from raftd.transport.connection import ConnectionServer
-from raftd.transport.faults import FaultTable
 from raftd.transport.member_calls import PeerCalls
 from tests.node.cluster import CLUSTER_ID, Cluster, Member
 from tests.services.hosts import FakeAdmin, FakeBlobs, FakeStores, channel_to, no_starts
+from tests.transport.cuts import OwnFaults
 
 PATIENCE_MS = 60_000
 
@@ -63,7 +63,7 @@ class ServedMember:
     member: Member
     server: ServerHost
     caller: Caller
-    faults: FaultTable
+    faults: OwnFaults
     stub: SchedulerStub
     attempts: RecordedAttempts
 
@@ -117,7 +117,7 @@ class ServedCluster:
     async def serve(self, member: Member, stack: AsyncExitStack) -> None:
         """Start a server for a member."""
         local = LocalNode(CLUSTER_ID, member.store_id, member.name, "")
-        faults = FaultTable(member.name, self._path / f"faults-{member.name}.json", enabled=True)
+        faults = OwnFaults(member.name, self._path / f"faults-{member.name}.json")
         caller = Caller(local, faults)
         members = Members(lambda: member.state)
 

@@ -120,7 +120,6 @@ class Control:
     def __init__(self) -> None:
         self.asked: list[tuple[Any, ...]] = []
         self.facts = Facts()
-        self.fault_injection = True
         self.snapshots_count = 0
         self.world = World(["n1", "n2"])
         self.world.state.format = FORMAT
@@ -213,7 +212,7 @@ def admin_of(path: Path, local: LocalNode, control: Control, forwarder: Forwarde
         members=members,
         cluster_watch=control.bulletin_of(members),
         facts=control.facts,
-        faults=FaultTable(local.name, path / f"cuts-{local.name}.json", control.fault_injection),
+        faults=FaultTable(local.name, path / f"cuts-{local.name}.json"),
         control=control,
         snapshots=control,
         backups=control,
@@ -231,14 +230,11 @@ def admin_of(path: Path, local: LocalNode, control: Control, forwarder: Forwarde
     )
 
 
-def service(
-    path: Path, *, enabled: bool = True, control: Control | None = None, leads: bool = True
-) -> tuple[AdminService, Facts]:
+def service(path: Path, *, control: Control | None = None, leads: bool = True) -> tuple[AdminService, Facts]:
     control = control or Control()
-    control.fault_injection = enabled
     node = FakeNode()
     node.follow(1, leads=leads)
-    caller = Caller(LOCAL, FaultTable("n1", path / "caller-cuts.json", enabled))
+    caller = Caller(LOCAL, FaultTable("n1", None))
     return admin_of(path, LOCAL, control, Forwarder(node, lambda _: None, caller)), control.facts
 
 
@@ -246,6 +242,7 @@ def test_node_info_contains_identity_and_raft_status(tmp_path: Path) -> None:
     async def scenario() -> None:
         admin, facts = service(tmp_path)
         host = make_host(tmp_path, admin=admin)
+        (tmp_path / "cuts-n1.json").write_text('[["n2", "n1"], ["n2", "n3"]]')
         began_ms = time.time_ns() // 1_000_000
         async with serving(host), channel_to(host.address) as channel:
             info = await AdminStub(channel).NodeInfo(pb.NodeInfoRequest())
@@ -265,6 +262,7 @@ def test_node_info_contains_identity_and_raft_status(tmp_path: Path) -> None:
             )
             assert (info.fsync_ms, info.storage_queue, info.late_ms, info.slots_ready) == (1.5, 3, 7.5, True)
             assert info.fault_injection
+            assert list(info.cuts) == [pb.Cut(from_node="n2", to_node="n1")]
             assert not info.peers
 
             row = ProgressStatus(2, "replicate", 18, 21, 1, 64, True, False)
@@ -403,63 +401,6 @@ def test_the_end_of_the_log_is_described(tmp_path: Path) -> None:
                 (24, 7, ""),
                 (25, 7, ""),
             ]
-
-    run(scenario())
-
-
-def test_cuts_can_be_added_removed_and_listed(tmp_path: Path) -> None:
-    async def scenario() -> None:
-        admin, _ = service(tmp_path)
-        host = make_host(tmp_path, admin=admin)
-        async with serving(host), channel_to(host.address) as channel:
-            stub = AdminStub(channel)
-            there, back = pb.Cut(from_node="n1", to_node="n2"), pb.Cut(from_node="n2", to_node="n1")
-            elsewhere = pb.Cut(from_node="n2", to_node="n3")
-            answer = await stub.SetFaults(pb.SetFaultsRequest(add=[there, back, elsewhere]))
-            assert list(answer.cuts) == [there, back], "a node stores only cuts that contain it"
-            answer = await stub.SetFaults(pb.SetFaultsRequest(remove=[there]))
-            assert list(answer.cuts) == [back]
-            told = await stub.GetFaults(pb.GetFaultsRequest())
-            assert (told.fault_injection, list(told.cuts)) == (True, [back])
-            answer = await stub.SetFaults(pb.SetFaultsRequest(heal=True, add=[there]))
-            assert list(answer.cuts) == [there]
-            answer = await stub.SetFaults(pb.SetFaultsRequest(heal=True))
-            assert not answer.cuts
-
-    run(scenario())
-
-
-def test_invalid_cuts_are_refused_and_change_nothing(tmp_path: Path) -> None:
-    async def scenario() -> None:
-        admin, _ = service(tmp_path)
-        host = make_host(tmp_path, admin=admin)
-        async with serving(host), channel_to(host.address) as channel:
-            stub = AdminStub(channel)
-            good = pb.Cut(from_node="n1", to_node="n2")
-            for bad, code in (
-                (pb.Cut(from_node="n1", to_node="n9"), grpc.StatusCode.NOT_FOUND),
-                (pb.Cut(from_node="n1", to_node="n1"), grpc.StatusCode.INVALID_ARGUMENT),
-                (pb.Cut(from_node="n1"), grpc.StatusCode.INVALID_ARGUMENT),
-            ):
-                assert (await failure_of(stub.SetFaults(pb.SetFaultsRequest(add=[good, bad]))))[0] is code
-            assert not (await stub.GetFaults(pb.GetFaultsRequest())).cuts
-
-    run(scenario())
-
-
-def test_a_node_without_fault_injection_refuses_cuts(tmp_path: Path) -> None:
-    async def scenario() -> None:
-        admin, _ = service(tmp_path, enabled=False)
-        host = make_host(tmp_path, admin=admin)
-        async with serving(host), channel_to(host.address) as channel:
-            stub = AdminStub(channel)
-            cut = pb.Cut(from_node="n1", to_node="n2")
-            code, trailing = await failure_of(stub.SetFaults(pb.SetFaultsRequest(add=[cut])))
-            assert (code, trailing["raftd-error"]) == (
-                grpc.StatusCode.PERMISSION_DENIED,
-                "fault_injection_off",
-            )
-            assert not (await stub.GetFaults(pb.GetFaultsRequest())).fault_injection
 
     run(scenario())
 

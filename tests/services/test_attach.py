@@ -29,7 +29,7 @@ HELLO = Hello(
 @asynccontextmanager
 async def attached(leader: ServedMember, path: Path) -> AsyncIterator[AttachStream]:
     """Attach an executor and wait for its Welcome."""
-    caller = Caller(LocalNode(CLUSTER_ID, 9, "w9", ""), FaultTable("w9", path / "w9.json", enabled=True))
+    caller = Caller(LocalNode(CLUSTER_ID, 9, "w9", ""), FaultTable("w9", None))
     stream = await AttachTransport(caller).connect(leader.member.name, leader.address)
     try:
         await stream.send(AttachUp(hello=HELLO))

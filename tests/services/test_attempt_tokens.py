@@ -22,7 +22,7 @@ ATTEMPT = AttemptId(17, FencingToken(2, 5))
 NODE = LocalNode(CLUSTER, 1, "n1", TOKEN)
 
 FOR_TASKS = {
-    "Admin": {"GetFaults", "Members", "NodeInfo", "ReadLog", "WatchMembers", "WatchRaft"},
+    "Admin": {"Members", "NodeInfo", "ReadLog", "WatchMembers", "WatchRaft"},
     "Blobs": {"Get", "List", "Name", "Put", "Remove", "Stat", "Verify"},
     "Consensus": set[str](),
     "Scheduler": {

@@ -127,7 +127,7 @@ def test_a_channel_that_is_kept_connects_again_with_the_new_certificate(tmp_path
     async def scenario() -> None:
         own = Encryption(SIGNER.certificate + new.certificate, MEMBER.own)
         local = LocalNode(CLUSTER, 2, "n2", "", encryption=own)
-        caller = Caller(local, FaultTable("n2", tmp_path / "faults", enabled=False))
+        caller = Caller(local, FaultTable("n2", None))
         remote = RemoteNode("n1", 1, listen)
         async with serving(make_host(tmp_path, encryption=node(Owner(1, CLUSTER)), listen=listen)):
             await caller.unary(remote, NODE_INFO, b"", 10)

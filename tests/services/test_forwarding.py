@@ -112,7 +112,7 @@ def test_a_removed_node_tells_callers_to_ask_another_node(tmp_path: Path) -> Non
         raise AssertionError("it does not lead")
 
     async def scenario() -> None:
-        caller = Caller(LocalNode(1, 1, "n1", ""), FaultTable("n1", tmp_path / "faults.json", enabled=False))
+        caller = Caller(LocalNode(1, 1, "n1", ""), FaultTable("n1", None))
         forwarder = Forwarder(Waits(), lambda _: None, caller, lambda: True)
         context = cast("Context", OwnCall(30))
         with pytest.raises(errors.NoLeader, match="n1 was removed"):

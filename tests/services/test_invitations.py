@@ -51,7 +51,7 @@ class Log:
 def invitations(path: Path, log: Log, local: LocalNode = NODE) -> Invitations:
     node = FakeNode()
     node.follow(1, leads=True)
-    forwarder = Forwarder(node, lambda _: None, Caller(local, FaultTable("n1", path / "cuts", False)))
+    forwarder = Forwarder(node, lambda _: None, Caller(local, FaultTable("n1", None)))
     clock = ClusterClock(StoppedClock())
     clock.observe(log.world.now_ms)
     return Invitations(local, log, lambda: log.world.state, clock, FakeStores(removed=[9]), forwarder)

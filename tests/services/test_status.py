@@ -48,7 +48,6 @@ def every_error(kind: type[errors.RaftdError] = errors.RaftdError) -> Iterator[t
         (errors.StaleToken, Code.FAILED_PRECONDITION),
         (errors.Unauthenticated, Code.UNAUTHENTICATED),
         (errors.WrongIdentity, Code.PERMISSION_DENIED),
-        (errors.FaultInjectionOff, Code.PERMISSION_DENIED),
         (errors.StorageError, Code.INTERNAL),
         (errors.UnknownFormat, Code.UNIMPLEMENTED),
         (errors.RaftdError, Code.UNKNOWN),

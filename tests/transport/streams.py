@@ -22,11 +22,11 @@ from raftd.services.consensus import ConsensusService
 from raftd.services.server import server_options
 from raftd.transport.base import LocalNode, RemoteNode
 from raftd.transport.connection import ConnectionServer
-from raftd.transport.faults import FaultTable
 from raftd.transport.network import Network
 from tests.services.hosts import FakeStores, no_starts
 from tests.sim.disk import SimulatedDisk
 from tests.support import eventually
+from tests.transport.cuts import OwnFaults
 
 CLUSTER = 0xC1
 
@@ -41,7 +41,7 @@ def append(term: int, data: bytes, sender: int = 1, receiver: int = 2) -> Append
     return AppendEntries(sender, receiver, term, 0, 0, (Entry(term, 1, EntryType.NORMAL, data),), 0)
 
 
-class CountingFaults(FaultTable):
+class CountingFaults(OwnFaults):
     """A fault table that counts how often the receiver checks whether to drop a message."""
 
     asked_count = 0
@@ -167,7 +167,7 @@ class Receiver:
     ):
         path.mkdir(exist_ok=True)
         self.local = LocalNode(cluster, store_id, "n2", "")
-        self.faults = CountingFaults("n2", path / "cuts-n2.json", enabled=True)
+        self.faults = CountingFaults("n2", path / "cuts-n2.json")
         self.stores = FakeStores(members, removed)
         self.disk = SimulatedDisk()
         self.starts = no_starts(self.disk)
@@ -265,7 +265,7 @@ class Sender:
         linger_s: float = 60.0,
     ) -> None:
         path.mkdir(exist_ok=True)
-        self.faults = FaultTable(name, path / f"cuts-{name}.json", enabled=True)
+        self.faults = OwnFaults(name, path / f"cuts-{name}.json")
         self.local = LocalNode(
             cluster, store_id, name, "", address, start, own_starts={start, *earlier_starts}
         )

@@ -2,55 +2,60 @@
 
 from __future__ import annotations
 
-import json
+import asyncio
 from pathlib import Path
 
 import pytest
 
-from raftd.errors import FaultInjectionOff, StorageError
 from raftd.transport.faults import FaultTable, StreamGuard
+from tests.support import eventually
+from tests.transport.cuts import OwnFaults
 
 
-def table(path: Path, *, enabled: bool = True) -> FaultTable:
-    return FaultTable("n1", path / "cuts.json", enabled)
+def table(path: Path) -> OwnFaults:
+    return OwnFaults("n1", path / "cuts.json")
 
 
-def test_a_cut_has_one_direction(tmp_path: Path) -> None:
+def test_a_cut_holds_in_one_direction_as_soon_as_it_is_in_the_file(tmp_path: Path) -> None:
     faults = table(tmp_path)
-    faults.change([("n1", "n2"), ("n3", "n1")], [], heal=False)
+    assert not faults.drops_to("n2")
+    faults.file.write_text('[["n1", "n2"], ["n3", "n1"], ["n2", "n3"]]')
     assert (faults.drops_to("n2"), faults.drops_from("n2")) == (True, False)
     assert (faults.drops_to("n3"), faults.drops_from("n3")) == (False, True)
+    assert table(tmp_path).cuts == (("n1", "n2"), ("n3", "n1")), "a restart does not end the cuts"
+    faults.file.unlink()
+    assert not faults.drops_from("n3")
 
 
-def test_cuts_survive_a_restart(tmp_path: Path) -> None:
-    table(tmp_path).change([("n1", "n2")], [], heal=False)
-    assert table(tmp_path).cuts == (("n1", "n2"),)
-    assert table(tmp_path, enabled=False).cuts == (), "without fault injection an old file is ignored"
+def test_without_fault_injection_nothing_is_cut() -> None:
+    faults = FaultTable("n1", None)
+    assert (faults.enabled, faults.cuts) == (False, ())
 
 
-def test_without_fault_injection_nothing_is_cut(tmp_path: Path) -> None:
-    faults = table(tmp_path, enabled=False)
-    with pytest.raises(FaultInjectionOff):
-        faults.change([("n1", "n2")], [], heal=False)
-    assert not faults.drops_to("n2")
+@pytest.mark.parametrize("content", [b"", b'[["\xff", ""]]', b"{}", b'[["n1"]]'])
+def test_a_damaged_file_changes_nothing_and_is_logged_once(
+    tmp_path: Path, content: bytes, caplog: pytest.LogCaptureFixture
+) -> None:
+    faults = table(tmp_path)
+    faults.change([("n1", "n2")], [], heal=False)
+    faults.file.write_bytes(content)
+    assert faults.drops_to("n2")
+    assert not faults.drops_from("n2")
+    assert ["cuts.json" in message for message in caplog.messages] == [True]
 
 
-@pytest.mark.parametrize(
-    "content",
-    [b"", b"\xff", b"[]", b'{"format": 2, "cuts": []}', b'{"format": 1}', b'{"format": 1, "cuts": ["n1"]}'],
-)
-def test_an_invalid_fault_file_is_refused(tmp_path: Path, content: bytes) -> None:
-    (tmp_path / "cuts.json").write_bytes(content)
-    with pytest.raises(StorageError) as caught:
-        table(tmp_path)
-    assert "cuts.json" in caught.value.try_
+def test_a_blocked_stream_ends_when_the_cut_leaves_the_file(tmp_path: Path) -> None:
+    async def scenario() -> None:
+        faults, ends = table(tmp_path), list[str]()
+        guard = StreamGuard(faults, "n2", lambda: ends.append("end"))
+        watching = asyncio.create_task(faults.watch())
+        faults.file.write_text('[["n1", "n2"]]')
+        assert not guard.allows_send()
+        faults.file.unlink()
+        await eventually(lambda: bool(ends), 10, "the stream has ended")
+        watching.cancel()
 
-
-def test_cuts_that_cannot_be_stored_are_not_applied(tmp_path: Path) -> None:
-    faults = FaultTable("n1", tmp_path / "gone" / "cuts.json", enabled=True)
-    with pytest.raises(StorageError):
-        faults.change([("n1", "n2")], [], heal=False)
-    assert not faults.drops_to("n2")
+    asyncio.run(scenario())
 
 
 def test_listeners_are_called_until_they_unsubscribe(tmp_path: Path) -> None:
@@ -63,7 +68,6 @@ def test_listeners_are_called_until_they_unsubscribe(tmp_path: Path) -> None:
     faults.change([("n1", "n2")], [], heal=False)  # this changes nothing, so no listener is called
     faults.change([], [], heal=True)
     assert heard == ["first", "second", "second"]
-    assert json.loads((tmp_path / "cuts.json").read_text())["cuts"] == []
 
 
 def test_a_guarded_stream_blocks_after_its_first_dropped_message(tmp_path: Path) -> None:

@@ -20,8 +20,6 @@ from raftctl.client import AsyncClient, wire
 from raftctl.client import models as m
 from raftctl.client.channel import error_of
 from raftctl.client.errors import NotFound, RaftdError, RequestIdConflict, Unavailable
-from raftctl.client.nodes import Cut
-from raftctl.cluster.faults import FaultChange
 from raftctl.endpoints import Endpoints
 from raftd.pb.scheduler_pb2 import GetRequest
 from raftd.pb.scheduler_pb2_grpc import SchedulerStub
@@ -336,13 +334,6 @@ async def find_leader(shared: Shared) -> str:
             return (await client.status(recent_count=0)).leader or ""
         except Unavailable:
             return ""
-
-
-async def change_faults(shared: Shared, node: str, change: FaultChange) -> None:
-    """Change the partitions of a running node."""
-    async with AsyncClient(shared.endpoints, timeout_s=RESULT_S) as client:
-        add = [Cut(*pair) for pair in sorted(change.add)]
-        await client.set_faults(node, add=add, heal=change.heal)
 
 
 async def read_the_record(shared: Shared) -> None:

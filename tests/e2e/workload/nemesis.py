@@ -5,6 +5,7 @@ The history records every fault, with the nodes whose attempts may be lost becau
 
 from __future__ import annotations
 
+import json
 import signal
 import threading
 import time
@@ -13,8 +14,10 @@ from dataclasses import dataclass
 from random import Random
 
 from raftctl.cluster import faults
+from raftctl.cluster.cuts import Pair
 from raftctl.cluster.faults import FaultChange
-from raftctl.cluster.process import ProcessState, send_signal, state_of
+from raftctl.cluster.layout import replace_file
+from raftctl.cluster.process import send_signal
 from tests.e2e.conftest import Cluster
 from tests.e2e.workload.history import FAULT, History
 
@@ -47,7 +50,6 @@ class Nemesis:
     Args:
         history: records the faults.
         leader: returns the leader's name, or an empty string if it is unknown.
-        tell: makes a node change its partitions.
         stopping: when set, the nemesis ends after the current fault.
     """
 
@@ -57,12 +59,11 @@ class Nemesis:
         seed: int,
         history: History,
         leader: Callable[[], str],
-        tell: Callable[[str, FaultChange], None],
         stopping: threading.Event,
     ) -> None:
         self._cluster = cluster
         self._leader = leader
-        self._tell = tell
+        self._cuts: frozenset[Pair] = frozenset()
         self._random = Random(f"{seed}/nemesis")
         self._history = history
         self._stopping = stopping
@@ -135,20 +136,18 @@ class Nemesis:
         return self._cut(f"part {victim} {other} from the rest", few, faults.partition([few], NODES))
 
     def _cut(self, words: str, touched: tuple[str, ...], change: FaultChange) -> Fault:
-        self._tell_all(change)
-        return Fault(words, touched, lambda: self._tell_all(FaultChange(heal=True)))
+        self._write_cuts(change)
+        return Fault(words, touched, lambda: self._write_cuts(FaultChange(heal=True)))
 
     # --- recovery -----------------------------------------------------------------------------------------------------
 
     def _start(self, *names: str) -> None:
         self._do("node", "start", *names)
 
-    def _tell_all(self, change: FaultChange) -> None:
-        """Send the change to every running node. Two nodes can connect again only when both have removed the cut."""
-        for name in NODES:
-            process = self._cluster.process(name)
-            if process is not None and state_of(process) is ProcessState.RUNNING:
-                self._tell(name, change.of_node(name))
+    def _write_cuts(self, change: FaultChange) -> None:
+        """Write the file of cuts directly, because a raftctl command would be slow on a busy machine."""
+        self._cuts = change.add if change.heal else self._cuts | change.add
+        replace_file(self._cluster.directory / "cuts.json", json.dumps(sorted(self._cuts)), mode=0o600)
 
     def _signal(self, number: int, *names: str) -> None:
         """Send the signal directly, because a raftctl command would be slow on a busy machine."""

@@ -11,7 +11,6 @@ from collections.abc import Sequence
 from dataclasses import asdict, dataclass
 from pathlib import Path
 
-from raftctl.cluster.faults import FaultChange
 from raftctl.endpoints import Endpoints
 from tests.e2e.conftest import Cluster
 from tests.e2e.workload import ledger
@@ -20,7 +19,6 @@ from tests.e2e.workload.clients import (
     Client,
     Shared,
     applied_index,
-    change_faults,
     find_leader,
     read_the_record,
     watch,
@@ -122,10 +120,7 @@ async def _run(plan: Plan, cluster: Cluster, directory: Path, history: History) 
     def leader() -> str:
         return asyncio.run_coroutine_threadsafe(find_leader(shared), loop).result()
 
-    def tell(node: str, change: FaultChange) -> None:
-        asyncio.run_coroutine_threadsafe(change_faults(shared, node, change), loop).result()
-
-    nemesis = Nemesis(cluster, plan.seed, history, leader, tell, stopping)
+    nemesis = Nemesis(cluster, plan.seed, history, leader, stopping)
     # Start the watch before the clients: it would otherwise miss their first submissions.
     watching = asyncio.create_task(watch(shared, await applied_index(shared)))
     async with asyncio.TaskGroup() as group:

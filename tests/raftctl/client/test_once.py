@@ -13,7 +13,6 @@ import pytest
 
 from raftctl.client import errors
 from raftctl.client.async_client import AsyncClient
-from raftctl.client.nodes import Cut
 from raftctl.endpoints import Endpoints
 from raftd.pb import admin_pb2, blobs_pb2, scheduler_pb2
 
@@ -33,7 +32,6 @@ SENT_ONCE: dict[str, Callable[[AsyncClient], Awaitable[object]]] = {
     "Uninvite": lambda client: client.uninvite("anna"),
     "RenewKey": lambda client: client.renew_key(),
     "SetSettings": lambda client: client.set_settings({"max_queue": 7}),
-    "SetFaults": lambda client: client.set_faults("n1", add=[Cut("n1", "n2")]),
     "SetPriority": lambda client: client.set_priority("t1", priority=5),
     "Signal": lambda client: client.signal("t1", "INT"),
     "Purge": lambda client: client.purge(older_than_ms=1_000),
@@ -60,7 +58,7 @@ REPEATED = {
 """Requests that change something and can be repeated, with the reason."""
 
 READS = (
-    "Get GetJob ListJobs List Status Explain Watch Logs NodeInfo Members WatchMembers GetSettings GetFaults "
+    "Get GetJob ListJobs List Status Explain Watch Logs NodeInfo Members WatchMembers GetSettings "
     "Stat GetSmall GetInvitations WatchRaft ReadLog ListAttempts Backup"
 )
 

@@ -18,11 +18,10 @@ from typing import Any, Self
 import pytest
 
 from raftctl.app import run
-from raftctl.client.errors import NodeUnreachable
-from raftctl.client.nodes import Cut, Faults
-from raftctl.cluster.faults import FaultChange
+from raftctl.cluster import joining
+from raftctl.cluster.faults import read_cuts
 from raftctl.cluster.launcher import Launcher
-from raftctl.cluster.layout import ClusterDirectory, ClusterOptions, NodeRecord, load_endpoints
+from raftctl.cluster.layout import ClusterDirectory, ClusterOptions, load_endpoints
 from raftctl.cluster.process import LINUX
 from raftctl.cluster.spawn import RaftdCommand
 from raftctl.commands import local
@@ -33,10 +32,7 @@ from tests.raftctl.terminal import on_terminal
 
 
 class FakeNodes(FakeProbe):
-    """Fake nodes that store which connections are cut. Those in `deaf` do not answer."""
-
-    cuts: dict[str, frozenset[tuple[str, str]]]
-    deaf: set[str]
+    """Fake nodes with the interface of `LocalNodes`."""
 
     def __init__(self, directory: ClusterDirectory) -> None:
         super().__init__(directory, type(self).leader)
@@ -46,15 +42,6 @@ class FakeNodes(FakeProbe):
 
     def __exit__(self, *_: object) -> None:
         pass
-
-    def tell(self, node: NodeRecord, change: FaultChange, timeout_s: float) -> None:
-        if node.name in self.deaf:
-            raise NodeUnreachable(f"{node.name} does not answer in time")
-        before = frozenset() if change.heal else self.cuts.get(node.name, frozenset()) - change.remove
-        self.cuts[node.name] = before | change.add
-
-    def faults_of(self, node: NodeRecord, timeout_s: float) -> Faults:
-        return Faults(True, tuple(Cut(*pair) for pair in sorted(self.cuts.get(node.name, ()))))
 
 
 @dataclass(frozen=True)
@@ -82,7 +69,7 @@ def raftctl(
     launcher: Launcher, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> Iterator[CommandLine]:
     """Return a runner of command lines. The cluster is deleted after the test."""
-    nodes: type[FakeNodes] = type("Nodes", (FakeNodes,), {"cuts": {}, "deaf": set()})
+    nodes: type[FakeNodes] = type("Nodes", (FakeNodes,), {})
     monkeypatch.setattr(local, "LocalNodes", nodes)
     monkeypatch.setattr(local, "Launcher", functools.partial(Launcher, command=RaftdCommand(FAKE)))
     monkeypatch.setenv("RAFTCTL_CLUSTER", launcher.name)
@@ -220,7 +207,7 @@ def test_a_warning_about_a_new_cluster_goes_to_stderr(
 def test_a_dry_run_starts_nothing(raftctl: CommandLine, launcher: Launcher) -> None:
     commands = raftctl("cluster", "up", "-n", "2", "--allow", "shell", "--dry-run").splitlines()
     assert len(commands) == 2
-    assert "--fault-injection" in commands[1]
+    assert "--cuts-file" in commands[1]
     assert "--allow=shell" in commands[1]
     assert not launcher.directory.exists()
 
@@ -424,7 +411,7 @@ def test_starting_a_cluster_resumes_paused_nodes(
     assert log_lines.err == "note: resumed n1, n2\n"
     assert [node["state"] for node in value_of(log_lines.out)["nodes"]] == ["running"] * 3
     assert raftctl("node", "resume", "n1", "n2", "n3") == "n1, n2, n3: not paused\n"
-    assert not any(raftctl.nodes.cuts.values())
+    assert raftctl("chaos", "status") == "no cuts\n"
 
 
 def test_logs_are_printed(raftctl: CommandLine, launcher: Launcher) -> None:
@@ -434,7 +421,7 @@ def test_logs_are_printed(raftctl: CommandLine, launcher: Launcher) -> None:
     assert raftctl("node", "logs", "n1", "-n", "1") == "three\n"
 
 
-def test_partitions_are_sent_to_all_nodes_and_shown(raftctl: CommandLine) -> None:
+def test_partitions_are_stored_and_shown(raftctl: CommandLine) -> None:
     raftctl("cluster", "up", "-n", "3")
     assert raftctl("chaos", "status") == "no cuts\n"
     assert raftctl("partition", "n1", "n2,n3") == "partitioned: n1 | n2 n3\n"
@@ -456,22 +443,19 @@ def test_invalid_partitions_are_refused(raftctl: CommandLine) -> None:
     raftctl("chaos", "cut", "n1", "n1", code=ExitCode.USAGE)
 
 
-def test_a_node_that_is_down_gets_cuts_when_it_starts(raftctl: CommandLine) -> None:
-    raftctl("cluster", "up", "-n", "3")
-    raftctl("isolate", "n3")
-    raftctl("kill", "n3")
-    raftctl("heal")
-    assert raftctl.nodes.cuts["n3"]
-    raftctl("node", "start", "n3")
-    assert raftctl("chaos", "status") == "no cuts\n"
+def test_heal_replaces_a_damaged_file_of_cuts(raftctl: CommandLine, launcher: Launcher) -> None:
+    raftctl("cluster", "up", "-n", "2")
+    launcher.directory.cuts_file.write_text("[[")
+    assert "raftctl heal" in raftctl("isolate", "n1", code=ExitCode.ERROR)
+    assert raftctl("heal") == "no cuts\n"
+    assert not launcher.directory.cuts_file.exists()
 
 
-def test_a_node_that_does_not_accept_a_cut_is_named(raftctl: CommandLine) -> None:
+def test_a_removed_node_leaves_the_file_of_cuts(raftctl: CommandLine, launcher: Launcher) -> None:
     raftctl("cluster", "up", "-n", "3")
-    raftctl.nodes.deaf.add("n2")
-    log_lines = raftctl("isolate", "n1", code=ExitCode.UNAVAILABLE)
-    assert "n2 did not accept the change" in log_lines
-    assert "these nodes did: n1, n3" in log_lines
+    raftctl("isolate", "n1")
+    joining.forget(launcher, "n3")
+    assert read_cuts(launcher.directory) == {("n1", "n2"), ("n2", "n1")}
 
 
 def test_cuts_need_fault_injection(raftctl: CommandLine) -> None:
@@ -560,18 +544,6 @@ def test_empty_names_are_refused(raftctl: CommandLine, words: tuple[str, ...]) -
     assert [node["state"] for node in value_of(raftctl("cluster", "info", "-o", "json"))["nodes"]] == [
         "running"
     ] * 3
-
-
-def test_every_way_to_start_a_node_sends_a_missed_heal(raftctl: CommandLine) -> None:
-    cuts = raftctl.nodes.cuts
-    raftctl("cluster", "up", "-n", "3")
-    for start in (("cluster", "start"), ("cluster", "up"), ("node", "start", "n3")):
-        raftctl("isolate", "n3")
-        raftctl("kill", "n3")
-        raftctl("heal")
-        assert cuts["n3"], "the paused node has not stored the change yet"
-        raftctl(*start)
-        assert not cuts["n3"]
 
 
 def test_a_number_is_not_taken_for_the_name_of_a_new_cluster(raftctl: CommandLine) -> None:

@@ -1,6 +1,4 @@
-"""Partitions between nodes. A node that is down learns of a partition when it starts again."""
-
-from pathlib import Path
+"""Partitions between nodes."""
 
 import pytest
 from hypothesis import given
@@ -9,14 +7,9 @@ from hypothesis import strategies as st
 from raftctl.cluster import faults
 from raftctl.cluster.cuts import Pair, sides
 from raftctl.cluster.faults import FaultChange
-from raftctl.cluster.layout import ClusterDirectory
 from raftctl.errors import UsageError
 
 NAMES = ("n1", "n2", "n3", "n4", "n5")
-pairs = st.frozensets(
-    st.tuples(st.sampled_from(NAMES), st.sampled_from(NAMES)).filter(lambda pair: pair[0] != pair[1])
-)
-changes = st.builds(FaultChange, pairs, pairs, st.booleans())
 
 
 def applied(cuts: frozenset[Pair], change: FaultChange) -> frozenset[Pair]:
@@ -70,13 +63,6 @@ def test_healing_some_leaves_the_others_cut() -> None:
     assert applied(cuts, faults.heal([], NAMES)) == frozenset()
 
 
-def test_a_node_gets_only_cuts_that_name_it() -> None:
-    change = faults.partition([["n1", "n2"]], NAMES).of_node("n1")
-    assert change.heal
-    assert {pair for pair in change.add if "n1" in pair} == change.add
-    assert len(change.add) == 6
-
-
 def test_cuts_are_shown_as_groups_if_they_are_a_partition() -> None:
     assert sides(faults.partition([["n1", "n2"]], NAMES).add, NAMES) == [
         ["n1", "n2"],
@@ -93,25 +79,3 @@ def test_the_groups_of_any_partition_follow_from_its_cuts(where: list[int]) -> N
     found = sides(faults.partition(groups, NAMES).add, NAMES)
     assert found is not None
     assert sorted(found) == sorted(groups)
-
-
-@given(pairs, changes, changes)
-def test_two_changes_can_be_combined(cuts: frozenset[Pair], first: FaultChange, second: FaultChange) -> None:
-    assert applied(cuts, first.then(second)) == applied(applied(cuts, first), second)
-
-
-def test_a_missed_change_is_stored_until_it_is_delivered(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path))
-    directory = ClusterDirectory("c")
-    directory.node("n1").mkdir(parents=True)
-    assert not faults.pending(directory, "n1")
-    faults.remember(directory, "n1", faults.isolate(["n1"], NAMES))
-    faults.remember(directory, "n1", faults.heal(["n2"], NAMES))
-    expected = faults.isolate(["n1"], NAMES).then(faults.heal(["n2"], NAMES))
-    assert faults.pending(directory, "n1") == expected
-    faults.remember(directory, "n1", faults.heal([], NAMES))
-    assert faults.pending(directory, "n1") == FaultChange(heal=True)
-    faults.forget(directory, "n1")
-    assert not faults.pending(directory, "n1")
