@@ -29,7 +29,6 @@ from raftd.scheduler.planner import (
     place_new_tasks,
     plan,
 )
-from raftd.scheduler.queries import assigned
 from raftd.scheduler.replies import Effect, NodeChange, NodeChanged
 from raftd.scheduler.reservations import ReservableSlots, withdrawals
 from raftd.scheduler.state import State, reserved_on
@@ -127,8 +126,8 @@ class Leadership:
         self._book = self._new_book(state)
         self._clients = ClientLeases()
         self._incarnations = {node.name: node.incarnation for node in _not_lost(state)}
-        self._in_flight.clear()
-        self._reservable.begin(state.nodes)
+        self._in_flight = InFlight()
+        self._reservable = ReservableSlots(state.nodes)
         self._given_up.clear()
         self._attached = frozenset()
         self._plan_soon()
@@ -155,7 +154,7 @@ class Leadership:
     def end(self) -> None:
         """Stop leading, and end the sessions, so that executors look for the next leader."""
         self._book = None
-        self._in_flight.clear()
+        self._in_flight = InFlight()
         self._attached = frozenset()
         if self._sessions is not None:
             self._sessions.end_all(NoLeader("this node no longer leads"))
@@ -313,7 +312,7 @@ class Leadership:
         If the state still has attempts on the worker, it may not have killed them yet. Then its lease must run out.
         """
         node = self._applier.machine.state.nodes.get(name)
-        if self._book is None or node is None or node.role is not NodeRole.WORKER or assigned(node):
+        if self._book is None or node is None or node.role is not NodeRole.WORKER or node.task_ids:
             return
         self._book.expire((name, incarnation), self._clock.monotonic_ms())
         self._plan_soon()

@@ -28,8 +28,7 @@ from raftd.blobs.small import SmallBlobs
 from raftd.errors import BlobNotFound, PeerUnreachable, RaftdError
 from raftd.node.discovery import Discovery
 from raftd.node.members import Members
-from raftd.scheduler import queries
-from raftd.scheduler.blobs import is_unused
+from raftd.scheduler.blobs import find_blob, is_unused
 from raftd.scheduler.commands import ForgetBlobs, RecordBlob
 from raftd.scheduler.indexes import blob_key
 from raftd.scheduler.model import BlobRecord, BlobRef, Health
@@ -61,7 +60,7 @@ class Directory:
 
     def record(self, digest: str) -> BlobRecord | None:
         """Return the nodes that hold this blob, or None."""
-        return queries.blob(self._state(), digest)
+        return find_blob(self._state(), digest)
 
     async def latest_record(self, digest: str) -> BlobRecord | None:
         """Look up a blob after this node has applied everything that the leader has; None if there is no such blob.

@@ -10,11 +10,11 @@ from msgspec.structs import replace
 
 from raftd.errors import InvalidRequest, RaftdError, Unavailable
 from raftd.scheduler.attach import Assignment, AttachDown, AttemptEnded, AttemptProgress, Hello
-from raftd.scheduler.attempts import MAX_REASON_CHARS
 from raftd.scheduler.commands import RegisterNode, Vacate
 from raftd.scheduler.model import (
     MAX_KIND_CHARS,
     MAX_LABELS,
+    MAX_REASON_CHARS,
     MAX_SLOTS,
     AttemptOutcome,
     BlobRef,

@@ -63,7 +63,7 @@ from raftd.scheduler.commands import Command, ForgetNode, SetWaiting
 from raftd.scheduler.files import STDIN
 from raftd.scheduler.model import Attempt, FencingToken, Health
 from raftd.scheduler.model import Node as Executor
-from raftd.scheduler.queries import assigned, assignment, assignments
+from raftd.scheduler.queries import assignment, assignments
 from raftd.scheduler.replies import (
     Assigned,
     Effect,
@@ -646,7 +646,7 @@ class Sessions:
         """
         state = self._state()
         node = state.nodes.get(name)
-        tasks = () if node is None else assigned(node)
+        tasks = () if node is None else node.task_ids
         return frozenset(state.tasks[task].attempts[-1].token for task in tasks)
 
 

@@ -24,6 +24,7 @@ from raftd.scheduler.commands import Occupy, OccupyNew, Vacate
 from raftd.scheduler.model import (
     MAX_FILE_NAME_CHARS,
     MAX_FILES,
+    MAX_REASON_CHARS,
     MAX_TIME_MS,
     Attempt,
     AttemptOutcome,
@@ -39,6 +40,7 @@ from raftd.scheduler.model import (
     TaskState,
 )
 from raftd.scheduler.replies import (
+    CHANGE_TO,
     Accepted,
     Assigned,
     Occupied,
@@ -47,6 +49,7 @@ from raftd.scheduler.replies import (
     SlotFreed,
     TaskChange,
     Vacated,
+    no_task,
 )
 from raftd.scheduler.state import ApplyContext, NodeSlots, State
 
@@ -233,16 +236,6 @@ def mix(random_u64: int, salt: int) -> int:
     return value ^ (value >> 31)
 
 
-MAX_REASON_CHARS = 1_000
-
-_CHANGES = {
-    TaskState.PENDING: TaskChange.RETRYING,
-    TaskState.SUCCEEDED: TaskChange.SUCCEEDED,
-    TaskState.FAILED: TaskChange.FAILED,
-    TaskState.CANCELLED: TaskChange.CANCELLED,
-}
-
-
 def occupy(ctx: ApplyContext, command: Occupy) -> Reply:
     """Start an attempt of a pending task on a free slot of a node that is up and ready.
 
@@ -252,7 +245,7 @@ def occupy(ctx: ApplyContext, command: Occupy) -> Reply:
     state = ctx.state
     task = state.tasks.get(command.task_id)
     if task is None:
-        return Refused("task_not_found", f"no task t{command.task_id}")
+        return no_task(command.task_id)
     if task.state is not TaskState.PENDING:
         return _refuse_for_now(f"task t{task.id} is {task.state.name.lower()}, not pending")
     if task.after:
@@ -322,7 +315,7 @@ def vacate(ctx: ApplyContext, command: Vacate) -> Reply:
     state = ctx.state
     task = state.tasks.get(command.task_id)
     if task is None:
-        return Refused("task_not_found", f"no task t{command.task_id}")
+        return no_task(command.task_id)
     attempt = task.current
     if attempt is None or attempt.number != command.attempt or attempt.token != command.token:
         return Refused(
@@ -384,8 +377,7 @@ def _promote(ctx: ApplyContext, task: Task) -> None:
 
 
 def _report_running(ctx: ApplyContext, task: Task, node: str) -> None:
-    if task.job_id is not None:
-        ctx.count_in_job(task.job_id, TaskState.PENDING, TaskState.RUNNING)
+    ctx.count_in_job(task.job_id, TaskState.PENDING, TaskState.RUNNING)
     ctx.task_changed(TaskChange.RUNNING, task, node)
 
 
@@ -430,9 +422,8 @@ def end_attempt(
     )
     if settled.state is TaskState.PENDING and settlement.charge is Charge.NOTHING and waited:
         return settled  # users see a reserved task as pending, so nothing has changed for them
-    ctx.task_changed(_CHANGES[settled.state], settled, attempt.node, ended.reason)
-    if task.job_id is not None:
-        ctx.count_in_job(task.job_id, task.state, settled.state)
+    ctx.task_changed(CHANGE_TO[settled.state], settled, attempt.node, ended.reason)
+    ctx.count_in_job(task.job_id, task.state, settled.state)
     return settled
 
 

@@ -35,6 +35,11 @@ def is_valid_ref(ref: BlobRef) -> bool:
     return is_valid_digest(ref.digest) and 0 <= ref.size_bytes <= MAX_BLOB_BYTES
 
 
+def find_blob(state: State, digest: str) -> BlobRecord | None:
+    """Return the record of a blob, or None. Unlike ``State.blob``, this accepts any text."""
+    return state.blob(digest) if is_valid_digest(digest) else None
+
+
 def record_blob(ctx: ApplyContext, command: RecordBlob) -> Reply:
     """Record that nodes have stored a blob, or that an attempt will store it."""
     state, ref = ctx.state, command.ref
@@ -97,7 +102,7 @@ def forget_blobs(ctx: ApplyContext, command: ForgetBlobs) -> Reply:
     state = ctx.state
     count = 0
     for digest in command.digests:
-        record = state.blob(digest) if is_valid_digest(digest) else None
+        record = find_blob(state, digest)
         if record is None or blob_key(digest) in state.indexes.blob_users:
             continue
         if command.at_once or is_unused(state, record, ctx.now_ms):
@@ -114,7 +119,7 @@ def name_blob(ctx: ApplyContext, command: NameBlob) -> Reply:
     state, name = ctx.state, command.name
     if not 0 < len(name) <= MAX_NAME_CHARS:
         return Refused("invalid_request", f"the name of a blob has 1 to {MAX_NAME_CHARS} characters")
-    record = state.blob(command.digest) if is_valid_digest(command.digest) else None
+    record = find_blob(state, command.digest)
     if record is None:
         return _unknown(command.digest)
     known = state.blob_names.get(name)
@@ -144,7 +149,7 @@ def refuse_files(state: State, files: Sequence[tuple[str, str]]) -> Refused | No
     if len(files) > MAX_FILES:
         return Refused("invalid_request", f"the task has {len(files)} files, the limit is {MAX_FILES}")
     for _, digest in files:
-        if not is_valid_digest(digest) or state.blob(digest) is None:
+        if find_blob(state, digest) is None:
             return _unknown(digest)
     return None
 

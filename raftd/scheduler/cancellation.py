@@ -10,8 +10,9 @@ from msgspec.structs import replace
 
 from raftd.scheduler.commands import Cancel, Expire, MarkStopping
 from raftd.scheduler.indexes import queue_deadline_ms
-from raftd.scheduler.model import Job, StopReason, Task, TaskState
+from raftd.scheduler.model import MAX_REASON_CHARS, Job, StopReason, Task, TaskState
 from raftd.scheduler.replies import (
+    CHANGE_TO,
     Affected,
     Expired,
     JobChange,
@@ -20,11 +21,10 @@ from raftd.scheduler.replies import (
     Reply,
     StopRequested,
     TaskChange,
+    no_job,
+    no_task,
 )
 from raftd.scheduler.state import ApplyContext, State
-
-_MAX_REASON_CHARS = 1_000
-_CHANGES = {TaskState.FAILED: TaskChange.FAILED, TaskState.CANCELLED: TaskChange.CANCELLED}
 
 _REASONS = {
     StopReason.CANCELLED: "cancelled",
@@ -46,29 +46,22 @@ stays cancelled."""
 
 def cancel(ctx: ApplyContext, command: Cancel) -> Reply:
     """Cancel a task or all tasks of a job. Tasks that have ended do not change, and the command still succeeds."""
-    reason = command.reason[:_MAX_REASON_CHARS] or f"cancelled by {command.by}".removesuffix(" by ")
+    reason = command.reason[:MAX_REASON_CHARS] or f"cancelled by {command.by}".removesuffix(" by ")
     task = find_task_or_job(ctx.state, command.task_id, command.job_id)
     if isinstance(task, Refused):
         return task
     if isinstance(task, Job):
         return Affected(stop_job(ctx, task, reason), None)
-    if task.state is TaskState.PENDING:
-        task = cancel_pending(ctx, task, reason)
-        if task.job_id is not None:
-            ctx.count_in_job(task.job_id, TaskState.PENDING, TaskState.CANCELLED)
-        return Affected(1, task.state)
-    if task.current is not None:
-        # A reserved attempt is asked to stop as well, because its executor may have started it.
-        return Affected(int(_mark(ctx, task, StopReason.CANCELLED, reason)), task.state)
-    return Affected(0, task.state)
+    state = TaskState.CANCELLED if task.state is TaskState.PENDING else task.state
+    return Affected(int(_cancel(ctx, task, reason)), state)
 
 
 def find_task_or_job(state: State, task_id: int | None, job_id: int | None) -> Task | Job | Refused:
     """Return the task or the job that a command names, or why there is none. One of the two ids must be None."""
     if task_id is not None and job_id is None:
-        return state.tasks.get(task_id) or Refused("task_not_found", f"no task t{task_id}")
+        return state.tasks.get(task_id) or no_task(task_id)
     if job_id is not None and task_id is None:
-        return state.jobs.get(job_id) or Refused("job_not_found", f"no job j{job_id}")
+        return state.jobs.get(job_id) or no_job(job_id)
     return Refused("invalid_request", "the command must name either a task or a job")
 
 
@@ -76,7 +69,7 @@ def mark_stopping(ctx: ApplyContext, command: MarkStopping) -> Reply:
     """Ask the current attempt of a task to stop."""
     task = ctx.state.tasks.get(command.task_id)
     if task is None:
-        return Refused("task_not_found", f"no task t{command.task_id}")
+        return no_task(command.task_id)
     attempt = task.current
     if attempt is None or attempt.number != command.attempt or attempt.token != command.token:
         return Refused("stale_token", f"attempt {command.attempt} of t{task.id} is not the current one")
@@ -96,15 +89,13 @@ def expire(ctx: ApplyContext, command: Expire) -> Reply:
     """Fail a pending task that has never started and whose queue timeout has passed."""
     task = ctx.state.tasks.get(command.task_id)
     if task is None:
-        return Refused("task_not_found", f"no task t{command.task_id}")
+        return no_task(command.task_id)
     waits = task.state is TaskState.PENDING and not task.after
     deadline_ms = queue_deadline_ms(task) if waits else None
     if deadline_ms is None or deadline_ms > ctx.now_ms:
         return Refused("rejected", f"the queue timeout of task t{task.id} has not passed", retryable=True)
     reason = f"it did not start within its queue timeout of {task.spec.queue_timeout_ms} ms"
     end_pending(ctx, task, TaskState.FAILED, reason)
-    if task.job_id is not None:
-        ctx.count_in_job(task.job_id, TaskState.PENDING, TaskState.FAILED)
     return Expired(task.id)
 
 
@@ -119,17 +110,21 @@ def stop_job(ctx: ApplyContext, job: Job, reason: str) -> int:
     job = replace(job, stopping=True, changed_index=ctx.index)
     ctx.state.put_job(job)
     ctx.job_changed(JobChange.STOPPING, job)
-    cancelled, marked = job.uncreated, 0
+    count = job.uncreated
+    if count:
+        ctx.count_in_job(job.id, TaskState.PENDING, TaskState.CANCELLED, count)
     for task_id in ctx.state.tasks.unfinished(job.task_ids):
-        task = ctx.state.tasks[task_id]
-        if task.state is TaskState.PENDING:
-            cancel_pending(ctx, task, reason)
-            cancelled += 1
-        elif task.current is not None:
-            marked += _mark(ctx, task, StopReason.CANCELLED, reason)
-    if cancelled:
-        ctx.count_in_job(job.id, TaskState.PENDING, TaskState.CANCELLED, cancelled)
-    return cancelled + marked
+        count += _cancel(ctx, ctx.state.tasks[task_id], reason)
+    return count
+
+
+def _cancel(ctx: ApplyContext, task: Task, reason: str) -> bool:
+    """Cancel a pending task, or ask its attempt to stop. Return whether the task has changed."""
+    if task.state is TaskState.PENDING:
+        end_pending(ctx, task, TaskState.CANCELLED, reason)
+        return True
+    # A reserved attempt is asked to stop as well, because its executor may have started it.
+    return task.current is not None and _mark(ctx, task, StopReason.CANCELLED, reason)
 
 
 def enforce_max_failures(ctx: ApplyContext, job: Job) -> None:
@@ -138,19 +133,14 @@ def enforce_max_failures(ctx: ApplyContext, job: Job) -> None:
         stop_job(ctx, job, f"job j{job.id} has reached its limit of {job.max_failures} failed tasks")
 
 
-def cancel_pending(ctx: ApplyContext, task: Task, reason: str) -> Task:
-    """Cancel a pending task. The caller updates the counts of its job."""
-    return end_pending(ctx, task, TaskState.CANCELLED, reason)
-
-
-def end_pending(ctx: ApplyContext, task: Task, state: TaskState, reason: str) -> Task:
-    """End a pending task, which has no current attempt. The caller updates the counts of the job."""
+def end_pending(ctx: ApplyContext, task: Task, state: TaskState, reason: str) -> None:
+    """End a pending task, which has no current attempt."""
     ended = replace(
         task, state=state, reason=reason, finished_at_ms=ctx.now_ms, changed_index=ctx.index, after=()
     )
     ctx.state.replace_task(task, ended)
-    ctx.task_changed(_CHANGES[state], ended, message=reason)
-    return ended
+    ctx.task_changed(CHANGE_TO[state], ended, message=reason)
+    ctx.count_in_job(task.job_id, TaskState.PENDING, state)
 
 
 def _mark(ctx: ApplyContext, task: Task, stopping: StopReason, reason: str) -> bool:

@@ -13,8 +13,8 @@ from typing import TypeAlias
 
 from msgspec.structs import replace
 
-from raftd.scheduler.cancellation import stop_job
-from raftd.scheduler.dependencies import cancel_dependent, resolve_dependencies, turn_in_job
+from raftd.scheduler.cancellation import end_pending, stop_job
+from raftd.scheduler.dependencies import resolve_dependencies, turn_in_job
 from raftd.scheduler.model import (
     MAX_TIME_MS,
     ArraySpec,
@@ -155,7 +155,7 @@ def add_array(
             stop_job(ctx, state.jobs[job_id], cancel_reason)
     elif cancel_reason:
         for task in added:
-            cancel_dependent(ctx, task, cancel_reason)
+            end_pending(ctx, task, TaskState.CANCELLED, cancel_reason)
     return job_id
 
 

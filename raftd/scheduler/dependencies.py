@@ -15,7 +15,7 @@ from dataclasses import dataclass
 
 from msgspec.structs import replace
 
-from raftd.scheduler.cancellation import cancel_pending, end_pending
+from raftd.scheduler.cancellation import end_pending
 from raftd.scheduler.indexes import dependency_key, task_of
 from raftd.scheduler.model import Condition, Dependency, Job, Task, TaskSpec, TaskState
 from raftd.scheduler.replies import Refused, TaskChange
@@ -118,13 +118,6 @@ def resolve_dependencies(
     return Resolution(tuple(unmet), cancel_reason, tuple(ended))
 
 
-def cancel_dependent(ctx: ApplyContext, task: Task, why: str) -> None:
-    """Cancel a pending task that can never run, and update the counts of its job."""
-    cancel_pending(ctx, task, why)
-    if task.job_id is not None:
-        ctx.count_in_job(task.job_id, TaskState.PENDING, TaskState.CANCELLED)
-
-
 def update_dependents(ctx: ApplyContext) -> None:
     """Update all tasks that depend on tasks and jobs that have just ended.
 
@@ -153,21 +146,15 @@ def _update_dependents_of(ctx: ApplyContext, ended: Task | Job) -> None:
             condition = next(one.condition for one in waited if one.target == ended.id and one.job == job)
             left = tuple([one for one in waited if one.target != ended.id or one.job != job])
         if fails and condition is Condition.OK:
-            cancel_dependent(ctx, task, _cancel_reason(ended))
+            end_pending(ctx, task, TaskState.CANCELLED, _cancel_reason(ended))
             continue
         spec = files.given_to(task.spec, task.array_index, task.values) if task.spec.inputs else task.spec
         if isinstance(spec, str):
-            _fail_dependent(ctx, task, spec)
+            end_pending(ctx, task, TaskState.FAILED, spec)
         else:
             _drop_dependency(ctx, task, left, ended.id, job, spec)
     if isinstance(ended, Job) and (kept := state.jobs[ended.id]).returned:
         state.release_returned(kept)
-
-
-def _fail_dependent(ctx: ApplyContext, task: Task, why: str) -> None:
-    end_pending(ctx, task, TaskState.FAILED, why)
-    if task.job_id is not None:
-        ctx.count_in_job(task.job_id, TaskState.PENDING, TaskState.FAILED)
 
 
 def turn_in_job(job_id: int) -> Dependency:

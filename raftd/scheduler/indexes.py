@@ -12,7 +12,7 @@ from __future__ import annotations
 from bisect import bisect_left, bisect_right, insort
 from collections.abc import Iterable, Iterator
 from heapq import merge
-from typing import Any, Generic, Protocol, TypeVar
+from typing import Any, Generic, Literal, Protocol, TypeVar
 
 from raftd.scheduler.files import SURROUNDINGS
 from raftd.scheduler.model import (
@@ -104,30 +104,19 @@ class InputSizes:
         self._arrays: dict[int, int] = {}
         """How many tasks of each array have not ended, by job id."""
 
-    def add(self, task: Task) -> None:
-        """Add the inputs of a new task."""
-        self.memory_bytes += _own_bytes(task)
-        self._count_digests(task.spec, +1)
+    def count(self, task: Task, by: Literal[1, -1]) -> None:
+        """Add the inputs of a new task, or remove those of a task that has ended."""
+        self.memory_bytes += by * _own_bytes(task)
+        self._count_digests(task.spec, by)
         if task.job_id is not None and task.array_index is not None:
-            count = self._arrays[task.job_id] = self._arrays.get(task.job_id, 0) + 1
-            if count > 1:
-                return
+            before = self._arrays.pop(task.job_id, 0)
+            if before + by:
+                self._arrays[task.job_id] = before + by
+                if before:
+                    return  # the spec counts once, as long as the array has any such task
         memory_bytes, blob_bytes = input_sizes(task.spec)
-        self.memory_bytes += memory_bytes
-        self.blob_bytes += blob_bytes
-
-    def remove(self, task: Task) -> None:
-        """Remove the inputs of a task that has ended."""
-        self.memory_bytes -= _own_bytes(task)
-        self._count_digests(task.spec, -1)
-        if task.job_id is not None and task.array_index is not None:
-            self._arrays[task.job_id] -= 1
-            if self._arrays[task.job_id]:
-                return
-            del self._arrays[task.job_id]
-        memory_bytes, blob_bytes = input_sizes(task.spec)
-        self.memory_bytes -= memory_bytes
-        self.blob_bytes -= blob_bytes
+        self.memory_bytes += by * memory_bytes
+        self.blob_bytes += by * blob_bytes
 
     def _count_digests(self, spec: TaskSpec, by: int) -> None:
         if spec.files or spec.received or spec.payload_ref:
@@ -374,6 +363,10 @@ class Indexes:
         elif _is_unready(node):
             self.unready.remove(_unready_key(node))
 
+    def has_labels(self, name: str, labels: Iterable[tuple[str, str]]) -> bool:
+        """Return whether the node with this name has all of these labels."""
+        return all(name in self.labelled.get(label, ()) for label in labels)
+
     def relabel(self, old: Node | None, new: Node | None) -> None:
         """Update the index of labels. Labels rarely change, so ``add_node`` does not do this."""
         if old is not None:
@@ -549,13 +542,6 @@ class OrderedKeys(Generic[K]):
     def __reversed__(self) -> Iterator[K]:
         for block in reversed(self._blocks):
             yield from reversed(block)
-
-    def __contains__(self, key: K) -> bool:
-        at = bisect_left(self._lasts, key)
-        if at == len(self._blocks):
-            return False
-        block = self._blocks[at]
-        return block[bisect_left(block, key)] == key
 
     def between(self, low: K, high: K, limit: int | None = None) -> list[K]:
         """Return the keys from ``low`` to ``high``, both included, in ascending order; at most the first ``limit``."""

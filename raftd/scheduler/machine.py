@@ -112,10 +112,6 @@ _OF_ATTEMPTS = frozenset((Occupy, OccupyNew, Vacate))
 need not update these records before them."""
 
 
-_OF_PERSONS = frozenset((Cancel, SetEligibility, SetLabels, DeclareDead, ForgetNode))
-"""Commands that say who has sent them. Their effects say it, too."""
-
-
 def _complete(ctx: ApplyContext) -> None:
     """Update the records of nodes and jobs, and the tasks that depend on ended tasks.
 
@@ -175,7 +171,7 @@ class StateMachine:
             kind = type(command)
             if kind not in _OF_ATTEMPTS:
                 _complete(ctx)
-            ctx.by = getattr(command, "by", "") if kind in _OF_PERSONS else ""
+            ctx.by = getattr(command, "by", "")
             replies.append(_RULES[kind](ctx, command))
             ctx.by = ""  # what ``_complete`` changes is only a consequence
         _complete(ctx)

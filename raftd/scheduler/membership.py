@@ -13,11 +13,9 @@ from raftd.scheduler.blobs import forget_holder
 from raftd.scheduler.commands import MembershipChange, MembershipChangeKind
 from raftd.scheduler.members import Genesis, MemberRecord, Standing
 from raftd.scheduler.model import Eligibility, Health, NodeRole
-from raftd.scheduler.nodes import MAX_NAME_CHARS, MAX_TEXT_CHARS, drop_node
+from raftd.scheduler.nodes import MAX_NAME_CHARS, MAX_TEXT_CHARS, MAX_U64, drop_node
 from raftd.scheduler.replies import MembersChanged, NodeChange, Refused
 from raftd.scheduler.state import ApplyContext, State
-
-_MAX_U64 = (1 << 64) - 1
 
 
 def add_founding_members(ctx: ApplyContext, genesis: Genesis) -> None:
@@ -101,19 +99,15 @@ def _retire(ctx: ApplyContext, member: MemberRecord) -> None:
         drop_node(ctx, node)
         ctx.node_changed(NodeChange.REMOVED, node)
     else:
-        retired = replace(
-            node, role=NodeRole.WORKER, eligibility=Eligibility.DRAINING, changed_index=ctx.index
+        ctx.change_node(
+            NodeChange.REMOVED, replace(node, role=NodeRole.WORKER, eligibility=Eligibility.DRAINING)
         )
-        ctx.state.put_node(retired)
-        ctx.node_changed(NodeChange.REMOVED, retired)
 
 
 def _update_role(ctx: ApplyContext, member: MemberRecord) -> None:
     node = ctx.state.node_of(member.store_id)
     if node is not None and node.role is not member.role:
-        updated = replace(node, role=member.role, changed_index=ctx.index)
-        ctx.state.put_node(updated)
-        ctx.node_changed(NodeChange.UPDATED, updated)
+        ctx.change_node(NodeChange.UPDATED, replace(node, role=member.role))
 
 
 def check_change(state: State, changes: Sequence[MembershipChange]) -> Refused | None:
@@ -187,7 +181,7 @@ def _refuse_member(state: State, change: MembershipChange, own: MemberRecord) ->
 
 
 def _refuse_new_member(state: State, change: MembershipChange) -> Refused | None:
-    if not 0 < change.store_id <= _MAX_U64:
+    if not 0 < change.store_id <= MAX_U64:
         return Refused("invalid_request", "a member needs a store id")
     if not 0 < len(change.name) <= MAX_NAME_CHARS or not 0 < len(change.address) <= MAX_TEXT_CHARS:
         return Refused(

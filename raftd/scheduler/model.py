@@ -14,6 +14,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
 from enum import IntEnum
+from itertools import chain
 from math import prod
 from typing import Annotated, Self, dataclass_transform
 
@@ -39,6 +40,9 @@ MAX_SLOTS = 1_024
 
 MAX_LABELS = 64
 """The maximum number of labels of one node, and of labels that one task may require."""
+
+MAX_REASON_CHARS = 1_000
+"""A longer reason for the end of a task or of an attempt is shortened to this length."""
 
 MAX_FILE_NAME_CHARS = 255
 MAX_FILES = 500
@@ -612,14 +616,24 @@ class Node(Record):
         return tuple(dict.fromkeys(task_id for task_id in self.executing if task_id is not None))
 
     @property
+    def task_ids(self) -> tuple[int, ...]:
+        """The ids of all tasks with an attempt here: the ``occupants``, and then the reserved tasks of each slot."""
+        return (*self.occupants, *chain.from_iterable(self.reserved))
+
+    @property
     def slots_free(self) -> int:
         """The number of free slots, whether or not the node accepts new attempts."""
         return max(0, self.slots - self.active_count) if self.added_slots else self.executing.count(None)
 
     @property
+    def is_ready(self) -> bool:
+        """Whether the node accepts new attempts: it is up, and is neither cordoned nor draining."""
+        return self.health is Health.UP and self.eligibility is Eligibility.READY
+
+    @property
     def takes_work(self) -> bool:
-        """Whether the node can get another task: it is up, is ready and has a free slot."""
-        return self.health is Health.UP and self.eligibility is Eligibility.READY and self.slots_free > 0
+        """Whether the node can get another task: it is ready and has a free slot."""
+        return self.is_ready and self.slots_free > 0
 
 
 class RequestRecord(Record):

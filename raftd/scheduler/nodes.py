@@ -53,7 +53,7 @@ covers the lease, and the period in which such a machine is busy reading its pro
 MAX_NAME_CHARS = 64
 MAX_KINDS = 256
 MAX_TEXT_CHARS = 256
-_MAX_U64 = (1 << 64) - 1
+MAX_U64 = (1 << 64) - 1
 
 
 def register_node(ctx: ApplyContext, command: RegisterNode) -> Reply:
@@ -74,9 +74,7 @@ def register_node(ctx: ApplyContext, command: RegisterNode) -> Reply:
     if old is not None and old.incarnation == command.incarnation:
         updated = replace(old, labels=labels, kinds=kinds, address=command.address, health=Health.UP)
         if updated != old:
-            updated = replace(updated, changed_index=ctx.index)
-            state.put_node(updated)
-            ctx.node_changed(NodeChange.UPDATED if old.health is Health.UP else NodeChange.UP, updated)
+            ctx.change_node(NodeChange.UPDATED if old.health is Health.UP else NodeChange.UP, updated)
         return Registered(command.name, command.incarnation, repeated=True)
     node = Node(
         name=command.name,
@@ -95,8 +93,7 @@ def register_node(ctx: ApplyContext, command: RegisterNode) -> Reply:
         drain_deadline_ms=0 if old is None else old.drain_deadline_ms,
         ended_at_ms=(ctx.now_ms,) * command.slots,
     )
-    state.put_node(node)
-    ctx.node_changed(NodeChange.UP, node)
+    ctx.change_node(NodeChange.UP, node)
     if old is not None:
         _end_attempts(ctx, old, f"node {old.name} was restarted", command.heard_ms)
     return Registered(command.name, command.incarnation)
@@ -116,8 +113,7 @@ def node_lost(ctx: ApplyContext, command: NodeLost) -> Reply:
     slots = NodeSlots(replace(node, health=Health.UNREACHABLE if kept else Health.LOST))
     slots.end_others(kept, ctx.now_ms)
     left = slots.to_record(ctx.index)
-    state.put_node(left)
-    ctx.node_changed(NodeChange.UNREACHABLE if kept else NodeChange.LOST, left)
+    ctx.change_node(NodeChange.UNREACHABLE if kept else NodeChange.LOST, left)
     ended = _end_attempts(ctx, node, f"node {node.name} was lost", command.heard_ms, kept)
     if not kept and node.store_id in state.removed_stores:
         drop_node(ctx, left)
@@ -193,8 +189,9 @@ def set_waiting(ctx: ApplyContext, command: SetWaiting) -> Reply:
     node = _running_node(state, command)
     if isinstance(node, Refused):
         return node
-    here = (*node.occupants, *(task_id for line in node.reserved for task_id in line))
-    waiting = [task_id for task_id in here if state.tasks[task_id].attempts[-1].token in command.attempts]
+    waiting = [
+        task_id for task_id in node.task_ids if state.tasks[task_id].attempts[-1].token in command.attempts
+    ]
     ctx.slots_of(node).set_waiting(waiting[:MAX_WAITING])
     ctx.effects.append(WaitingChanged(ctx.index, node.name))
     return NodeSet(node.name, len(waiting))
@@ -239,9 +236,7 @@ def _running_node(state: State, command: NodeLost | SetWaiting) -> Node | Refuse
 
 def _put(ctx: ApplyContext, old: Node, new: Node) -> NodeSet:
     if new != old:
-        new = replace(new, changed_index=ctx.index)
-        ctx.state.put_node(new)
-        ctx.node_changed(NodeChange.UPDATED, new)
+        ctx.change_node(NodeChange.UPDATED, new)
     return NodeSet(new.name, len(new.occupants))
 
 
@@ -283,8 +278,7 @@ def _end_attempts(
     Returns:
         The number of attempts that have ended.
     """
-    here = (*node.occupants, *(task_id for waiting in node.reserved for task_id in waiting))
-    task_ids = [task_id for task_id in here if task_id not in kept]
+    task_ids = [task_id for task_id in node.task_ids if task_id not in kept]
     noted_ms = node.out_of_memory_at_ms
     suspect = noted_ms > 0 and ctx.now_ms - noted_ms < OUT_OF_MEMORY_WINDOW_MS
     for task_id in task_ids:
@@ -307,8 +301,8 @@ def _refuse_values(command: RegisterNode) -> Refused | None:
     well_formed = (
         0 < len(command.name) <= MAX_NAME_CHARS
         and 0 <= command.slots <= MAX_SLOTS
-        and 0 < command.store_id <= _MAX_U64
-        and 0 < command.incarnation <= _MAX_U64
+        and 0 < command.store_id <= MAX_U64
+        and 0 < command.incarnation <= MAX_U64
         and len(command.kinds) <= MAX_KINDS
         and all(0 < len(kind) <= MAX_KIND_CHARS for kind in command.kinds)
         and len(command.labels) <= MAX_LABELS

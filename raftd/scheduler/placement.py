@@ -16,7 +16,7 @@ from dataclasses import dataclass
 from heapq import heappop, heappush, merge
 
 from raftd.scheduler.indexes import TaskClass, load_of
-from raftd.scheduler.model import Eligibility, Health, Node, Placement
+from raftd.scheduler.model import Node, Placement
 from raftd.scheduler.state import State
 
 Place = tuple[str, int, int, tuple[int, ...]]
@@ -186,12 +186,11 @@ class Ranking:
     def _fits(self, node: Node, wanted: TaskClass) -> bool:
         kind, require, slots = wanted
         return (
-            node.health is Health.UP
-            and node.eligibility is Eligibility.READY
+            node.is_ready
             and node.slots >= slots
             and node.name not in self.excluded
             and kind in node.kinds
-            and all(node.name in self._state.indexes.labelled.get(label, ()) for label in require)
+            and self._state.indexes.has_labels(node.name, require)
         )
 
     def _free_slots(self, name: str) -> list[int]:

@@ -124,16 +124,6 @@ class InFlight:
             if not slots:
                 del self.slots[command.node]
 
-    def clear(self) -> None:
-        """Remove everything, because this node stops or starts to be the leader."""
-        self.tasks.clear()
-        self.slots.clear()
-        self.reserved.clear()
-        self.stopping.clear()
-        self.expiring.clear()
-        self.lost.clear()
-        self.format = 0
-
 
 @dataclass(frozen=True, slots=True)
 class PlanningView:
@@ -204,24 +194,15 @@ def next_wakeup_ms(state: State, now_ms: int) -> int | None:
 
     For example, a delayed task may start then. Times up to ``now_ms`` do not count, because a plan has just been made.
     """
-    times_ms = []
-    for key in state.indexes.delayed:
-        if order_of(key) > now_ms:
-            times_ms.append(order_of(key))
-            break
-    for key in state.indexes.queue_deadlines:
-        if order_of(key) > now_ms:
-            times_ms.append(order_of(key))
-            break
-    for key in state.indexes.run_deadlines:
-        if order_of(key) + RUN_TIMEOUT_GRACE_MS > now_ms:
-            times_ms.append(order_of(key) + RUN_TIMEOUT_GRACE_MS)
-            break
-    for deadline_ms, _ in state.indexes.unready:
-        if now_ms < deadline_ms < MAX_TIME_MS:
-            times_ms.append(deadline_ms)
-            break
-    return min(times_ms, default=None)
+    indexes = state.indexes
+    ascending_ms: tuple[Iterable[int], ...] = (
+        map(order_of, indexes.delayed),
+        map(order_of, indexes.queue_deadlines),
+        (order_of(key) + RUN_TIMEOUT_GRACE_MS for key in indexes.run_deadlines),
+        (deadline_ms for deadline_ms, _ in indexes.unready),
+    )
+    firsts_ms = [next((one for one in times if one > now_ms), MAX_TIME_MS) for times in ascending_ms]
+    return min([one for one in firsts_ms if one < MAX_TIME_MS], default=None)
 
 
 def _losses(view: PlanningView, observations: Observations) -> list[Command]:
@@ -388,7 +369,7 @@ def place_new_tasks(
     Args:
         batch: the commands of the entry, in order.
     """
-    state, in_flight = view.state, view.in_flight
+    state = view.state
     if not state.indexes.free:
         return ()
     submits = [
@@ -401,7 +382,7 @@ def place_new_tasks(
     ]
     if not submits:
         return ()
-    ranking = Ranking(state, in_flight.slots, {name for name, _ in in_flight.lost} | observations.silent)
+    ranking = _ranking(view, observations.silent)
     full = {wanted for wanted in state.indexes.queue if _waits(view, wanted)}
     # A queued task may need several slots. Keep free slots for it, or new tasks would take them one by one. As in
     # ``plan``, only one task gets this: the first one that some node could run. ``hold`` ignores the tasks after it.

@@ -12,7 +12,6 @@ from itertools import islice
 from msgspec import Struct
 
 from raftd.scheduler.attach import Assignment
-from raftd.scheduler.blobs import is_valid_digest
 from raftd.scheduler.indexes import TaskClass, blob_key, class_of, task_of
 from raftd.scheduler.model import (
     Attempt,
@@ -23,7 +22,6 @@ from raftd.scheduler.model import (
     Health,
     Job,
     Node,
-    NodeRole,
     Task,
     TaskState,
 )
@@ -49,16 +47,6 @@ class ExecutingRow:
     slot: int
     task: Task
     attempt: Attempt
-
-
-@dataclass(frozen=True, slots=True)
-class FreeNodeRow:
-    """A node that accepts tasks and has a free slot: a row of the *Free Nodes* table."""
-
-    node: str
-    role: NodeRole
-    slots_free: int
-    slots: int
 
 
 @dataclass(frozen=True, slots=True)
@@ -125,18 +113,9 @@ def executing(state: State) -> tuple[ExecutingRow, ...]:
     return tuple(rows)
 
 
-def free_nodes(state: State) -> tuple[FreeNodeRow, ...]:
-    """Return the nodes that are up, ready and have a free slot, sorted by name."""
-    return tuple(
-        FreeNodeRow(node.name, node.role, node.slots_free, node.slots)
-        for node in nodes(state)
-        if node.takes_work
-    )
-
-
-def nodes(state: State) -> tuple[Node, ...]:
-    """Return all registered nodes, sorted by name."""
-    return tuple(state.nodes[name] for name in sorted(state.nodes))
+def free_nodes(state: State) -> list[Node]:
+    """Return the nodes that accept tasks and have a free slot, sorted by name: the *Free Nodes* table."""
+    return [node for _, node in sorted(state.nodes.items()) if node.takes_work]
 
 
 def counts(state: State) -> Counts:
@@ -149,16 +128,6 @@ def counts(state: State) -> Counts:
         failed=count(TaskState.FAILED),
         cancelled=count(TaskState.CANCELLED),
     )
-
-
-def task(state: State, task_id: int) -> Task | None:
-    """Return the task, or None if it does not exist or its record has been deleted."""
-    return state.tasks.get(task_id)
-
-
-def blob(state: State, digest: str) -> BlobRecord | None:
-    """Return the record of a blob, or None."""
-    return state.blob(digest) if is_valid_digest(digest) else None
 
 
 def blob_row(state: State, record: BlobRecord) -> BlobRow:
@@ -335,17 +304,8 @@ def assignments(state: State, name: str) -> tuple[Assignment, ...]:
     node = state.nodes.get(name)
     if node is None:
         return ()
-    return tuple(assignment(state.tasks[task_id]) for task_id in assigned(node))
-
-
-def assigned(node: Node) -> tuple[int, ...]:
-    """Return the ids of the tasks that are running or reserved on a node, in the order of ``assignments``."""
-    task_ids: dict[int, None] = {}
-    for slot, task_id in enumerate(node.executing):
-        if task_id is not None:
-            task_ids[task_id] = None
-            task_ids.update(dict.fromkeys(reserved_on(node, slot)))
-    return tuple(task_ids)
+    found = [assignment(state.tasks[task_id]) for task_id in node.task_ids]
+    return tuple(sorted(found, key=lambda one: one.slot))
 
 
 def _candidates(
@@ -507,9 +467,7 @@ def _dependency(state: State, task: Task, one: Dependency) -> str:
 
 
 def _word(task: Task | None) -> str:
-    if task is None:
-        return "forgotten"
-    return "pending" if task.state is TaskState.RESERVED else task.state.name.lower()
+    return "forgotten" if task is None else task.state.public_state.name.lower()
 
 
 def _delay(task: Task, now_ms: int) -> str:

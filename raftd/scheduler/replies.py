@@ -32,6 +32,16 @@ class Refused(Struct, frozen=True, gc=False):
     retryable: bool = False
 
 
+def no_task(task_id: int) -> Refused:
+    """Return the refusal of a command that names a task without a record."""
+    return Refused("task_not_found", f"no task t{task_id}")
+
+
+def no_job(job_id: int) -> Refused:
+    """Return the refusal of a command that names a job without a record."""
+    return Refused("job_not_found", f"no job j{job_id}")
+
+
 class Registered(Struct, frozen=True, gc=False):
     """The reply to RegisterNode.
 
@@ -202,6 +212,15 @@ class TaskChange(StrEnum):
     SUCCEEDED = "succeeded"
     FAILED = "failed"
     CANCELLED = "cancelled"
+
+
+CHANGE_TO = {
+    TaskState.PENDING: TaskChange.RETRYING,
+    TaskState.SUCCEEDED: TaskChange.SUCCEEDED,
+    TaskState.FAILED: TaskChange.FAILED,
+    TaskState.CANCELLED: TaskChange.CANCELLED,
+}
+"""What to report if a task or its attempt has ended, for each state that the task can then have."""
 
 
 class NodeChange(StrEnum):

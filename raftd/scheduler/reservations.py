@@ -16,7 +16,7 @@ from collections.abc import Set as AbstractSet
 
 from raftd.scheduler.commands import MarkStopping
 from raftd.scheduler.indexes import OrderedKeys, TaskClass, class_of
-from raftd.scheduler.model import AttemptOutcome, Eligibility, Health, Node, StopReason, Task
+from raftd.scheduler.model import AttemptOutcome, Eligibility, Node, StopReason, Task
 from raftd.scheduler.replies import (
     Assigned,
     Effect,
@@ -79,24 +79,23 @@ class RunTimes:
         run_us = self._us.get(kind)
         return None if run_us is None or run_us > MAX_WAIT_US else run_us + HANDOVER_US
 
-    def clear(self) -> None:
-        """Forget all run times."""
-        self._us.clear()
-
 
 class ReservableSlots:
     """The occupied slots on which a further task may be reserved, the one with the shortest wait first.
 
-    The planner uses the same object for all its plans. Each plan examines only the nodes that have changed since the
+    A leader uses one object for all plans of its term. Each plan examines only the nodes that have changed since the
     last one, so its cost depends on the number of changes, not on the number of nodes.
+
+    Args:
+        names: the nodes that the first plan examines.
 
     Attributes:
         run_times: recent run times by task kind.
     """
 
-    def __init__(self) -> None:
+    def __init__(self, names: Iterable[str] = ()) -> None:
         self.run_times = RunTimes()
-        self._touched: dict[str, None] = {}
+        self._touched = dict.fromkeys(names)
         self._lengths: dict[tuple[str, int], int] = {}
         self._places: dict[str, tuple[Kinds, list[Place]]] = {}
         self._ranked: dict[Kinds, OrderedKeys[Place]] = {}
@@ -104,14 +103,6 @@ class ReservableSlots:
         self._excluded: AbstractSet[str] = frozenset()
         self._closed: set[str] = set()
         self._closed_kinds: set[Kinds] = set()
-
-    def begin(self, names: Iterable[str]) -> None:
-        """Forget everything, and examine these nodes in the next plan. Called when this node becomes the leader."""
-        self.run_times.clear()
-        self._touched = dict.fromkeys(names)
-        self._lengths.clear()
-        self._places.clear()
-        self._ranked.clear()
 
     def touch(self, name: str) -> None:
         """Examine this node again in the next plan."""
@@ -154,7 +145,7 @@ class ReservableSlots:
         for name in touched:
             self._drop(name)
             node = state.nodes.get(name)
-            if node is None or node.health is not Health.UP or node.eligibility is not Eligibility.READY:
+            if node is None or not node.is_ready:
                 continue
             if node.added_slots and node.active_count > node.slots:
                 # While a task of this node waited for other tasks, one more task was started here. Now the first one
@@ -230,7 +221,9 @@ class ReservableSlots:
         run_us = self.run_times.short_us(task.spec.kind)
         if run_us is None or not _may_reserve(task):
             if task.spec.require:
-                self._closed.update(name for name in self._state.nodes if self._labelled(name, wanted))
+                self._closed.update(
+                    name for name in self._state.nodes if self._state.indexes.has_labels(name, wanted[1])
+                )
             else:
                 self._closed_kinds.update(self._offering(wanted))
             return None
@@ -268,15 +261,11 @@ class ReservableSlots:
             if (
                 name not in self._excluded
                 and name not in self._closed
-                and self._labelled(name, wanted)
+                and self._state.indexes.has_labels(name, wanted[1])
                 and not _overdue(self._state, self._state.nodes[name], slot, self._now_ms)
             ):
                 return place
         return None
-
-    def _labelled(self, name: str, wanted: TaskClass) -> bool:
-        labelled = self._state.indexes.labelled
-        return all(name in labelled.get(label, ()) for label in wanted[1])
 
 
 def _may_reserve(task: Task) -> bool:
@@ -347,11 +336,10 @@ def withdrawals(
 
 
 def _idle_slots(state: State, wanted: TaskClass, excluded: AbstractSet[str]) -> int:
-    labelled = state.indexes.labelled
     return sum(
         state.nodes[name].slots_free
         for kinds, ranked in state.indexes.free.items()
         if wanted[0] in kinds
         for _, name in ranked
-        if name not in excluded and all(name in labelled.get(label, ()) for label in wanted[1])
+        if name not in excluded and state.indexes.has_labels(name, wanted[1])
     )

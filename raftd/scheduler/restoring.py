@@ -58,7 +58,7 @@ def begin_again(ctx: ApplyContext, genesis: Genesis, stored_blobs: Collection[st
 def _forget(ctx: ApplyContext, node: Node) -> None:
     """Put the tasks of a node back into the queue, and delete its record."""
     state = ctx.state
-    for task_id in (*node.occupants, *(task_id for waiting in node.reserved for task_id in waiting)):
+    for task_id in node.task_ids:
         task = state.tasks[task_id]
         attempt = task.attempts[-1]
         if attempt.stopping not in _KEPT_REASONS:

@@ -13,7 +13,7 @@ from msgspec.structs import replace
 from raftd.scheduler.commands import Purge
 from raftd.scheduler.indexes import order_of, task_of
 from raftd.scheduler.model import Job, RequestRecord, Task, TaskState
-from raftd.scheduler.replies import Purged, Refused, Reply
+from raftd.scheduler.replies import Purged, Refused, Reply, no_job, no_task
 from raftd.scheduler.returned_files import MAX_LISTED, MAX_TASKS, returned_by
 from raftd.scheduler.state import ApplyContext, State
 
@@ -123,7 +123,7 @@ def _purge_named(state: State, command: Purge) -> Purged:
     for task_id in command.task_ids:
         task = state.tasks.get(task_id)
         if task is None:
-            refused.append((f"t{task_id}", Refused("task_not_found", f"no task t{task_id}")))
+            refused.append((f"t{task_id}", no_task(task_id)))
         elif not task.state.terminal:
             word = task.state.public_state.name.lower()
             refused.append((f"t{task_id}", _not_yet(f"task t{task_id} is {word}")))
@@ -133,7 +133,7 @@ def _purge_named(state: State, command: Purge) -> Purged:
     for job_id in command.job_ids:
         job = state.jobs.get(job_id)
         if job is None:
-            refused.append((f"j{job_id}", Refused("job_not_found", f"no job j{job_id}")))
+            refused.append((f"j{job_id}", no_job(job_id)))
         elif job.pending or job.running:
             words = f"{job.pending + job.running} tasks of job j{job_id} have not ended"
             refused.append((f"j{job_id}", _not_yet(words)))

@@ -201,7 +201,7 @@ class State:
         self.tasks.put(task.id, task)
         self.indexes.add_task(task)
         if not task.state.terminal:
-            self.indexes.inputs.add(task)
+            self.indexes.inputs.count(task, +1)
 
     def replace_task(self, old: Task, new: Task) -> None:
         """Replace the record of a task."""
@@ -209,10 +209,10 @@ class State:
         self.tasks.put(new.id, new)
         self.indexes.add_task(new)
         if new.state.terminal:
-            self.indexes.inputs.remove(old)
+            self.indexes.inputs.count(old, -1)
         elif new.spec is not old.spec or new.values != old.values:
-            self.indexes.inputs.remove(old)
-            self.indexes.inputs.add(new)
+            self.indexes.inputs.count(old, -1)
+            self.indexes.inputs.count(new, +1)
         if has_blobs(old):
             self._note_unused(blobs_of(old))
 
@@ -463,6 +463,12 @@ class ApplyContext:
         if task.state.terminal and self.state.indexes.dependents:
             self.ended.append(task)
 
+    def change_node(self, change: NodeChange, node: Node) -> None:
+        """Add or replace the record of a node, and report the change."""
+        node = replace(node, changed_index=self.index)
+        self.state.put_node(node)
+        self.node_changed(change, node)
+
     def node_changed(self, change: NodeChange, node: Node) -> None:
         """Report that a node has changed, with a ``NodeChanged`` effect."""
         self.effects.append(NodeChanged(self.index, self.now_ms, change, node, self.by))
@@ -473,8 +479,10 @@ class ApplyContext:
         if change is JobChange.FINISHED and (self.state.indexes.dependents or job.returned):
             self.ended.append(job)
 
-    def count_in_job(self, job_id: int, left: TaskState, entered: TaskState, count: int = 1) -> None:
+    def count_in_job(self, job_id: int | None, left: TaskState, entered: TaskState, count: int = 1) -> None:
         """Count tasks of a job that have changed from one state to another. ``write_jobs`` then updates the job."""
+        if job_id is None:
+            return
         changes = self._job_changes.get(job_id)
         if changes is None:
             changes = self._job_changes[job_id] = [0] * 5

@@ -11,12 +11,11 @@ from collections.abc import Sequence
 from msgspec.structs import replace
 
 from raftd.scheduler.blobs import record_holders, refuse_files
-from raftd.scheduler.cancellation import find_task_or_job
+from raftd.scheduler.cancellation import end_pending, find_task_or_job
 from raftd.scheduler.commands import GraphTask, Retry, SetPriority, Submit, SubmitGraph
 from raftd.scheduler.creation import ArrayTask, add_array, add_job, add_task, add_tasks
 from raftd.scheduler.dependencies import (
     Resolution,
-    cancel_dependent,
     merge_duplicates,
     refuse_edges,
     resolve_dependencies,
@@ -42,7 +41,7 @@ from raftd.scheduler.model import (
     TaskSpec,
     TaskState,
 )
-from raftd.scheduler.replies import Accepted, Affected, Refused, Reply
+from raftd.scheduler.replies import Accepted, Affected, Refused, Reply, no_job, no_task
 from raftd.scheduler.requests import answer_known, record_request
 from raftd.scheduler.returned_files import (
     ReturnedFiles,
@@ -77,7 +76,7 @@ def submit(ctx: ApplyContext, command: Submit) -> Reply:
         task = add_task(ctx, spec, command.request_id, first_task_id, after=resolution.unmet)
         state.next_task_id = first_task_id + 1
         if resolution.cancel_reason:
-            cancel_dependent(ctx, task, resolution.cancel_reason)
+            end_pending(ctx, task, TaskState.CANCELLED, resolution.cancel_reason)
     else:
         job_id = add_array(ctx, command.request_id, spec, array, resolution.unmet, resolution.cancel_reason)
     ctx.ended += resolution.ended
@@ -131,9 +130,15 @@ def _resolve(
     return resolution
 
 
+def _refuse_task(state: State, spec: TaskSpec) -> Refused | None:
+    return (
+        refuse_spec(spec, state.settings) or refuse_kind(state, spec.kind) or refuse_files(state, spec.files)
+    )
+
+
 def _refuse_submit(state: State, command: Submit) -> Refused | None:
     spec, settings = command.spec, state.settings
-    refusal = refuse_spec(spec, settings) or refuse_kind(state, spec.kind) or refuse_files(state, spec.files)
+    refusal = _refuse_task(state, spec)
     if refusal is None and command.array is not None:
         refusal = refuse_array(command.array, spec, settings)
     if refusal is not None:
@@ -240,8 +245,7 @@ def _refuse_tasks(state: State, tasks: Sequence[GraphTask]) -> Refused | None:
         refusal = None
         if id(task.spec) not in known_specs:
             known_specs.add(id(task.spec))
-            refusal = refuse_spec(task.spec, state.settings) or refuse_kind(state, task.spec.kind)
-            refusal = refusal or refuse_files(state, task.spec.files)
+            refusal = _refuse_task(state, task.spec)
             refusal = refusal or refuse_inputs_of(task.spec, state.settings, in_graph=True)
         if refusal is None:
             refusal = refuse_dependencies(_count_dependencies(task), state.settings)
@@ -254,13 +258,12 @@ def _refuse_tasks(state: State, tasks: Sequence[GraphTask]) -> Refused | None:
                 )
             refusal = refusal or refuse_source_in_graph(task.spec, tasks)
         if refusal is not None:
-            return Refused(
-                refusal.code,
-                f"task {position} of the graph: {refusal.message}",
-                refusal.try_,
-                refusal.retryable,
-            )
+            return _in_graph(position, refusal)
     return None
+
+
+def _in_graph(position: int, refusal: Refused) -> Refused:
+    return replace(refusal, message=f"task {position} of the graph: {refusal.message}")
 
 
 def _resolve_all(state: State, tasks: Sequence[GraphTask]) -> list[Resolution] | Refused:
@@ -270,9 +273,7 @@ def _resolve_all(state: State, tasks: Sequence[GraphTask]) -> list[Resolution] |
     for position, task in enumerate(tasks):
         resolution = _resolve(state, task.after_others, (task.spec, None, ()), returned)
         if isinstance(resolution, Refused):
-            return Refused(
-                resolution.code, f"task {position} of the graph: {resolution.message}", resolution.try_
-            )
+            return _in_graph(position, resolution)
         resolutions.append(resolution)
     return resolutions
 
@@ -302,7 +303,7 @@ def _accept(ctx: ApplyContext, command: SubmitGraph, resolutions: Sequence[Resol
         )
     for new, resolution in zip(added, resolutions, strict=True):
         if resolution.cancel_reason:
-            cancel_dependent(ctx, new, resolution.cancel_reason)
+            end_pending(ctx, new, TaskState.CANCELLED, resolution.cancel_reason)
         ctx.ended += resolution.ended
     return record_request(ctx, command, first_task_id, count, job_id)
 
@@ -373,7 +374,7 @@ def _check_retry(ctx: ApplyContext, command: Retry) -> list[ArrayTask] | ArraySp
         return refuse_queue(state, len(tasks)) or _refuse_old_inputs(state, found[0]) or found
     old = state.tasks.get(command.task_id)
     if old is None:
-        return Refused("task_not_found", f"no task t{command.task_id}")
+        return no_task(command.task_id)
     if not old.state.terminal:
         return Refused(
             "rejected",
@@ -460,7 +461,7 @@ def _find_ended(state: State, job_id: int, *, failed_only: bool) -> list[Task] |
     """Return the tasks of an array that a retry submits again, or why it is refused."""
     job = state.jobs.get(job_id)
     if job is None:
-        return Refused("job_not_found", f"no job j{job_id}")
+        return no_job(job_id)
     if not job.kind:
         return Refused(
             "invalid_request",

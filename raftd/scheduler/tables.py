@@ -106,15 +106,11 @@ class Table(Generic[R]):
         for chunk in self._chunks.values():
             yield from chunk.items()
 
-    def from_key(self, first: int) -> Iterator[R]:
-        """Yield the records with keys from ``first`` on, in ascending order.
+    def items_from(self, first: int) -> Iterator[tuple[int, R]]:
+        """Yield the records with keys from ``first`` on, with their keys, in ascending order.
 
         This works only if the table was created without ``buckets``.
         """
-        return (record for _, record in self.items_from(first))
-
-    def items_from(self, first: int) -> Iterator[tuple[int, R]]:
-        """Yield the same records as ``from_key``, with their keys."""
         if not self._chunks:
             return
         start = first >> _NEIGHBOURS_BITS
@@ -269,10 +265,6 @@ class TaskTable:
         """Yield every task, in the order of their ids."""
         return map(as_task, self._table.values())
 
-    def items(self) -> Iterator[tuple[int, Task]]:
-        """Yield every id with its task, in the order of the ids."""
-        return ((task_id, as_task(record)) for task_id, record in self._table.items())
-
     def from_key(self, first: int) -> Iterator[Task]:
         """Yield the tasks from this id on, in ascending order."""
         return (as_task(record) for _, record in self._table.items_from(first))
@@ -409,10 +401,6 @@ class RequestTable:
         if data is not None and _decode_request(data).number < self.oldest_number:
             self._table.remove(key)
 
-    def values(self) -> Iterator[RequestRecord]:
-        """Yield all records in the order of their numbers."""
-        return iter(sorted((read_request(key, data) for key, data in self._table.items()), key=_number))
-
     def freeze(self) -> tuple[dict[int, bytes], ...]:
         """Return the current records as chunks that will not change any more. Read them with ``read_request``."""
         return self._table.freeze()
@@ -430,7 +418,3 @@ class RequestTable:
                     in_line.append((number, key))
         table._keys.extend(key for _, key in sorted(in_line))
         return table
-
-
-def _number(record: RequestRecord) -> int:
-    return record.number

@@ -185,13 +185,13 @@ class ClusterView:
     def _free_nodes(self, state: State) -> list[pb.FreeNodeRow]:
         return [
             pb.FreeNodeRow(
-                node=row.node,
-                role=_NODE_ROLES[row.role],
-                slots_free=row.slots_free,
-                slots=row.slots,
-                last_seen_ms=self._sessions.silence_ms(row.node),
+                node=node.name,
+                role=_NODE_ROLES[node.role],
+                slots_free=node.slots_free,
+                slots=node.slots,
+                last_seen_ms=self._sessions.silence_ms(node.name),
             )
-            for row in sorted(queries.free_nodes(state), key=lambda row: natural(row.node))
+            for node in sorted(queries.free_nodes(state), key=lambda node: natural(node.name))
         ]
 
     def _nodes(self, state: State, status: Status) -> list[pb.NodeRow]:

@@ -11,10 +11,10 @@ from msgspec.structs import replace
 from raftd.codec.snapshot import decode_snapshot, encode_snapshot
 from raftd.errors import StorageError, UnknownFormat
 from raftd.formats import FORMAT
-from raftd.scheduler.attempts import MAX_REASON_CHARS
 from raftd.scheduler.commands import SetPriority
 from raftd.scheduler.members import MemberRecord, Standing
 from raftd.scheduler.model import (
+    MAX_REASON_CHARS,
     ArraySpec,
     Attempt,
     AttemptOutcome,

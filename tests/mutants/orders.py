@@ -41,8 +41,8 @@ DEPENDENCIES_AND_QUEUE = (
         (
             Edit(
                 SUBMISSION,
-                "        if resolution.cancel_reason:\n            cancel_dependent(ctx, task,",
-                "        if False:\n            cancel_dependent(ctx, task,",
+                "        if resolution.cancel_reason:\n            end_pending(ctx, task,",
+                "        if False:\n            end_pending(ctx, task,",
             ),
         ),
         checks=WHERE,
@@ -228,8 +228,8 @@ RESERVATIONS = (
         (
             Edit(
                 REGISTRATION,
-                "(*node.occupants, *(task_id for waiting in node.reserved for task_id in waiting))",
-                "node.occupants",
+                "for task_id in node.task_ids if task_id not in kept",
+                "for task_id in node.occupants if task_id not in kept",
             ),
         ),
         checks=WHERE,

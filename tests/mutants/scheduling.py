@@ -183,7 +183,7 @@ MUTANTS = (
     Mutant(
         "place tasks on a removed node",
         "a removed node gets no new tasks",
-        (Edit(MEMBERSHIP, "eligibility=Eligibility.DRAINING, changed_index", "changed_index"),),
+        (Edit(MEMBERSHIP, ", eligibility=Eligibility.DRAINING", ""),),
         checks=WHERE,
         tests=MEMBER_TESTS,
     ),

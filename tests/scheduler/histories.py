@@ -441,7 +441,7 @@ class Historian:
         """
         random = self._random
         free = queries.free_nodes(state)
-        name = random.choice(free).node if free and random.random() < 0.8 else self._name(state)
+        name = random.choice(free).name if free and random.random() < 0.8 else self._name(state)
         node = state.nodes.get(name)
         incarnation = 1 if node is None else node.incarnation
         made = [at for at, command in enumerate(commands) if isinstance(command, Submit)] or [len(commands)]
@@ -539,9 +539,7 @@ class Historian:
 
     def _attempt(self, state: State) -> tuple[int, int, FencingToken]:
         random = self._random
-        current = [
-            state.tasks[task_id] for node in state.nodes.values() for task_id in queries.assigned(node)
-        ]
+        current = [state.tasks[task_id] for node in state.nodes.values() for task_id in node.task_ids]
         if current and random.random() < 0.8:
             chosen = random.choice(current)
             attempt, wrong = chosen.attempts[-1], random.random() < 0.1

@@ -15,6 +15,7 @@ from raftd.scheduler.indexes import Indexes, blob_key
 from raftd.scheduler.members import Standing
 from raftd.scheduler.model import FencingToken, Health, Node, RequestRecord, Task, TaskState
 from raftd.scheduler.state import State
+from raftd.scheduler.tables import RequestTable, read_request
 
 Tasks = Mapping[int, Task]
 """Every task of the state by its id."""
@@ -30,7 +31,7 @@ def check(state: State) -> None:
     Raises:
         InvariantBroken: an invariant does not hold.
     """
-    tasks = dict(state.tasks.items())  # decode all tasks only once
+    tasks = {task.id: task for task in state.tasks.values()}  # decode all tasks only once
     tables_partition(state, tasks)
     tasks_conserved(state, tasks)
     slots_run_in_turn(tasks)
@@ -172,7 +173,7 @@ def tasks_conserved(state: State, tasks: Tasks) -> None:
     for key, task in tasks.items():
         _require(key == task.id < state.next_task_id, "TasksConserved", "t{} is at {}", task.id, key)
         _check_task(task)
-    for record in state.requests.values():
+    for record in request_records(state.requests):
         _require(
             record.first_task_id + record.count <= state.next_task_id,
             "TasksConserved",
@@ -290,7 +291,7 @@ def requests_indexed(state: State) -> None:
     """
     requests = state.requests
     line: dict[int, RequestRecord] = {}
-    for record in requests.values():
+    for record in request_records(requests):
         _require(
             requests.get(record.request_id) == record,
             "RequestsIndexed",
@@ -342,7 +343,7 @@ def indexes_derived(state: State, tasks: Tasks) -> None:
     for task in tasks.values():
         fresh.add_task(task)
         if not task.state.terminal:
-            fresh.inputs.add(task)
+            fresh.inputs.count(task, +1)
     for node in state.nodes.values():
         fresh.add_node(node)
         fresh.relabel(None, node)
@@ -465,3 +466,9 @@ def _require(holds: bool, invariant: str, why: str, *about: object) -> None:
     """
     if not holds:
         raise InvariantBroken(f"{invariant}: {why.format(*about)}")
+
+
+def request_records(table: RequestTable) -> list[RequestRecord]:
+    """Return all records of a table, in the order of their numbers."""
+    records = [read_request(key, data) for chunk in table.freeze() for key, data in chunk.items()]
+    return sorted(records, key=lambda record: record.number)

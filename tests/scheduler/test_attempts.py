@@ -3,9 +3,9 @@
 import pytest
 
 from raftd.scheduler.attempts import RETURN_BACKOFF_FIRST_MS
+from raftd.scheduler.blobs import find_blob
 from raftd.scheduler.commands import NodeLost, Occupy, RecordBlob, Vacate
 from raftd.scheduler.model import AttemptOutcome, BlobRef, FencingToken, Settings, TaskSpec, TaskState
-from raftd.scheduler.queries import blob
 from raftd.scheduler.replies import (
     Assigned,
     Occupied,
@@ -219,7 +219,7 @@ def test_a_blob_result_is_recorded_with_its_holders() -> None:
     ref = BlobRef(DIGEST, 6_000)
     world.end(task_id, result=ref, holders=("n3", "n1", "stranger"))
     assert world.task(task_id).result == ref
-    record = blob(world.state, DIGEST)
+    record = find_blob(world.state, DIGEST)
     assert record is not None
     assert record.holders == ("n1", "n3")
     assert world.do(RecordBlob(ref, ("n2", "n3"))) == Recorded(DIGEST, ("n1", "n2", "n3"))
@@ -230,7 +230,7 @@ def test_a_blob_result_is_recorded_with_its_holders() -> None:
 def test_an_invalid_digest_is_refused(digest: str) -> None:
     world = World(["n1"])
     assert world.refused(RecordBlob(BlobRef(digest, 1), ("n1",))) == "invalid_request"
-    assert blob(world.state, digest) is None
+    assert find_blob(world.state, digest) is None
 
 
 @pytest.mark.parametrize("result", [b"x" * 4_097, BlobRef("nonsense", 1), BlobRef(DIGEST, -1)])

@@ -42,7 +42,7 @@ def test_a_table_can_be_read_in_order_from_any_key(found: list[int], removed: se
     for key in removed.intersection(found):
         table.remove(key)
     left = sorted(set(found) - removed)
-    assert list(table.from_key(first)) == [key for key in left if key >= first]
+    assert [key for key, _ in table.items_from(first)] == [key for key in left if key >= first]
     assert [key for key, _ in table.items_down_from(first)] == [key for key in reversed(left) if key <= first]
 
 
@@ -69,7 +69,6 @@ def test_ordered_keys_behave_like_a_sorted_list(moves: list[tuple[bool, int]], s
             ordered.remove(key)
             plain.remove(key)
         assert ordered.first == min(plain, default=None)
-        assert (key in ordered) == (key in plain)
     assert list(ordered) == sorted(plain)
     assert list(reversed(ordered)) == sorted(plain, reverse=True)
     assert len(ordered) == len(plain)

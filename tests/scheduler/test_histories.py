@@ -10,7 +10,6 @@ from hypothesis import example, given, settings
 from msgspec.structs import replace
 
 from raftd.codec.snapshot import decode_snapshot, encode_snapshot
-from raftd.scheduler import queries
 from raftd.scheduler.commands import Batch, OccupyNew
 from raftd.scheduler.machine import OutOfOrder, StateMachine
 from raftd.scheduler.members import Standing
@@ -59,7 +58,7 @@ def test_every_invariant_holds_after_every_entry(seed: int, length: int) -> None
 def tokens_of(state: State, stores: frozenset[int]) -> set[FencingToken]:
     """Return the tokens of the attempts that run or are reserved on these stores."""
     nodes = [node for node in state.nodes.values() if node.store_id in stores]
-    return {state.tasks[task_id].attempts[-1].token for node in nodes for task_id in queries.assigned(node)}
+    return {state.tasks[task_id].attempts[-1].token for node in nodes for task_id in node.task_ids}
 
 
 @given(seeds, lengths)

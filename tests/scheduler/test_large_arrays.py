@@ -40,7 +40,7 @@ def test_the_next_task_gets_its_record_when_one_has_ended() -> None:
     world = world_with(ArraySpec.each("abcdefg"))
     other = world.submit()
     assert other == 8  # the ids of all tasks of the array are reserved
-    assert list(world.state.tasks.items()) == [(at, world.task(at)) for at in (1, 2, 3, 8)]
+    assert list(world.state.tasks.values()) == [world.task(at) for at in (1, 2, 3, 8)]
     assert job_of(world) == (7, 0, 0, 0, 0)
     for task_id in range(1, 8):
         assert task_args(world.task(task_id)) == ("abcdefg"[task_id - 1],)

@@ -4,7 +4,7 @@ import pytest
 from msgspec.structs import replace
 
 from raftd.codec.snapshot import decode_snapshot, encode_snapshot
-from raftd.scheduler import queries
+from raftd.scheduler.blobs import find_blob
 from raftd.scheduler.commands import MembershipChange, MembershipChangeKind, RecordBlob
 from raftd.scheduler.machine import StateMachine
 from raftd.scheduler.members import MemberRecord, Standing
@@ -77,7 +77,7 @@ def record(world: World, names: tuple[str, ...]) -> None:
 
 
 def holders(world: World) -> tuple[str, ...]:
-    found = queries.blob(world.state, BLOB.digest)
+    found = find_blob(world.state, BLOB.digest)
     assert found is not None
     return found.holders
 

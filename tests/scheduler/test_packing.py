@@ -142,7 +142,6 @@ def test_a_task_table_returns_packed_and_unpacked_tasks(mixed: list[Task]) -> No
         live = replace(task, state=TaskState.RUNNING) if task.id % 2 else task
         table.put(task.id, live)
         plain[task.id] = live
-    assert list(table.items()) == list(plain.items())
     assert list(table.values()) == list(plain.values())
     assert [table.get(task_id) for task_id in range(600)] == [plain.get(task_id) for task_id in range(600)]
     assert [task.id for task in table.from_key(300)] == [task_id for task_id in plain if task_id >= 300]

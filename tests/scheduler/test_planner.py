@@ -124,15 +124,6 @@ def test_commands_in_flight_are_not_proposed_again() -> None:
     assert world.plan(in_flight) == ()
 
 
-def test_a_leader_that_steps_down_forgets_what_it_proposed() -> None:
-    world = World(["n1"])
-    world.submit()
-    in_flight = InFlight()
-    in_flight.proposed((*world.plan(), NodeLost("n1", 1)))
-    in_flight.clear()
-    assert len(world.plan(in_flight)) == 1
-
-
 def test_a_task_is_placed_as_soon_as_its_backoff_has_passed() -> None:
     world = World(["n1"])
     task_id = world.submit(retries=1)

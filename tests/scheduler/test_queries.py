@@ -4,8 +4,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from raftd.scheduler import queries
-from raftd.scheduler.model import ArraySpec, AttemptOutcome, NodeRole, StopReason, TaskSpec, TaskState
-from raftd.scheduler.queries import FreeNodeRow
+from raftd.scheduler.model import ArraySpec, AttemptOutcome, StopReason, TaskSpec, TaskState
 from raftd.scheduler.values import task_args
 from tests.scheduler.world import World, submission
 
@@ -16,10 +15,10 @@ def test_the_two_tables() -> None:
     world.occupy(task_id, "n2", 1)
     (row,) = queries.executing(world.state)
     assert (row.node, row.slot, row.task.id, row.attempt.number) == ("n2", 1, task_id, 1)
-    assert queries.free_nodes(world.state) == (
-        FreeNodeRow("n1", NodeRole.VOTER, 2, 2),
-        FreeNodeRow("n2", NodeRole.VOTER, 1, 2),
-    )
+    assert [(node.name, node.slots_free) for node in queries.free_nodes(world.state)] == [
+        ("n1", 2),
+        ("n2", 1),
+    ]
 
 
 def test_counts_follow_the_states() -> None:
@@ -123,7 +122,6 @@ def test_pages_without_matches_are_empty() -> None:
     assert queries.task_page(world.state, job_id=5).tasks == ()
     assert queries.task_page(world.state, after=10**9).tasks == ()
     assert world.state.jobs.get(5) is None
-    assert queries.task(world.state, 5) is None
     assert queries.assignments(world.state, "n9") == ()
 
 

@@ -215,9 +215,6 @@ def test_a_task_is_either_placed_or_expired() -> None:
     assert world.plan(expiring) == ()
     expiring.settled([Expire(late)])
     assert world.plan(expiring) == (Expire(late),)
-    expiring.proposed([Expire(late)])
-    expiring.clear()
-    assert world.plan(expiring) == (Expire(late),)
 
 
 def test_the_queue_timeout_does_not_apply_after_the_first_start() -> None:

@@ -7,6 +7,7 @@ from msgspec.structs import replace
 
 from raftd.scheduler.model import RequestRecord
 from raftd.scheduler.tables import RequestTable, id_of, key_of, read_request
+from tests.scheduler.invariants import request_records
 
 ids = (
     st.sampled_from(("", "a", "\0a", "\0\0a", "sweep-1", "0" * 12 + "-" + "0" * 20, "0" * 32))
@@ -51,7 +52,7 @@ def test_a_request_table_behaves_like_a_simple_model(made: list[RequestRecord], 
             held = {number: one for number, one in held.items() if one.request_id not in dropped}
         kept = dict(sorted((held | line).items()))
         frozen.append((table.freeze(), kept, line.copy(), table.oldest_number, table.next_number))
-        assert list(table.values()) == list(kept.values())
+        assert request_records(table) == list(kept.values())
         assert table.oldest == next(iter(line.values()), None)
         assert len(table) == len(kept)
         known = {one.request_id: one for one in kept.values()}
@@ -61,7 +62,7 @@ def test_a_request_table_behaves_like_a_simple_model(made: list[RequestRecord], 
         records_then = [read_request(key, data) for chunk in chunks for key, data in chunk.items()]
         assert {record.number: record for record in records_then} == then
         again = RequestTable.thaw(reversed(chunks), oldest_number, next_number)
-        assert list(again.values()) == list(then.values())
+        assert request_records(again) == list(then.values())
         assert again.oldest == next(iter(line_then.values()), None)
 
 

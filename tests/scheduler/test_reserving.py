@@ -26,8 +26,7 @@ class Leader:
     def __init__(self, world: World) -> None:
         self.world = world
         self.in_flight = InFlight()
-        self.lines = ReservableSlots()
-        self.lines.begin(world.state.nodes)
+        self.lines = ReservableSlots(world.state.nodes)
         self.silent: frozenset[str] = frozenset()
 
     def plan(self) -> tuple[Command, ...]:
@@ -356,7 +355,7 @@ def test_new_tasks_are_not_placed_before_older_ones() -> None:
     older = world.submit()
     batch = (submission("a", TaskSpec("noop")), submission("b", TaskSpec("sleep", ("1",))))
     assert placed_at_once(leader, *batch) == [(1, 0, "n1", 0)]
-    leader.in_flight.clear()
+    leader.in_flight = InFlight()
     leader.in_flight.proposed((Occupy(older, "n1", 1, 0),))
     assert placed_at_once(leader, *batch) == [(0, 0, "n2", 0)]
 

@@ -10,6 +10,7 @@ from raftd.scheduler.replies import Accepted, JobChanged, Refused, TaskChange, T
 from raftd.scheduler.requests import created_ms, graph_digest, request_digest
 from raftd.scheduler.state import State
 from tests.scheduler import invariants
+from tests.scheduler.invariants import request_records
 from tests.scheduler.world import START_MS, World, submission
 
 
@@ -135,7 +136,7 @@ def test_held_ids_are_in_snapshots() -> None:
     world.accept(submission("young", TaskSpec("noop")))
     again = State.thaw(world.state.freeze())
     invariants.check(again)
-    assert list(again.requests.values()) == list(world.state.requests.values())
+    assert request_records(again.requests) == request_records(world.state.requests)
     assert invariants.state_hash(again) == invariants.state_hash(world.state)
     assert again.requests.oldest == world.state.requests.get("young")
 

@@ -304,7 +304,7 @@ class World:
         return self.do(NodeLost(node, self.state.nodes[node].incarnation))
 
     def task(self, task_id: int) -> Task:
-        task = queries.task(self.state, task_id)
+        task = self.state.tasks.get(task_id)
         assert task is not None
         return task
 
@@ -323,7 +323,7 @@ class World:
         return {(row.node, row.slot): row.task.id for row in queries.executing(self.state)}
 
     def free(self) -> dict[str, int]:
-        return {row.node: row.slots_free for row in queries.free_nodes(self.state)}
+        return {node.name: node.slots_free for node in queries.free_nodes(self.state)}
 
     def plan(self, in_flight: planner.InFlight | None = None, **kwargs: int) -> tuple[Command, ...]:
         view = planner.PlanningView(self.state, in_flight or planner.InFlight())
