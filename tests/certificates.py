@@ -11,7 +11,7 @@ from functools import cache
 
 from raftd.certificates import Signer, create_key, create_signer, issue, public_key
 from raftd.encryption import Encryption, Owner
-from raftd.services.auth import attempt_key
+from raftd.services.tokens import attempt_key
 from raftd.transport.base import LocalNode
 
 TOKEN = "open sesame"

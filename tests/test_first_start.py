@@ -66,6 +66,7 @@ class Machines:
         return WaitingServer(
             address,
             self.local(number),
+            FaultTable(f"n{number}", None),
             lambda store: starts.get(store, Start()),
             lambda: members,
             removed,
@@ -149,7 +150,7 @@ def test_an_answer_of_another_store_does_not_count(machines: Machines, tmp_path:
     async def scenario() -> None:
         caller = Caller(machines.local(1), FaultTable("n1", None))
         async with serving(machines.member(2)):
-            with pytest.raises(WrongIdentity, match=r"n1 calls store 0000000000000003 .* this is n2"):
+            with pytest.raises(WrongIdentity, match="n1 calls store 0000000000000003; this is n2"):
                 await ask_latest_start(caller, RemoteNode("n3", 3, machines.addresses[1]), 30)
         await caller.close()
 

@@ -44,7 +44,7 @@ from raftd.transport.connection import connect
 from raftd.wiring.local import Renewal
 from raftd.wiring.member import Server
 from raftd.wiring.parts import Parts
-from tests.services.hosts import channel_to, failure_of, run
+from tests.services.hosts import failure_of, run
 from tests.sim.disk import SimulatedDisk
 from tests.support import eventually, free_ports, put_back
 
@@ -76,7 +76,7 @@ async def running(config: Config) -> AsyncIterator[tuple[Server, SchedulerStub]]
     server = Server(config, opened(config), fatal)
     await server.start()
     try:
-        async with channel_to(config.listen) as channel:
+        async with grpc.aio.insecure_channel(config.listen) as channel:
             yield server, SchedulerStub(channel)
     finally:
         await asyncio.wait_for(server.stop(), 30)

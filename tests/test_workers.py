@@ -24,7 +24,7 @@ from raftd.scheduler.blobs import find_blob
 from raftd.storage.directory import WorkerDirectory
 from raftd.wiring import build
 from raftd.wiring.worker import WorkerServer
-from tests.services.hosts import channel_to, failure_of, run
+from tests.services.hosts import failure_of, run
 from tests.support import eventually, free_port
 from tests.test_wiring import fatal, founded, running
 
@@ -100,7 +100,7 @@ def test_a_worker_runs_tasks_and_its_output_is_read_from_any_member(tmp_path: Pa
             first = (await stub.Get(pb.GetRequest(task_id=holder), timeout=20)).task.attempts[0].node
             task = await done(stub, "shell", "echo", "hello")
             assert {first, task.attempts[0].node} == {"n1", "w1"}
-            async with channel_to(config.listen) as channel:
+            async with grpc.aio.insecure_channel(config.listen) as channel:
                 on_worker = task.task_id if task.attempts[0].node == "w1" else holder
                 if on_worker == task.task_id:
                     assert await log_of(stub, on_worker, 0) == b"hello\n"
@@ -151,7 +151,7 @@ def test_a_worker_reads_blobs_from_members_and_stores_results_there(tmp_path: Pa
         async with (
             running(member) as (server, _),
             working(config) as worker,
-            channel_to(member.listen) as channel,
+            grpc.aio.insecure_channel(member.listen) as channel,
         ):
             await eventually(lambda: worker.slots_ready, 30, "its slot")
             content = b"scene" * 10_000
@@ -177,7 +177,7 @@ def test_a_worker_reads_blobs_from_members_and_stores_results_there(tmp_path: Pa
             assert known.holders == ("n1",), "the worker's copy does not count as a replica"
             here = {path.name: path.parent.name for path in (config.data_dir / "blobs").glob("*/*")}
             assert here == dict.fromkeys((put.blob.digest, kept.digest, ref.digest), "cache")
-            async with channel_to(config.listen) as of_worker:
+            async with grpc.aio.insecure_channel(config.listen) as of_worker:
                 request = blobs_pb2.StatBlobRequest(digest=ref.digest)
                 _, trailing = await failure_of(BlobsStub(of_worker).Stat(request, timeout=20))
                 assert trailing["raftd-error"] == "not_leader", "clients then ask the leader"

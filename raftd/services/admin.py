@@ -30,9 +30,9 @@ from raftd.scheduler.model import MAX_DURATION_MS, Eligibility, Settings
 from raftd.scheduler.replies import NodeSet, Refused, Reply
 from raftd.scheduler.settings import LIMITS
 from raftd.scheduler.state import State
-from raftd.services.auth import caller_name, known_caller
 from raftd.services.certified import old_certificate_ends_ms, required_keys
 from raftd.services.forwarding import Forwarder
+from raftd.services.proved_caller import known_caller
 from raftd.services.status import Context, remaining_s, served
 from raftd.transport.base import LocalNode, hex_id
 from raftd.transport.faults import FaultTable
@@ -442,7 +442,7 @@ class AdminService(AdminServicer):
         return lambda request, timeout: act(request, timeout, self._caller(context))
 
     def _caller(self, context: Context) -> str:
-        return self._operations.known_caller(caller_name(self._local, context))
+        return self._operations.known_caller()
 
     async def _operate(
         self,
@@ -523,9 +523,9 @@ class Operations:
         self._state = state
         self._cluster_clock = cluster_clock
 
-    def known_caller(self, name: str) -> str:
+    def known_caller(self) -> str:
         """Return who makes a change, if all nodes can store it; see ``known_caller``."""
-        return known_caller(self._state(), name)
+        return known_caller(self._state())
 
     async def set_eligibility(
         self, request: pb.SetEligibilityRequest, timeout: float, by: str

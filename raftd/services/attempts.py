@@ -20,8 +20,8 @@ from raftd.node.node import Node
 from raftd.pb import scheduler_pb2 as pb
 from raftd.scheduler.model import FencingToken, TaskState
 from raftd.scheduler.state import State
-from raftd.services.auth import AttemptTokens
 from raftd.services.forwarding import Forwarder, was_forwarded
+from raftd.services.proved_caller import proved_caller
 from raftd.services.status import Context, remaining_s, served
 from raftd.transport.base import RemoteNode
 from raftd.transport.caller import Caller, Purpose
@@ -132,13 +132,11 @@ class AttemptCalls:
     """Serves the calls about attempts, on members and on workers.
 
     Args:
-        tokens: reads the tokens of attempts.
         own: the attempts of this node.
         router: passes calls on to other nodes; None on a worker.
     """
 
-    def __init__(self, tokens: AttemptTokens, own: OwnAttempts, router: AttemptRouter | None) -> None:
-        self._tokens = tokens
+    def __init__(self, own: OwnAttempts, router: AttemptRouter | None) -> None:
         self._own = own
         self._router = router
 
@@ -147,7 +145,7 @@ class AttemptCalls:
         self, request: pb.DeclareWaitingRequest, context: Context
     ) -> AsyncIterator[pb.DeclareWaitingResponse]:
         """Answer once, and keep the call open until the task ends it."""
-        attempt = self._tokens.caller(context)
+        attempt = proved_caller().attempt
         if attempt is None:
             raise InvalidRequest("only a task can make this call, with the token of its attempt")
         with self._own.declare_waiting(attempt.token):

@@ -39,8 +39,9 @@ from raftd.scheduler.model import BlobRef
 from raftd.scheduler.replies import Affected, Named, Recorded, Refused, Reply
 from raftd.scheduler.state import State
 from raftd.services.forwarding import Forwarder, was_forwarded
+from raftd.services.proved_caller import proved_caller
 from raftd.services.status import DEFAULT_DEADLINE_S, Context, own_call, remaining_s, served
-from raftd.transport.base import ACCEPTED_KEY, LocalNode, caller_identity
+from raftd.transport.base import ACCEPTED_KEY, LocalNode
 from raftd.transport.caller import Purpose
 
 SERVICE = "/raftd.v1.Blobs/"
@@ -148,7 +149,7 @@ class BlobsService(BlobsServicer):
         if first is None or not first.HasField("header"):
             raise InvalidRequest("the first message of a put must have the header")
         header = first.header
-        if header.replica_only and not _is_node(context):
+        if header.replica_only and not proved_caller().node:
             raise InvalidRequest("replica_only is reserved for nodes", try_="use replicas = 1")
         if header.replica_only and not header.digest:
             raise InvalidRequest("a put with replica_only must have a digest")
@@ -170,7 +171,7 @@ class BlobsService(BlobsServicer):
     @served
     async def PutSmall(self, request: pb.SmallBlobs, context: Context) -> pb.PutSmallResponse:
         """Store small blobs of another node; see blobs.proto."""
-        _check_is_node(context)
+        _check_is_node()
         for blob in request.blobs:
             check_size(len(blob.data), SMALL_BYTES)
             check_content(ref_of(blob.data), blob.digest, None)
@@ -180,7 +181,7 @@ class BlobsService(BlobsServicer):
     @served
     async def GetSmall(self, request: pb.GetSmallRequest, context: Context) -> pb.SmallBlobs:
         """Return small blobs to another node; see blobs.proto."""
-        _check_is_node(context)
+        _check_is_node()
         found = await self._blobs.read_small(map(check_digest, request.digests))
         return pb.SmallBlobs(blobs=[pb.SmallBlob(digest=digest, data=data) for digest, data in found.items()])
 
@@ -271,7 +272,7 @@ class BlobsService(BlobsServicer):
         """Return the size and the holders of a blob; see blobs.proto."""
         if not request.name:
             check_digest(request.digest)
-        if _is_node(context):
+        if proved_caller().node:
             # The caller is another node, which looks for a copy. It can use an answer that is a little old. Clients get
             # an up-to-date answer below, so that they do not see a blob that they have just removed.
             response = self._find(request)
@@ -399,13 +400,8 @@ class BlobsService(BlobsServicer):
         return pb.VerifyBlobResponse(was_intact=await verify(self._blobs, self._fetcher, digest))
 
 
-def _is_node(context: Context) -> bool:
-    """Return whether the caller is another node."""
-    return bool(caller_identity(context.invocation_metadata() or ()).name)
-
-
-def _check_is_node(context: Context) -> None:
-    if not _is_node(context):
+def _check_is_node() -> None:
+    if not proved_caller().node:
         raise InvalidRequest("this call is reserved for nodes", try_="use Put and Get")
 
 

@@ -1,102 +1,128 @@
-"""Decides which calls the two gRPC ports of an encrypted node accept.
+"""Checks the callers on the port for nodes.
 
-The port for clients accepts only calls of clients, which have tokens (``raftd.services.auth``). The port for nodes
-demands a certificate, and accepts a call only from the store that the certificate names. Members can make all calls,
-and workers only those that they need. So a person's token and a worker's certificate cannot be used to vote, to send
-log entries, to attach as another node, or to change the members.
+TLS has already refused callers without a certificate of this cluster. A call is accepted if it comes from the store
+that the certificate names, this store was not removed, and ``raftd.services.rights`` allows the call. It fails if a
+test has cut the network between the two nodes.
 """
 
 from __future__ import annotations
 
-import inspect
-from contextlib import aclosing
+from collections.abc import AsyncIterator
 from datetime import UTC, datetime
 from typing import TYPE_CHECKING, Any
 
 import grpc
 
 from raftd.encryption import names_of_caller, owner_of
-from raftd.errors import RaftdError, Refused, WrongIdentity
-from raftd.services.auth import (
-    ATTACH,
-    JOIN,
-    NODE_CALLS,
+from raftd.errors import PeerUnreachable, RaftdError, Refused, WrongIdentity
+from raftd.services import rights
+from raftd.services.handlers import (
     Continuation,
-    PeerHandler,
+    MethodHandler,
     behaviour_of,
     refusing,
+    refusing_unknown,
     with_behaviour,
+    write_answers,
 )
+from raftd.services.proved_caller import ProvedCaller, named_user, set_proved_caller
 from raftd.services.status import Context, abort_with
+from raftd.transport.admission import Identity, Stores
 from raftd.transport.base import CallerIdentity, LocalNode, caller_identity, hex_id
 from raftd.transport.caller import PEER_REFUSED_KEY
+from raftd.transport.faults import FaultTable
 
 if TYPE_CHECKING:  # slow to import
     from raftd.services.signing_keys import SigningKeys
 
-CONSENSUS_SERVICE = "/raftd.v1.Consensus/"
+RAFT_STREAM = "/raftd.v1.Consensus/Stream"
 
-WORKER_CALLS = NODE_CALLS | {ATTACH, JOIN, "/raftd.v1.Admin/NodeInfo", "/raftd.v1.Admin/WatchMembers"}
-WORKER_SERVICES = ("/raftd.v1.Blobs/",)
-"""The calls that a worker makes: it attaches to the leader, renews its certificate, finds the leader, and copies blobs
-and output."""
+_PEER_REFUSED = (PEER_REFUSED_KEY, "1")
+"""Marks the refusal of a node. If that node has forwarded a client's request, the client can ask another node."""
 
 
-class ClientInterceptor(grpc.aio.ServerInterceptor):
-    """Refuses calls of nodes on the port for clients: there is no certificate that shows who makes them."""
+class NodeInterceptor(grpc.aio.ServerInterceptor):
+    """Refuses calls of nodes that have not proved that they belong to the cluster, and applies simulated cuts."""
 
-    async def intercept_service(
-        self, continuation: Continuation, handler_call_details: grpc.HandlerCallDetails
-    ) -> PeerHandler:
-        """See ``grpc.aio.ServerInterceptor``."""
-        method = handler_call_details.method
-        sender = caller_identity(handler_call_details.invocation_metadata)
-        if sender.name or method.startswith(CONSENSUS_SERVICE) or method in NODE_CALLS:
-            return refusing(
-                Refused(
-                    f"{method.rpartition('/')[2]} is a call between nodes, which need a certificate",
-                    try_="start the node with its join file: raftd run --join-file FILE",
-                )
-            )
-        return await continuation(handler_call_details)
-
-
-class CertificateInterceptor(grpc.aio.ServerInterceptor):
-    """Refuses calls that do not come from the node that the caller's certificate names."""
+    def __init__(self, local: LocalNode, faults: FaultTable, stores: Stores) -> None:
+        self._local = local
+        self._faults = faults
+        self._identity = Identity(local, stores)
 
     async def intercept_service(
         self, continuation: Continuation, handler_call_details: grpc.HandlerCallDetails
-    ) -> PeerHandler:
+    ) -> MethodHandler:
         """See ``grpc.aio.ServerInterceptor``."""
-        handler = await continuation(handler_call_details)
-        if handler is None:
-            return None
-        method = handler_call_details.method
-        sender = caller_identity(handler_call_details.invocation_metadata)
+        handler = await continuation(handler_call_details) or refusing_unknown(handler_call_details)
+        method, metadata = handler_call_details.method, dict(handler_call_details.invocation_metadata)
+        sender = caller_identity(metadata)
+        if self._local.encryption is None and not sender.name:
+            return handler
+        try:
+            self._identity.check(sender, means_store=method.startswith(rights.CONSENSUS_SERVICE))
+        except RaftdError as error:
+            return refusing(error, _PEER_REFUSED)
+        # A real partition does not end Raft's stream either. Its messages are dropped instead.
+        if method != RAFT_STREAM and self._faults.drops_from(sender.name):
+            return refusing(self._cut(sender.name))
+        return self._certified(handler, method, sender, named_user(metadata))
 
-        async def unary(request: Any, context: Context) -> Any:
-            await _check(context, method, sender)
-            return await behaviour_of(handler)(request, context)
+    def _certified(
+        self, handler: MethodHandler, method: str, sender: CallerIdentity, user: str
+    ) -> MethodHandler:
+        """Return a handler that first checks the certificate: gRPC shows it only to handlers, not to interceptors."""
+        # The handlers of these two streams apply cuts themselves. Their messages do not pass through this class.
+        ends_in_cut = method not in (RAFT_STREAM, rights.ATTACH)
 
-        async def stream(request: Any, context: Context) -> None:
-            await _check(context, method, sender)
+        async def answer(request: Any, context: Context) -> Any:
+            try:
+                if self._local.encryption is not None:
+                    _check_certificate(context, method, sender)
+            except RaftdError as error:
+                await abort_with(context, error, more=(_PEER_REFUSED,))
+            set_proved_caller(ProvedCaller(user, sender.name, sender.store_id))
+
+            async def unless_cut(response: Any) -> Any:
+                if self._faults.drops_to(sender.name):
+                    await abort_with(context, self._cut(sender.name))
+                return response
+
+            async def write(response: Any) -> None:
+                await context.write(await unless_cut(response))
+
+            if handler.request_streaming and ends_in_cut:
+                request = self._until_cut(request, sender.name, context)
             answers = behaviour_of(handler)(request, context)
-            if inspect.isasyncgen(answers):
-                async with aclosing(answers):
-                    async for answer in answers:
-                        await context.write(answer)
-            else:
-                await answers
+            if not handler.response_streaming:
+                response = await answers
+                return await unless_cut(response) if ends_in_cut else response
+            return await write_answers(answers, write if ends_in_cut else context.write)
 
-        return with_behaviour(handler, stream if handler.response_streaming else unary)
+        return with_behaviour(handler, answer)
+
+    async def _until_cut(
+        self, requests: AsyncIterator[Any], peer: str, context: Context
+    ) -> AsyncIterator[Any]:
+        async for request in requests:
+            if self._faults.drops_from(peer):
+                await abort_with(context, self._cut(peer))
+            yield request
+
+    def _cut(self, peer: str) -> PeerUnreachable:
+        return PeerUnreachable(f"{self._local.name} cannot reach {peer}: the network between them is cut")
 
 
-async def _check(context: Context, method: str, sender: CallerIdentity) -> None:
-    """End a call with an error if the owner of the certificate may not make it."""
-    try:
-        check_caller(names_of_caller(context), method, sender)
-    except RaftdError as error:
-        await abort_with(context, error, more=((PEER_REFUSED_KEY, "1"),))
+def _check_certificate(context: Context, method: str, sender: CallerIdentity) -> None:
+    """Refuse a call if the certificate belongs to another store than its sender, or does not allow the call."""
+    owner = owner_of(names_of_caller(context))
+    if sender.store_id != owner.store_id:
+        raise WrongIdentity(
+            f"the call names store {hex_id(sender.store_id)} as its sender, but the certificate belongs to store "
+            f"{hex_id(owner.store_id)}",
+            try_="start each node with its own join file and data directory",
+        )
+    if not owner.is_member and not rights.is_for_workers(method):
+        raise Refused(f"{sender.name} is a worker, and only members may call {method.rpartition('/')[2]}")
 
 
 def old_certificate_ends_ms(local: LocalNode) -> int:
@@ -120,27 +146,3 @@ def required_keys(keys: SigningKeys | None) -> SigningKeys:
             try_="raftctl cluster prepare NAME HOST:PORT...",
         )
     return keys
-
-
-def check_caller(names: frozenset[str], method: str, sender: CallerIdentity) -> None:
-    """Check that the owner of a certificate may make a call.
-
-    Args:
-        names: the names in the certificate.
-        method: the full name of the called method.
-        sender: the node that the call names as its sender.
-
-    Raises:
-        WrongIdentity: the certificate belongs to another store.
-        Refused: only members may make this call.
-    """
-    owner = owner_of(names)
-    if sender.store_id != owner.store_id:
-        raise WrongIdentity(
-            f"the call names store {hex_id(sender.store_id)} as its sender, but the certificate belongs to store "
-            f"{hex_id(owner.store_id)}",
-            try_="start each node with its own join file and data directory",
-        )
-    if owner.is_member or method in WORKER_CALLS or method.startswith(WORKER_SERVICES):
-        return
-    raise Refused(f"{sender.name} is a worker, and only members may call {method.rpartition('/')[2]}")

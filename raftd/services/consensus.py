@@ -24,11 +24,11 @@ from raftd.pb.consensus_pb2_grpc import ConsensusServicer
 from raftd.pb.scheduler_pb2 import ConnectRequest
 from raftd.raft.messages import InstallSnapshot, Message
 from raftd.raft.types import NodeId
-from raftd.services.auth import Identity, Stores
 from raftd.services.certified import required_keys
 from raftd.services.status import Context, remaining_s, served
 from raftd.storage.errors import StorageFailed
 from raftd.storage.starts import Start, Starts
+from raftd.transport.admission import Identity, Stores
 from raftd.transport.base import CallerIdentity, LocalNode, RemoteNode, caller_identity, hex_id
 from raftd.transport.connection import Connection, ConnectionServer
 from raftd.transport.faults import FaultTable

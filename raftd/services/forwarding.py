@@ -27,9 +27,9 @@ from raftd.errors import (
     ShuttingDown,
     no_leader,
 )
-from raftd.services.auth import caller_name
+from raftd.services.proved_caller import proved_caller
 from raftd.services.status import Context, leader_pair, remaining_s
-from raftd.transport.base import LocalNode, RemoteNode
+from raftd.transport.base import RemoteNode
 from raftd.transport.caller import ERROR_KEY, FORWARDED_KEY, Caller, CallFailed, Purpose
 
 log = logging.getLogger(__name__)
@@ -103,11 +103,6 @@ class Forwarder:
         self._node = node
         self._remote = remote
         self._caller = caller
-
-    @property
-    def local(self) -> LocalNode:
-        """This node."""
-        return self._caller.local
 
     def leader(self) -> RemoteNode | None:
         """Return the leader if it is another node; None if no leader is known or this node leads."""
@@ -201,7 +196,7 @@ class Forwarder:
 
     async def _forward(self, method: str, request: Message, context: Context, leader: RemoteNode) -> Message:
         try:
-            user = caller_name(self._caller.local, context)
+            user = proved_caller().user
             asking = self._caller.unary(
                 leader, method, request.SerializeToString(), remaining_s(context), user=user
             )

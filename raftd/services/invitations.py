@@ -16,9 +16,10 @@ from raftd.scheduler.commands import Invite, Uninvite
 from raftd.scheduler.invitations import current_invitations
 from raftd.scheduler.state import State
 from raftd.services.admin import Consensus, execute
-from raftd.services.auth import InvitationTokens, Stores, attempt_key
 from raftd.services.forwarding import Forwarder
 from raftd.services.status import Context, own_call
+from raftd.services.tokens import InvitationTokens, attempt_key
+from raftd.transport.admission import Stores
 from raftd.transport.base import LocalNode, hex_id
 
 Issue: TypeAlias = Callable[[bytes, int], bytes]

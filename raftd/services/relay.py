@@ -10,7 +10,7 @@ from collections.abc import Callable
 import grpc
 
 from raftd.errors import NodeNotFound
-from raftd.services.auth import Continuation, PeerHandler
+from raftd.services.handlers import Continuation, MethodHandler
 from raftd.services.status import Context, remaining_s, served
 from raftd.transport.base import NODE_KEY, RemoteNode
 from raftd.transport.caller import Caller
@@ -32,7 +32,7 @@ class RelayInterceptor(grpc.aio.ServerInterceptor):
 
     async def intercept_service(
         self, continuation: Continuation, handler_call_details: grpc.HandlerCallDetails
-    ) -> PeerHandler:
+    ) -> MethodHandler | None:
         """See ``grpc.aio.ServerInterceptor``."""
         method = handler_call_details.method
         name = dict(handler_call_details.invocation_metadata).get(NODE_KEY)

@@ -52,14 +52,13 @@ from raftd.scheduler.state import State
 from raftd.services.attach import Attachments
 from raftd.services.attempt_list import list_attempts
 from raftd.services.attempts import AttemptCalls, AttemptRouter, OwnAttempts
-from raftd.services.auth import AttemptTokens, caller_name, known_caller
 from raftd.services.cluster_view import ClusterView
 from raftd.services.forwarding import Forwarder
 from raftd.services.logs import LogsControl
+from raftd.services.proved_caller import known_caller, proved_caller
 from raftd.services.runs import Runs
 from raftd.services.status import Context, remaining_s, served
 from raftd.services.submissions import SERVICE, ArgumentCheck, Submissions
-from raftd.transport.base import caller_identity
 from raftd.transport.connection import ConnectionServer
 from raftd.transport.faults import FaultTable
 
@@ -94,7 +93,7 @@ class SchedulerService(AttemptCalls, SchedulerServicer):
         leader_name: returns the leader's name; empty if no leader is known.
         connections: accepts the connections of clients and executors.
         small_blobs: stores and reads inputs and results that are not in the log.
-        tokens, own_attempts, attempt_router: see ``AttemptCalls``.
+        own_attempts, attempt_router: see ``AttemptCalls``.
     """
 
     def __init__(
@@ -115,11 +114,10 @@ class SchedulerService(AttemptCalls, SchedulerServicer):
         leader_name: Callable[[], str],
         connections: ConnectionServer,
         small_blobs: SmallStore,
-        tokens: AttemptTokens,
         own_attempts: OwnAttempts,
         attempt_router: AttemptRouter,
     ) -> None:
-        super().__init__(tokens, own_attempts, attempt_router)
+        super().__init__(own_attempts, attempt_router)
         self._node = node
         self._state = state
         self._sessions = sessions
@@ -179,7 +177,7 @@ class SchedulerService(AttemptCalls, SchedulerServicer):
         named = _named(request.ids)
 
         async def local() -> pb.CancelResponse:
-            by = known_caller(self._state(), caller_name(self._forwarder.local, context))
+            by = known_caller(self._state())
             wanted = {name: commands.Cancel(*found, by=by) for name, found in named.items()}
             # The first entry can free a slot or end a dependency, and so start a task that a later entry cancels.
             with self._sessions.placing_nothing():
@@ -446,8 +444,7 @@ class SchedulerService(AttemptCalls, SchedulerServicer):
     @served
     async def StoreLogs(self, request: pb.StoreLogsRequest, context: Context) -> pb.StoreLogsResponse:
         """Store copies of the output of another node's attempts."""
-        sender = caller_identity(context.invocation_metadata() or ())
-        return await self._logs.store(request, sender.store_id)
+        return await self._logs.store(request, proved_caller().store_id)
 
     @served
     async def Attach(  # type: ignore[override]  # gRPC also takes a coroutine that writes, which the stubs omit

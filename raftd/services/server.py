@@ -23,16 +23,9 @@ from raftd.pb.admin_pb2_grpc import AdminServicer, add_AdminServicer_to_server
 from raftd.pb.blobs_pb2_grpc import BlobsServicer, add_BlobsServicer_to_server
 from raftd.pb.consensus_pb2_grpc import ConsensusServicer, add_ConsensusServicer_to_server
 from raftd.pb.scheduler_pb2_grpc import SchedulerServicer, add_SchedulerServicer_to_server
-from raftd.services.auth import (
-    AttemptCheck,
-    InvitationCheck,
-    PeerInterceptor,
-    Stores,
-    TokenInterceptor,
-    accept_no_invitation,
-)
-from raftd.services.certified import CertificateInterceptor, ClientInterceptor
-from raftd.services.versions import UnknownCallInterceptor
+from raftd.services.auth import AttemptCheck, ClientInterceptor, InvitationCheck, accept_no_invitation
+from raftd.services.certified import NodeInterceptor
+from raftd.transport.admission import Stores
 from raftd.transport.base import MAX_MESSAGE_BYTES, LocalNode
 from raftd.transport.faults import FaultTable
 
@@ -133,25 +126,22 @@ class Ports:
         encryption: Encryption | None,
         add_services: Callable[[grpc.aio.Server], None],
         for_clients: Interceptors,
-        for_nodes: Interceptors = (),
+        for_nodes: Interceptors,
     ) -> None:
         if encryption is None:
             clients = grpc.aio.server(interceptors=(*for_clients, *for_nodes), options=server_options())
             self._servers = [clients]
         else:
             # Each port has a server of its own, because a server has the same interceptors for all its ports.
-            clients = grpc.aio.server(
-                interceptors=(ClientInterceptor(), *for_clients), options=server_options(2)
-            )
-            nodes = grpc.aio.server(
-                interceptors=(CertificateInterceptor(), *for_nodes), options=server_options(2)
-            )
+            clients = grpc.aio.server(interceptors=for_clients, options=server_options(2))
+            nodes = grpc.aio.server(interceptors=for_nodes, options=server_options(2))
             self._servers = [clients, nodes]
-            add_services(nodes)
-            bind(nodes, node_address(listen), encryption.server_credentials(for_nodes=True))
         add_services(clients)
         credentials = None if encryption is None else encryption.server_credentials(for_nodes=False)
         self.port = bind(clients, listen, credentials)
+        if encryption is not None:
+            add_services(self._servers[1])
+            bind(self._servers[1], node_address(listen), encryption.server_credentials(for_nodes=True))
 
     async def start(self) -> None:
         """Start to answer calls."""
@@ -194,11 +184,10 @@ class ServerHost:
             local.encryption,
             self._add_services,
             (
-                TokenInterceptor(local, services.is_running, services.is_invited),
+                ClientInterceptor(local, services.is_running, services.is_invited),
                 *(() if services.relay is None else (services.relay,)),
-                UnknownCallInterceptor(),
             ),
-            (PeerInterceptor(local, faults, services.stores), UnknownCallInterceptor()),
+            (NodeInterceptor(local, faults, services.stores),),
         )
         self.port = self._ports.port
 

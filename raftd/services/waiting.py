@@ -7,14 +7,18 @@ from typing import Any
 
 import grpc
 
-from raftd.errors import Unavailable, WrongIdentity
+from raftd.errors import Unavailable
 from raftd.pb import consensus_pb2 as pb
-from raftd.services.auth import AttemptId, TokenInterceptor
+from raftd.services.auth import ClientInterceptor
+from raftd.services.certified import NodeInterceptor
 from raftd.services.consensus import latest_start_response
+from raftd.services.proved_caller import proved_caller
 from raftd.services.server import Ports
 from raftd.services.status import Context, abort_with
+from raftd.services.tokens import AttemptId
 from raftd.storage.starts import Start
-from raftd.transport.base import LocalNode, RemoteNode, caller_identity, hex_id
+from raftd.transport.base import LocalNode, RemoteNode
+from raftd.transport.faults import FaultTable
 from raftd.transport.member_calls import LATEST_START
 
 GRACE_S = 0.5
@@ -25,8 +29,6 @@ class WaitingServer:
     """Answers which starts of other stores this node knows. It refuses all other calls, so that callers try again.
 
     Args:
-        listen: ``host:port``.
-        local: this node.
         latest: returns the latest start of a store that this node knows.
         members: returns the members of the cluster that this node knows.
         removed: the stores that this node knows to be removed.
@@ -44,6 +46,7 @@ class WaitingServer:
         self,
         listen: str,
         local: LocalNode,
+        faults: FaultTable,
         latest: Callable[[int], Start],
         members: Callable[[], Sequence[RemoteNode]],
         removed: Collection[int],
@@ -60,7 +63,8 @@ class WaitingServer:
             listen,
             local.encryption,
             lambda server: server.add_generic_rpc_handlers(handlers),
-            (TokenInterceptor(local, _no_attempt_runs),),
+            (ClientInterceptor(local, _no_attempt_runs),),
+            (NodeInterceptor(local, faults, self),),
         )
 
     async def start(self) -> None:
@@ -71,14 +75,20 @@ class WaitingServer:
         """Stop, and release the port."""
         await self._ports.stop(GRACE_S)
 
+    def name_of(self, store_id: int) -> str:
+        """See ``Stores``."""
+        return next((one.name for one in self._members() if one.store_id == store_id), "")
+
+    def store_of(self, name: str) -> int:
+        """See ``Stores``."""
+        return next((one.store_id for one in self._members() if one.name == name), 0)
+
+    def is_removed(self, store_id: int) -> bool:
+        """See ``Stores``."""
+        return store_id in self._removed
+
     async def _answer(self, request: bytes, context: Context) -> bytes:
-        local, caller = self._local, caller_identity(context.invocation_metadata() or ())
-        if (caller.cluster_id, caller.receiver_store_id) != (local.cluster_id, local.store_id):
-            # The answer would count as that of another member, which may know more.
-            wanted = f"store {hex_id(caller.receiver_store_id)} of cluster {hex_id(caller.cluster_id)}"
-            own = f"{local.name}, store {hex_id(local.store_id)} of cluster {hex_id(local.cluster_id)}"
-            await abort_with(context, WrongIdentity(f"{caller.name} calls {wanted}; this is {own}"))
-        self.was_called_by_itself |= caller.store_id == local.store_id
+        self.was_called_by_itself |= proved_caller().store_id == self._local.store_id
         store_id = pb.LatestStartRequest.FromString(request).store_id
         response = latest_start_response(self._latest(store_id), self._members(), self._removed)
         return response.SerializeToString()

@@ -19,7 +19,6 @@ from raftd.pb.admin_pb2_grpc import AdminServicer
 from raftd.pb.blobs_pb2_grpc import BlobsServicer
 from raftd.pb.scheduler_pb2_grpc import SchedulerServicer
 from raftd.services.attempts import AttemptCalls, OwnAttempts
-from raftd.services.auth import AttemptTokens
 from raftd.services.certified import old_certificate_ends_ms
 from raftd.services.logs import OpenOutput, answer
 from raftd.services.status import Context, served
@@ -59,7 +58,7 @@ class WorkerScheduler(AttemptCalls, _refusing(SchedulerServicer)):  # type: igno
         name: this worker's name.
         output: opens the output that this worker has.
         members: knows the leader.
-        tokens, own_attempts: see ``AttemptCalls``.
+        own_attempts: see ``AttemptCalls``.
     """
 
     def __init__(
@@ -67,10 +66,9 @@ class WorkerScheduler(AttemptCalls, _refusing(SchedulerServicer)):  # type: igno
         name: str,
         output: OpenOutput,
         members: Discovery,
-        tokens: AttemptTokens,
         own_attempts: OwnAttempts,
     ) -> None:
-        super().__init__(tokens, own_attempts, None)
+        super().__init__(own_attempts, None)
         self._name = name
         self._output = output
         self._members = members

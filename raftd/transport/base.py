@@ -110,7 +110,9 @@ class CallerIdentity(Struct, frozen=True):
     version: str = ""
 
 
-def caller_identity(metadata: Iterable[tuple[str, str | bytes]] | Mapping[str, str]) -> CallerIdentity:
+def caller_identity(
+    metadata: Iterable[tuple[str, str | bytes]] | Mapping[str, str | bytes],
+) -> CallerIdentity:
     """Return the sender's identity from the metadata of an incoming call; malformed numbers become 0."""
     pairs = dict(metadata)
 

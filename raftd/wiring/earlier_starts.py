@@ -59,8 +59,11 @@ async def ask_members(
     addresses[local.store_id] = config.address
     refusal = Unavailable(f"{local.name} {why}", try_="start the other members")
     removed = set(removed_stores)
-    server = WaitingServer(config.listen, local, latest, lambda: tuple(known.values()), removed, refusal)
-    caller = Caller(local, FaultTable(local.name, config.cuts_file))
+    faults = FaultTable(local.name, config.cuts_file)
+    server = WaitingServer(
+        config.listen, local, faults, latest, lambda: tuple(known.values()), removed, refusal
+    )
+    caller = Caller(local, faults)
     confirmed: set[int] = set()
     await server.start()
     try:

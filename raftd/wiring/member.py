@@ -44,7 +44,7 @@ from raftd.scheduler.machine import StateMachine
 from raftd.scheduler.state import State
 from raftd.services.admin import AdminService, Operations
 from raftd.services.attempts import AttemptRouter
-from raftd.services.auth import AttemptTokens, CurrentAttempts
+from raftd.services.auth import CurrentAttempts
 from raftd.services.blobs import BlobsService
 from raftd.services.cluster_view import ClusterView
 from raftd.services.consensus import ConsensusService
@@ -472,7 +472,6 @@ class Server:
                 leader_name=lambda: self._members.name(self.node.leader),
                 connections=self._connections,
                 small_blobs=self._small_blobs,
-                tokens=AttemptTokens(self._local),
                 own_attempts=self._executor,
                 attempt_router=AttemptRouter(
                     self._local.name, self.node, self._state, self._members, forwarder, parts.caller

@@ -22,8 +22,8 @@ from raftd.executor.copies import Outbox
 from raftd.executor.executor import Executor
 from raftd.filesystem import RealFileSystem
 from raftd.raft.types import LostEntries
-from raftd.services.auth import AttemptTokens
 from raftd.services.copies import Member, OutputCopier
+from raftd.services.tokens import AttemptTokens
 from raftd.storage.errors import StorageFailed, WrongState
 from raftd.storage.identity import Identity
 from raftd.tasks import registry

@@ -13,8 +13,8 @@ from raftd.config import Config
 from raftd.errors import ConfigError, Unauthenticated
 from raftd.node.discovery import Discovery
 from raftd.node.results import RemoteDirectory, ResultBlobs
-from raftd.services.auth import AttemptId, AttemptTokens
 from raftd.services.server import ServerHost, Services
+from raftd.services.tokens import AttemptId
 from raftd.services.worker import WorkerAdmin, WorkerBlobs, WorkerScheduler, no_member
 from raftd.storage.directory import WorkerDirectory
 from raftd.transport.base import RemoteNode
@@ -69,7 +69,6 @@ class WorkerServer:
                 parts.local.name,
                 self.executor.logs.open,
                 self.members,
-                AttemptTokens(parts.local),
                 self.executor,
             ),
             admin=WorkerAdmin(

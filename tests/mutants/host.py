@@ -354,7 +354,7 @@ MUTANTS = (
     Mutant(
         "accept messages from a removed store",
         "a removed store is refused",
-        (Edit("raftd/services/auth.py", "if self._stores.is_removed(store_id):", "if False:"),),
+        (Edit("raftd/transport/admission.py", "if self._stores.is_removed(store_id):", "if False:"),),
         checks=(TESTS,),
         tests=("tests/services/test_identity.py",),
     ),
@@ -363,7 +363,7 @@ MUTANTS = (
         "Raft messages from another cluster never reach the core",
         (
             Edit(
-                "raftd/services/auth.py",
+                "raftd/transport/admission.py",
                 "if sender.cluster_id != local.cluster_id:",
                 "if False:",
             ),

@@ -14,8 +14,9 @@ from google.protobuf import descriptor_pool
 from google.protobuf.descriptor import MethodDescriptor
 from google.protobuf.message import Message
 from google.protobuf.message_factory import GetMessageClass
+from msgspec.structs import replace
 
-from raftd.encryption import Encryption
+from raftd.encryption import Encryption, cluster_name
 from raftd.errors import RaftdError
 from raftd.pb import blobs_pb2
 from raftd.pb import scheduler_pb2 as pb
@@ -23,18 +24,20 @@ from raftd.pb.admin_pb2_grpc import AdminServicer
 from raftd.pb.blobs_pb2_grpc import BlobsServicer
 from raftd.pb.consensus_pb2_grpc import ConsensusServicer
 from raftd.pb.scheduler_pb2_grpc import SchedulerServicer
-from raftd.services.auth import AttemptCheck, AttemptId, InvitationCheck, accept_no_invitation
+from raftd.services.auth import AttemptCheck, InvitationCheck, accept_no_invitation
 from raftd.services.forwarding import Forwarder
 from raftd.services.server import ServerHost, Services
 from raftd.services.status import remaining_s, served
+from raftd.services.tokens import AttemptId
 from raftd.storage.starts import Starts
-from raftd.transport.base import LocalNode, RemoteNode
+from raftd.transport.base import LocalNode, RemoteNode, open_channel
 from raftd.transport.caller import Caller
+from tests.certificates import TOKEN, member_node, signer_of
 from tests.sim.disk import SimulatedDisk
+from tests.support import free_port
 from tests.transport.cuts import OwnFaults
 
 CLUSTER = 0xC1
-TOKEN = "open sesame"
 Context = grpc.aio.ServicerContext[Any, Any]
 
 
@@ -233,9 +236,8 @@ def make_host(
     path: Path,
     number: int = 1,
     *,
-    token: str = "",
     encryption: Encryption | None = None,
-    listen: str = "127.0.0.1:0",
+    listen: str = "",
     consensus: ConsensusServicer | None = None,
     admin: AdminServicer | None = None,
     make_admin: Callable[[Forwarder], AdminServicer] | None = None,
@@ -245,7 +247,9 @@ def make_host(
     is_invited: InvitationCheck = accept_no_invitation,
 ) -> Host:
     """Create node ``n<number>`` with the store id ``number``; its port is bound, but the server is not started."""
-    local = LocalNode(CLUSTER, number, f"n{number}", token, encryption=encryption)
+    local = member_node(CLUSTER, number, f"n{number}")
+    if encryption is not None:
+        local = replace(local, encryption=encryption)
     path.mkdir(exist_ok=True)
     faults = OwnFaults(local.name, path / f"faults-{number}.json")
     caller = Caller(local, faults)
@@ -267,7 +271,7 @@ def make_host(
         served_blobs,
         is_invited,
     )
-    server = ServerHost(listen, local, faults, node, services)
+    server = ServerHost(listen or f"127.0.0.1:{free_port()}", local, faults, node, services)
     return Host(local, node, faults, caller, forwarder, served_scheduler, fake_blobs, stores, server, others)
 
 
@@ -285,11 +289,23 @@ async def serving(*hosts: Host) -> AsyncIterator[None]:
             await host.server.stop(0)
 
 
-@asynccontextmanager
-async def channel_to(address: str) -> AsyncIterator[grpc.aio.Channel]:
-    """Open a client channel."""
-    async with grpc.aio.insecure_channel(address) as channel:
-        yield channel
+def channel_to(address: str, token: str = TOKEN, cluster_id: int = CLUSTER) -> grpc.aio.Channel:
+    """Open the channel of a client to a member. Unless ``token`` is empty, each call contains it."""
+    credentials = grpc.ssl_channel_credentials(signer_of(cluster_id).certificate)
+    if token:
+        credentials = grpc.composite_channel_credentials(
+            credentials, grpc.access_token_call_credentials(token)
+        )
+    options = [
+        ("grpc.ssl_target_name_override", cluster_name(cluster_id)),
+        ("grpc.use_local_subchannel_pool", 1),
+    ]
+    return grpc.aio.secure_channel(address, credentials, options)
+
+
+def channel_of(node: LocalNode, address: str) -> grpc.aio.Channel:
+    """Open the channel of a node to a member. Each call needs ``call_metadata``."""
+    return open_channel(address, node.encryption)
 
 
 async def failure_of(call: Awaitable[object]) -> tuple[grpc.StatusCode, dict[str, str]]:

@@ -11,6 +11,8 @@ from contextlib import AbstractContextManager, AsyncExitStack, asynccontextmanag
 from dataclasses import dataclass
 from pathlib import Path
 
+import grpc
+
 from raftd.codec.digest import StateDigest
 from raftd.errors import InvalidArguments, LogsGone, UnknownKind
 from raftd.executor.copies import CopyStore
@@ -19,7 +21,7 @@ from raftd.node.members import Members
 from raftd.pb.scheduler_pb2_grpc import SchedulerStub
 from raftd.scheduler.model import FencingToken
 from raftd.services.attempts import AttemptRouter
-from raftd.services.auth import AttemptTokens, CurrentAttempts
+from raftd.services.auth import CurrentAttempts
 from raftd.services.cluster_view import ClusterView
 from raftd.services.consensus import ConsensusService
 from raftd.services.forwarding import Forwarder
@@ -31,7 +33,7 @@ from raftd.transport.caller import Caller
 from raftd.transport.connection import ConnectionServer
 from raftd.transport.member_calls import PeerCalls
 from tests.node.cluster import CLUSTER_ID, Cluster, Member
-from tests.services.hosts import FakeAdmin, FakeBlobs, FakeStores, channel_to, no_starts
+from tests.services.hosts import FakeAdmin, FakeBlobs, FakeStores, no_starts
 from tests.transport.cuts import OwnFaults
 
 PATIENCE_MS = 60_000
@@ -152,7 +154,6 @@ class ServedCluster:
             leader_name=lambda: members.name(member.node.leader),
             connections=connections,
             small_blobs=self.cluster.wire.small_blobs,
-            tokens=AttemptTokens(local),
             own_attempts=attempts,
             attempt_router=AttemptRouter(
                 member.name,
@@ -182,7 +183,7 @@ class ServedCluster:
         await server.start()
         stack.push_async_callback(server.stop, 0)
         stack.push_async_callback(caller.close)
-        channel = await stack.enter_async_context(channel_to(f"127.0.0.1:{server.port}"))
+        channel = await stack.enter_async_context(grpc.aio.insecure_channel(f"127.0.0.1:{server.port}"))
         self.served[member.store_id] = ServedMember(
             member, server, caller, faults, SchedulerStub(channel), attempts
         )

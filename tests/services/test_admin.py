@@ -43,6 +43,7 @@ from raftd.services.raft_view import RaftView
 from raftd.transport.base import USER_KEY, LocalNode
 from raftd.transport.caller import FORWARDED_KEY, Caller
 from raftd.transport.faults import FaultTable
+from tests.certificates import member_node
 from tests.scheduler.world import World, registration
 from tests.services.hosts import (
     CLUSTER,
@@ -59,7 +60,7 @@ from tests.services.hosts import (
 T = TypeVar("T")
 
 NOW_MS = 1_900_000_000_000
-LOCAL = LocalNode(CLUSTER, 1, "n1", "")
+LOCAL = member_node(CLUSTER, 1, "n1")
 STATUS = Status(
     id=1,
     role=Role.FOLLOWER,
@@ -587,7 +588,7 @@ def a_leader_and_a_follower(path: Path) -> tuple[Host, Control, Host, Control]:
     controls = Control(), Control()
 
     def made(number: int, control: Control) -> Host:
-        local = LocalNode(CLUSTER, number, f"n{number}", "")
+        local = member_node(CLUSTER, number, f"n{number}")
         return make_host(path, number, make_admin=lambda forwarder: admin_of(path, local, control, forwarder))
 
     leader, follower = made(1, controls[0]), made(2, controls[1])

@@ -9,17 +9,20 @@ from typing import Any, cast
 
 import grpc
 from google.protobuf import descriptor_pool
+from msgspec.structs import replace
 
 from raftd.scheduler.model import FencingToken
-from raftd.services.auth import AttemptId, AttemptTokens, CurrentAttempts
+from raftd.services.auth import CurrentAttempts
 from raftd.services.forwarding import Forwarder
-from raftd.transport.base import LocalNode, Metadata
+from raftd.services.tokens import AttemptId, AttemptTokens
+from raftd.transport.base import Metadata
 from raftd.transport.peer import WRITE_FAILED
+from tests.certificates import member_node
 from tests.scheduler.world import World
-from tests.services.hosts import CLUSTER, TOKEN, channel_to, make_host, run, serving
+from tests.services.hosts import CLUSTER, channel_to, make_host, run, serving
 
 ATTEMPT = AttemptId(17, FencingToken(2, 5))
-NODE = LocalNode(CLUSTER, 1, "n1", TOKEN)
+NODE = member_node(CLUSTER, 1, "n1")
 
 FOR_TASKS = {
     "Admin": {"Members", "NodeInfo", "ReadLog", "WatchMembers", "WatchRaft"},
@@ -78,10 +81,10 @@ async def refusal(
 
 def test_a_task_may_make_the_calls_of_a_user_and_no_others(tmp_path: Path) -> None:
     async def scenario() -> None:
-        host = make_host(tmp_path, token=TOKEN, is_running=is_running)
+        host = make_host(tmp_path, is_running=is_running)
         token = AttemptTokens(NODE).make(ATTEMPT.task_id, ATTEMPT.token)
         host.node.follow(1, leads=True)
-        async with serving(host), channel_to(host.address) as channel:
+        async with serving(host), channel_to(host.address, token="") as channel:
             for service, allowed in FOR_TASKS.items():
                 methods = descriptor_pool.Default().FindServiceByName(f"raftd.v1.{service}").methods_by_name
                 codes = {method: await refusal(channel, service, method, token) for method in methods}
@@ -93,17 +96,17 @@ def test_a_task_may_make_the_calls_of_a_user_and_no_others(tmp_path: Path) -> No
 
 def test_a_token_is_refused_after_its_attempt_has_ended_and_if_it_was_changed(tmp_path: Path) -> None:
     async def scenario() -> None:
-        host = make_host(tmp_path, token=TOKEN, is_running=is_running)
+        host = make_host(tmp_path, is_running=is_running)
         valid = AttemptTokens(NODE).make(ATTEMPT.task_id, ATTEMPT.token)
         others = (
             AttemptTokens(NODE).make(18, ATTEMPT.token),  # this attempt has ended
             valid.replace("t17", "t18"),
             valid[:-1] + ("0" if valid[-1] != "0" else "1"),
-            AttemptTokens(LocalNode(CLUSTER, 1, "n1", "another")).make(17, ATTEMPT.token),
-            AttemptTokens(LocalNode(CLUSTER + 1, 1, "n1", TOKEN)).make(17, ATTEMPT.token),
+            AttemptTokens(replace(NODE, token="another")).make(17, ATTEMPT.token),
+            AttemptTokens(replace(NODE, cluster_id=CLUSTER + 1)).make(17, ATTEMPT.token),
         )
         host.node.follow(1, leads=True)
-        async with serving(host), channel_to(host.address) as channel:
+        async with serving(host), channel_to(host.address, token="") as channel:
             assert await refusal(channel, "Scheduler", "Status", valid) == ""
             for token in others:
                 assert await refusal(channel, "Scheduler", "Status", token) == "unauthenticated", token

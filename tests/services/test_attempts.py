@@ -57,9 +57,7 @@ def test_a_node_knows_whether_the_client_of_a_complete_output_is_there(tmp_path:
         output.write("stdout", b"hello")
         server = grpc.aio.server()
         nobody = cast("Any", None)
-        add_SchedulerServicer_to_server(
-            WorkerScheduler("w1", store.open, nobody, nobody, RecordedAttempts()), server
-        )
+        add_SchedulerServicer_to_server(WorkerScheduler("w1", store.open, nobody, RecordedAttempts()), server)
         port = server.add_insecure_port("127.0.0.1:0")
         await server.start()
         for consume in (True, False):

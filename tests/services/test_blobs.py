@@ -7,6 +7,7 @@ import hashlib
 from collections.abc import AsyncIterator, Iterable, Sequence
 from contextlib import asynccontextmanager
 from dataclasses import dataclass, field
+from functools import partial
 from pathlib import Path
 
 import grpc
@@ -31,7 +32,8 @@ from raftd.transport.base import LocalNode, RemoteNode, call_metadata
 from raftd.transport.blobs import GrpcPeerBlobs
 from raftd.transport.caller import Caller
 from tests.blobs.fakes import local_blobs
-from tests.services.hosts import CLUSTER, Host, channel_to, failure_of, make_host, run, serving
+from tests.certificates import member_node
+from tests.services.hosts import CLUSTER, Host, channel_of, channel_to, failure_of, make_host, run, serving
 from tests.support import eventually
 
 Code = grpc.StatusCode
@@ -175,8 +177,9 @@ def requests(
 
 
 async def put(node: BlobNode, messages: Iterable[pb.PutRequest], *, peer: bool = False) -> pb.PutResponse:
-    metadata = call_metadata(LocalNode(CLUSTER, 9, "n9", ""), RemoteNode("", 0, "")) if peer else ()
-    async with channel_to(node.host.address) as channel:
+    sender, address = member_node(CLUSTER, 9, "n9"), node.host.address
+    metadata = call_metadata(sender, RemoteNode("", 0, "")) if peer else ()
+    async with channel_of(sender, address) if peer else channel_to(address) as channel:
         return await BlobsStub(channel).Put(iter(messages), timeout=30, metadata=metadata)
 
 
@@ -399,8 +402,8 @@ def test_a_blob_that_no_node_has_is_not_found(tmp_path: Path, asked: int) -> Non
 
 def test_holders_can_be_recorded_through_any_node(tmp_path: Path) -> None:
     async def scenario() -> None:
-        async with three(tmp_path) as (n1, n2, _), channel_to(n2.host.address) as channel:
-            record = BlobsStub(channel).Record
+        async with three(tmp_path) as (n1, n2, n3), channel_of(n3.host.local, n2.host.address) as channel:
+            record = partial(BlobsStub(channel).Record, metadata=call_metadata(n3.host.local, n2.host.remote))
             blob = scheduler_pb2.BlobRef(digest=DIGEST, size_bytes=len(DATA))
             await record(pb.RecordBlobRequest(blob=blob, holders=["n1"]))
             answer = await record(pb.RecordBlobRequest(blob=blob, holders=["n3"]))

@@ -8,26 +8,28 @@ from pathlib import Path
 import grpc
 import pytest
 from google.protobuf import descriptor_pool
+from msgspec.structs import replace
 
 from raftctl.client import AsyncClient
 from raftctl.client.errors import NodeUnreachable
 from raftctl.endpoints import Endpoints
-from raftd.certificates import Signer, create_key, create_signer, issue, public_key
+from raftd.certificates import Signer, create_signer
 from raftd.encryption import Encryption, Owner, open_channel
 from raftd.errors import PeerUnreachable
 from raftd.pb.admin_pb2 import NodeInfoRequest
 from raftd.pb.admin_pb2_grpc import AdminStub
 from raftd.services.certified import old_certificate_ends_ms
-from raftd.transport.base import LocalNode, Metadata, RemoteNode, call_metadata
+from raftd.transport.base import Metadata, RemoteNode, call_metadata
 from raftd.transport.caller import Caller
 from raftd.transport.faults import FaultTable
 from raftd.transport.member_calls import NODE_INFO
-from tests.services.hosts import CLUSTER, TOKEN, make_host, run, serving
+from tests.certificates import TOKEN, certified, client_encryption, member_node, signer_of
+from tests.services.hosts import CLUSTER, make_host, run, serving
 from tests.services.test_attempt_tokens import refusal
 from tests.support import free_port
 
-SIGNER = create_signer(CLUSTER)
-CLIENT = Encryption(SIGNER.certificate)
+SIGNER = signer_of(CLUSTER)
+CLIENT = client_encryption(CLUSTER)
 
 ONLY_FOR_NODES = {
     "Scheduler.Attach",
@@ -47,17 +49,14 @@ FOR_WORKERS = {
 
 
 def node(owner: Owner, signer: Signer = SIGNER, now: datetime | None = None) -> Encryption:
-    """Return the encryption of a node with a certificate for this owner, which was signed at the time ``now``."""
-    key = create_key()
-    certificate = issue(signer, public_key(key), owner, now or datetime.now(UTC))
-    return Encryption(signer.certificate, key + certificate)
+    return certified(owner, signer, now)
 
 
 MEMBER, WORKER = node(Owner(2, CLUSTER)), node(Owner(9))
 
 
 def sender(store_id: int, name: str) -> Metadata:
-    return call_metadata(LocalNode(CLUSTER, store_id, name, ""), RemoteNode("n1", 1, ""))
+    return call_metadata(member_node(CLUSTER, store_id, name), RemoteNode("n1", 1, ""))
 
 
 def all_methods() -> list[tuple[str, str]]:
@@ -78,6 +77,7 @@ def all_methods() -> list[tuple[str, str]]:
         pytest.param(WORKER, sender(9, "w9"), "workers", id="a worker"),
         pytest.param(WORKER, sender(2, "n2"), "none", id="a worker in the name of a member"),
         pytest.param(WORKER, (), "none", id="a worker without a name"),
+        pytest.param(MEMBER, sender(2, ""), "none", id="a member that shows its store, but no name"),
         pytest.param(MEMBER, sender(2, "n2"), "all", id="a member"),
         pytest.param(MEMBER, sender(3, "n3"), "none", id="a member in the name of another"),
     ],
@@ -94,9 +94,7 @@ def test_calls_are_accepted_only_from_the_owner_of_the_certificate(
         }[allowed]
 
     async def scenario() -> None:
-        host = make_host(
-            tmp_path, token=TOKEN, encryption=node(Owner(1, CLUSTER)), listen=f"127.0.0.1:{free_port()}"
-        )
+        host = make_host(tmp_path)
         async with serving(host), open_channel(host.address, (), caller) as channel:
             for service, method in all_methods():
                 code = await refusal(channel, service, method, TOKEN, metadata)
@@ -107,9 +105,7 @@ def test_calls_are_accepted_only_from_the_owner_of_the_certificate(
 
 def test_the_port_for_nodes_demands_a_certificate(tmp_path: Path) -> None:
     async def scenario() -> None:
-        host = make_host(
-            tmp_path, token=TOKEN, encryption=node(Owner(1, CLUSTER)), listen=f"127.0.0.1:{free_port()}"
-        )
+        host = make_host(tmp_path)
         address, port = host.address.rsplit(":", 1)
         async with serving(host), open_channel(f"{address}:{int(port) + 1}", (), CLIENT) as channel:
             with pytest.raises(grpc.aio.AioRpcError) as caught:
@@ -126,7 +122,7 @@ def test_a_channel_that_is_kept_connects_again_with_the_new_certificate(tmp_path
 
     async def scenario() -> None:
         own = Encryption(SIGNER.certificate + new.certificate, MEMBER.own)
-        local = LocalNode(CLUSTER, 2, "n2", "", encryption=own)
+        local = replace(member_node(CLUSTER, 2, "n2"), encryption=own)
         caller = Caller(local, FaultTable("n2", None))
         remote = RemoteNode("n1", 1, listen)
         async with serving(make_host(tmp_path, encryption=node(Owner(1, CLUSTER)), listen=listen)):
@@ -148,19 +144,17 @@ OLD = datetime(2020, 1, 1, tzinfo=UTC)
 @pytest.mark.parametrize(
     ("server", "client", "reason"),
     [
-        (None, CLIENT, "does not encrypt its connections"),
-        (node(Owner(1, CLUSTER)), None, "accepts only encrypted ones"),
         (node(Owner(1, CLUSTER), now=OLD), CLIENT, "has a certificate that has expired"),
         (node(Owner(1, CLUSTER), create_signer(7)), CLIENT, "belongs to another cluster"),
         (node(Owner(1)), CLIENT, "is a worker"),
     ],
 )
 def test_an_error_says_why_a_connection_was_refused(
-    tmp_path: Path, server: Encryption | None, client: Encryption | None, reason: str
+    tmp_path: Path, server: Encryption, client: Encryption, reason: str
 ) -> None:
     async def scenario() -> None:
         host = make_host(tmp_path, encryption=server, listen=f"127.0.0.1:{free_port()}")
-        certificates = "" if client is None else client.trusted.decode()
+        certificates = client.trusted.decode()
         endpoints = Endpoints((("n1", host.address),), certificates=certificates)
         async with serving(host), AsyncClient(endpoints) as asking:
             with pytest.raises(NodeUnreachable, match=f"^n1 .*{reason}") as caught:
@@ -173,6 +167,6 @@ def test_an_error_says_why_a_connection_was_refused(
 @pytest.mark.parametrize(("days", "is_old"), [(170, False), (190, True)])
 def test_a_certificate_is_old_after_half_of_its_time(days: int, is_old: bool) -> None:
     began = datetime.now(UTC) - timedelta(days=days)
-    local = LocalNode(CLUSTER, 1, "n1", "", encryption=node(Owner(1, CLUSTER), now=began))
+    local = replace(member_node(CLUSTER, 1, "n1"), encryption=node(Owner(1, CLUSTER), now=began))
     ends_ms = int((began + timedelta(days=365)).timestamp()) * 1000
     assert old_certificate_ends_ms(local) == (ends_ms if is_old else 0)

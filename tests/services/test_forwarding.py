@@ -18,9 +18,9 @@ from raftd.pb import scheduler_pb2 as pb
 from raftd.pb.scheduler_pb2_grpc import SchedulerStub
 from raftd.services.forwarding import Forwarder
 from raftd.services.status import Context, OwnCall
-from raftd.transport.base import LocalNode
 from raftd.transport.caller import FORWARDED_KEY, Caller
 from raftd.transport.faults import FaultTable
+from tests.certificates import member_node
 from tests.services.hosts import FakeNode, Host, channel_to, failure_of, make_host, once, run, serving
 from tests.support import eventually
 
@@ -112,7 +112,7 @@ def test_a_removed_node_tells_callers_to_ask_another_node(tmp_path: Path) -> Non
         raise AssertionError("it does not lead")
 
     async def scenario() -> None:
-        caller = Caller(LocalNode(1, 1, "n1", ""), FaultTable("n1", None))
+        caller = Caller(member_node(1, 1, "n1"), FaultTable("n1", None))
         forwarder = Forwarder(Waits(), lambda _: None, caller, lambda: True)
         context = cast("Context", OwnCall(30))
         with pytest.raises(errors.NoLeader, match="n1 was removed"):

@@ -14,14 +14,20 @@ from google.protobuf.descriptor import MethodDescriptor
 
 from raftd.errors import StoreRemoved, Unavailable, WrongIdentity
 from raftd.pb import admin_pb2, blobs_pb2, consensus_pb2, scheduler_pb2
+from raftd.pb.admin_pb2_grpc import AdminStub
 from raftd.pb.consensus_pb2_grpc import ConsensusStub
 from raftd.pb.scheduler_pb2_grpc import SchedulerStub
-from raftd.services.consensus import ConsensusService
 from raftd.transport.base import Metadata
 from raftd.transport.member_calls import PeerCalls
-from tests.services.hosts import FakeStores, channel_to, failure_of, make_host, no_starts, run, serving
-from tests.services.test_server import peer_metadata
-from tests.transport.streams import Receiver
+from tests.services.hosts import (
+    channel_of,
+    channel_to,
+    failure_of,
+    make_host,
+    run,
+    serving,
+)
+from tests.services.test_server import N2, peer_metadata
 
 Code = grpc.StatusCode
 METHODS: tuple[MethodDescriptor, ...] = tuple(
@@ -54,9 +60,8 @@ async def call(channel: grpc.aio.Channel, method: MethodDescriptor, metadata: Me
     return await (started.read() if method.server_streaming else started)
 
 
-@pytest.mark.parametrize("method", METHODS, ids=lambda method: method.full_name)
 def test_every_rpc_refuses_nodes_that_do_not_belong_to_the_cluster(
-    tmp_path: Path, method: MethodDescriptor, caplog: pytest.LogCaptureFixture
+    tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     wrong = [
         (peer_metadata(cluster=0xBAD), Code.PERMISSION_DENIED, WrongIdentity.code),
@@ -69,55 +74,28 @@ def test_every_rpc_refuses_nodes_that_do_not_belong_to_the_cluster(
     async def scenario() -> None:
         host = make_host(tmp_path)
         host.stores.removed.add(7)
-        async with serving(host), channel_to(host.address) as channel:
+        async with serving(host), channel_of(N2, host.address) as channel:
             for metadata, code, word in wrong:
-                for _ in range(2):
+                for method in METHODS:
                     found, trailing = await failure_of(call(channel, method, metadata))
-                    assert (found, trailing["raftd-error"]) == (code, word)
+                    assert (found, trailing["raftd-error"]) == (code, word), method.full_name
 
     run(scenario())
-    loud = [record.levelno for record in caplog.records if record.name == "raftd.services.auth"]
+    loud = [record.levelno for record in caplog.records if record.name == "raftd.transport.admission"]
     assert loud == [logging.ERROR] * len(wrong), "each refusal is logged once"
 
 
-@pytest.mark.parametrize(
-    ("metadata", "word"),
-    [
-        ((), "wrong_identity"),
-        (peer_metadata("n1", 1, cluster=0xBAD, receiver=2), "wrong_identity"),
-        (peer_metadata("n1", 1, receiver=0), "wrong_identity"),
-        (peer_metadata("n1", 1, receiver=2), ""),
-    ],
-    ids=["nobody", "cluster", "nobody-meant", "right"],
-)
-def test_a_read_index_is_given_only_to_calls_that_name_this_store(
-    tmp_path: Path, metadata: Metadata, word: str
-) -> None:
-    """The service must check the metadata itself, because a server may have no interceptor that does it."""
+def test_the_calls_of_raft_must_name_the_store_of_their_receiver(tmp_path: Path) -> None:
+    """Other calls can be meant for the leader, whichever node leads."""
 
     async def scenario() -> None:
-        receiver = Receiver(tmp_path)
-        service = ConsensusService(
-            local=receiver.local,
-            stores=FakeStores(),
-            starts=no_starts(),
-            faults=receiver.faults,
-            deliver=receiver.deliver,
-            learn=receiver.learned.append,
-            snapshots=receiver,
-            reads=receiver,
-            compare=receiver.compare,
-            connections=receiver.connections,
-        )
-        host = make_host(tmp_path, 2, consensus=service)
-        async with serving(host), channel_to(host.address) as channel:
-            asked = ConsensusStub(channel).GetReadIndex(
-                consensus_pb2.ReadIndexRequest(), metadata=metadata, timeout=20
-            )
-            if word:
-                assert (await failure_of(asked))[1]["raftd-error"] == word
-            else:
-                assert (await asked).index == 77
+        host = make_host(tmp_path)
+        async with serving(host), channel_of(N2, host.address) as channel:
+            await AdminStub(channel).NodeInfo(admin_pb2.NodeInfoRequest(), metadata=peer_metadata(receiver=0))
+            ask, request = ConsensusStub(channel).GetReadIndex, consensus_pb2.ReadIndexRequest()
+            await ask(request, metadata=peer_metadata())
+            _, trailing = await failure_of(ask(request, metadata=peer_metadata(receiver=0)))
+            assert trailing["raftd-error"] == WrongIdentity.code
 
     run(scenario())
 

@@ -13,18 +13,18 @@ from raftd.node.clock import ClusterClock
 from raftd.pb import admin_pb2 as pb
 from raftd.scheduler.commands import Command
 from raftd.scheduler.replies import Reply
-from raftd.services.auth import InvitationTokens
 from raftd.services.forwarding import Forwarder
 from raftd.services.invitations import Invitations
-from raftd.transport.base import LocalNode
+from raftd.services.tokens import InvitationTokens, attempt_key
 from raftd.transport.caller import Caller
 from raftd.transport.faults import FaultTable
+from tests.certificates import TOKEN, member_node
 from tests.scheduler.world import World
-from tests.services.hosts import CLUSTER, TOKEN, FakeNode, FakeStores, channel_to, make_host, run, serving
+from tests.services.hosts import CLUSTER, FakeNode, FakeStores, channel_to, make_host, run, serving
 from tests.services.test_admin import StoppedClock
 from tests.services.test_attempt_tokens import refusal
 
-NODE = LocalNode(CLUSTER, 1, "n1", TOKEN)
+NODE = member_node(CLUSTER, 1, "n1")
 
 
 class Log:
@@ -48,13 +48,15 @@ class Log:
         return read()
 
 
-def invitations(path: Path, log: Log, local: LocalNode = NODE) -> Invitations:
+def invitations(path: Path, log: Log) -> Invitations:
     node = FakeNode()
     node.follow(1, leads=True)
-    forwarder = Forwarder(node, lambda _: None, Caller(local, FaultTable("n1", None)))
+    forwarder = Forwarder(node, lambda _: None, Caller(NODE, FaultTable("n1", None)))
     clock = ClusterClock(StoppedClock())
     clock.observe(log.world.now_ms)
-    return Invitations(local, log, lambda: log.world.state, clock, FakeStores(removed=[9]), forwarder)
+    return Invitations(
+        NODE, log, lambda: log.world.state, clock, FakeStores(removed=[9]), forwarder, lambda *_: b"signed"
+    )
 
 
 def test_a_token_is_valid_until_it_is_withdrawn(tmp_path: Path) -> None:
@@ -92,16 +94,13 @@ def test_wrong_invitations_are_refused(tmp_path: Path) -> None:
             await found.invite(pb.InviteRequest(name="anna", role="root"), 1)
         with pytest.raises(ConfigError, match="is not a valid name"):
             await found.invite(pb.InviteRequest(name="a/b", role="viewer"), 1)
-        open_cluster = invitations(tmp_path, Log(), LocalNode(CLUSTER, 1, "n1", ""))
-        with pytest.raises(InvalidRequest, match="this cluster has no token"):
-            await open_cluster.invite(pb.InviteRequest(name="anna", role="viewer"), 1)
 
     run(scenario())
 
 
 def test_a_worker_cannot_join_with_the_store_of_a_member(tmp_path: Path) -> None:
     found = invitations(tmp_path, Log())
-    assert found.join(pb.JoinRequest(store_id="ab")).token == TOKEN
+    assert found.join(pb.JoinRequest(store_id="ab")).token == attempt_key(TOKEN)
     with pytest.raises(NameTaken, match="store 0000000000000002 belongs to the member n2"):
         found.join(pb.JoinRequest(store_id="2"))
     with pytest.raises(StoreRemoved):
@@ -122,9 +121,9 @@ def test_a_worker_may_only_join_and_a_person_may_do_everything_else(tmp_path: Pa
         return token != gone
 
     async def scenario() -> None:
-        host = make_host(tmp_path, token=TOKEN, is_invited=is_invited)
+        host = make_host(tmp_path, is_invited=is_invited)
         host.node.follow(1, leads=True)
-        async with serving(host), channel_to(host.address) as channel:
+        async with serving(host), channel_to(host.address, token="") as channel:
             for method in ("NodeInfo", "RemoveMember"):
                 assert await refusal(channel, "Admin", method, person) == ""
                 assert await refusal(channel, "Admin", method, worker) == "refused"

@@ -19,19 +19,21 @@ from raftd.pb.admin_pb2 import NodeInfoRequest
 from raftd.pb.admin_pb2_grpc import AdminStub
 from raftd.pb.blobs_pb2_grpc import BlobsStub
 from raftd.pb.scheduler_pb2_grpc import SchedulerStub
-from raftd.services import auth
-from raftd.transport.base import LocalNode, RemoteNode, call_metadata
-from tests.services.hosts import CLUSTER, TOKEN, channel_to, failure_of, make_host, run, serving
+from raftd.services import strangers
+from raftd.transport.base import RemoteNode, call_metadata
+from tests.certificates import TOKEN, member_node
+from tests.services.hosts import CLUSTER, channel_of, channel_to, failure_of, make_host, run, serving
 from tests.support import eventually
 
 SERVICES = ("raftd.v1.Scheduler", "raftd.v1.Admin", "raftd.v1.Blobs", "raftd.v1.Consensus")
 SERVING, NOT_SERVING = health_pb2.HealthCheckResponse.SERVING, health_pb2.HealthCheckResponse.NOT_SERVING
+N2, N3 = member_node(CLUSTER, 2, "n2"), member_node(CLUSTER, 3, "n3")
 
 
 def peer_metadata(
-    name: str = "n2", store_id: int = 2, *, cluster: int = CLUSTER, receiver: int = 1, token: str = ""
+    name: str = "n2", store_id: int = 2, *, cluster: int = CLUSTER, receiver: int = 1
 ) -> tuple[tuple[str, str], ...]:
-    return call_metadata(LocalNode(cluster, store_id, name, token), RemoteNode("n1", receiver, ""))
+    return call_metadata(member_node(cluster, store_id, name), RemoteNode("n1", receiver, ""))
 
 
 def health_stub(channel: grpc.aio.Channel) -> Any:
@@ -71,7 +73,7 @@ def test_an_address_of_another_machine_is_refused(tmp_path: Path) -> None:
 def test_health_follows_the_leader(tmp_path: Path) -> None:
     async def scenario() -> None:
         host = make_host(tmp_path)
-        async with serving(host), channel_to(host.address) as channel:
+        async with serving(host), channel_to(host.address, token="") as channel:
             stub = health_stub(channel)
 
             async def is_now(service: str, status: int) -> bool:
@@ -97,8 +99,8 @@ def test_health_follows_the_leader(tmp_path: Path) -> None:
 
 def test_reflection_lists_every_service(tmp_path: Path) -> None:
     async def scenario() -> None:
-        host = make_host(tmp_path, token=TOKEN)
-        async with serving(host), channel_to(host.address) as channel:
+        host = make_host(tmp_path)
+        async with serving(host), channel_to(host.address, token="") as channel:
             stub: Any = reflection_pb2_grpc.ServerReflectionStub(cast("Any", channel))
             call = stub.ServerReflectionInfo()
             await call.write(reflection_pb2.ServerReflectionRequest(list_services=""))
@@ -117,8 +119,8 @@ def test_reflection_lists_every_service(tmp_path: Path) -> None:
 @pytest.mark.parametrize("given", [None, "", "Bearer", "Bearer wrong", TOKEN, f"Basic {TOKEN}"])
 def test_calls_without_the_token_are_refused(tmp_path: Path, given: str | None) -> None:
     async def scenario() -> None:
-        host = make_host(tmp_path, token=TOKEN)
-        async with serving(host), channel_to(host.address) as channel:
+        host = make_host(tmp_path)
+        async with serving(host), channel_to(host.address, token="") as channel:
             metadata = () if given is None else (("authorization", given),)
             code, trailing = await failure_of(
                 AdminStub(channel).NodeInfo(NodeInfoRequest(), metadata=metadata)
@@ -133,8 +135,8 @@ def test_calls_without_the_token_are_refused(tmp_path: Path, given: str | None) 
 
 def test_a_call_without_a_token_is_refused_before_its_request_arrives(tmp_path: Path) -> None:
     async def scenario() -> None:
-        host = make_host(tmp_path, token=TOKEN)
-        async with serving(host), channel_to(host.address) as channel:
+        host = make_host(tmp_path)
+        async with serving(host), channel_to(host.address, token="") as channel:
             call: Any = channel.stream_unary("/raftd.v1.Scheduler/Submit")()  # sends only the method
             assert (await failure_of(asyncio.wait_for(call, 20)))[0] is grpc.StatusCode.UNAUTHENTICATED
 
@@ -142,11 +144,11 @@ def test_a_call_without_a_token_is_refused_before_its_request_arrives(tmp_path: 
 
 
 def test_streams_without_a_token_are_limited(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(auth, "WATCHES_AT_ONCE", 2)
+    monkeypatch.setattr(strangers, "WATCHES_AT_ONCE", 2)
 
     async def scenario() -> None:
-        host = make_host(tmp_path, token=TOKEN)
-        async with serving(host), channel_to(host.address) as channel:
+        host = make_host(tmp_path)
+        async with serving(host), channel_to(host.address, token="") as channel:
 
             async def watch(*metadata: tuple[str, str]) -> Any:
                 call = health_stub(channel).Watch(health_pb2.HealthCheckRequest(), metadata=metadata)
@@ -176,12 +178,12 @@ def test_streams_without_a_token_are_limited(tmp_path: Path, monkeypatch: pytest
 def test_a_request_without_a_token_must_be_small_and_arrive_soon(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(auth, "REQUEST_TIMEOUT_S", 0.05)
+    monkeypatch.setattr(strangers, "REQUEST_TIMEOUT_S", 0.05)
 
     async def scenario() -> None:
-        host = make_host(tmp_path, token=TOKEN)
-        async with serving(host), channel_to(host.address) as channel:
-            large = health_pb2.HealthCheckRequest(service="s" * auth.OPEN_REQUEST_BYTES)
+        host = make_host(tmp_path)
+        async with serving(host), channel_to(host.address, token="") as channel:
+            large = health_pb2.HealthCheckRequest(service="s" * strangers.OPEN_REQUEST_BYTES)
             assert (await failure_of(health_stub(channel).Check(large)))[1][
                 "raftd-error"
             ] == "payload_too_large"
@@ -193,8 +195,8 @@ def test_a_request_without_a_token_must_be_small_and_arrive_soon(
 
 def test_calls_with_the_token_are_accepted_and_health_checks_need_none(tmp_path: Path) -> None:
     async def scenario() -> None:
-        host = make_host(tmp_path, token=TOKEN)
-        async with serving(host), channel_to(host.address) as channel:
+        host = make_host(tmp_path)
+        async with serving(host), channel_to(host.address, token="") as channel:
             metadata = (("authorization", f"Bearer {TOKEN}"),)
             await AdminStub(channel).NodeInfo(NodeInfoRequest(), metadata=metadata)
             await health_stub(channel).Check(health_pb2.HealthCheckRequest(service="raftd.v1.Admin"))
@@ -208,7 +210,7 @@ def test_calls_with_the_token_are_accepted_and_health_checks_need_none(tmp_path:
 def test_a_call_for_another_store_is_refused(tmp_path: Path, metadata: tuple[tuple[str, str], ...]) -> None:
     async def scenario() -> None:
         host = make_host(tmp_path)
-        async with serving(host), channel_to(host.address) as channel:
+        async with serving(host), channel_of(N2, host.address) as channel:
             code, trailing = await failure_of(
                 AdminStub(channel).NodeInfo(NodeInfoRequest(), metadata=metadata)
             )
@@ -220,15 +222,20 @@ def test_a_call_for_another_store_is_refused(tmp_path: Path, metadata: tuple[tup
 def test_cuts_affect_nodes_but_not_clients(tmp_path: Path) -> None:
     async def scenario() -> None:
         host = make_host(tmp_path)
-        async with serving(host), channel_to(host.address) as channel:
+        async with (
+            serving(host),
+            channel_of(N2, host.address) as channel,
+            channel_of(N3, host.address) as of_n3,
+            channel_to(host.address) as of_client,
+        ):
             admin = AdminStub(channel)
             await admin.NodeInfo(NodeInfoRequest(), metadata=peer_metadata())
             for cut in (("n2", "n1"), ("n1", "n2")):
                 host.faults.change([cut], [], heal=True)
                 code, trailing = await failure_of(admin.NodeInfo(NodeInfoRequest(), metadata=peer_metadata()))
                 assert (code, trailing["raftd-error"]) == (grpc.StatusCode.UNAVAILABLE, "peer_unreachable")
-                await admin.NodeInfo(NodeInfoRequest())
-                await admin.NodeInfo(NodeInfoRequest(), metadata=peer_metadata("n3", 3))
+                await AdminStub(of_client).NodeInfo(NodeInfoRequest())
+                await AdminStub(of_n3).NodeInfo(NodeInfoRequest(), metadata=peer_metadata("n3", 3))
             host.faults.change([], [], heal=True)
             await admin.NodeInfo(NodeInfoRequest(), metadata=peer_metadata())
 
@@ -239,7 +246,7 @@ def test_a_call_is_executed_if_only_its_answer_is_cut(tmp_path: Path) -> None:
     async def scenario() -> None:
         host = make_host(tmp_path)
         host.node.follow(1, leads=True)
-        async with serving(host), channel_to(host.address) as channel:
+        async with serving(host), channel_of(N2, host.address) as channel:
             submit = SchedulerStub(channel).Submit
             host.faults.change([("n2", "n1")], [], heal=True)
             await failure_of(submit(scheduler_pb2.SubmitRequest(), metadata=peer_metadata()))
@@ -254,7 +261,7 @@ def test_a_call_is_executed_if_only_its_answer_is_cut(tmp_path: Path) -> None:
 def test_a_cut_ends_streams_of_peers_in_both_directions(tmp_path: Path) -> None:
     async def scenario() -> None:
         host = make_host(tmp_path)
-        async with serving(host), channel_to(host.address) as channel:
+        async with serving(host), channel_of(N2, host.address) as channel:
             host.scheduler.hold.clear()
             watch = SchedulerStub(channel).Watch(scheduler_pb2.WatchRequest(), metadata=peer_metadata())
             assert isinstance(await watch.read(), scheduler_pb2.WatchResponse)

@@ -21,7 +21,7 @@ from raftd.transport.base import RemoteNode
 from raftd.transport.member_calls import NODE_INFO
 from raftd.wiring.local import Issuer, local_node
 from tests.services.hosts import Context, FakeConsensus, make_host, run, serving
-from tests.support import eventually, free_port
+from tests.support import eventually
 
 
 class Clock:
@@ -44,9 +44,7 @@ class Member(FakeConsensus):  # type: ignore[misc]  # made at runtime
         issuer, owner = Issuer(Config(path, join_file=self.path)), Owner(number, int(file.cluster_id, 16))
         own = issuer.sign_own(owner, file.signer)
         self.encryption = Encryption(file.signing_certificates.encode(), own)
-        self.host = make_host(
-            path, number, encryption=self.encryption, listen=f"127.0.0.1:{free_port()}", consensus=self
-        )
+        self.host = make_host(path, number, encryption=self.encryption, consensus=self)
         self.keys = SigningKeys(
             self.path,
             file,

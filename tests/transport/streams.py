@@ -17,7 +17,7 @@ from raftd.errors import NotLeader, RaftdError
 from raftd.pb.consensus_pb2_grpc import add_ConsensusServicer_to_server
 from raftd.raft.messages import AppendEntries, InstallSnapshot, Message, RequestVote
 from raftd.raft.types import Entry, EntryType
-from raftd.services.auth import PeerInterceptor
+from raftd.services.certified import NodeInterceptor
 from raftd.services.consensus import ConsensusService
 from raftd.services.server import server_options
 from raftd.transport.base import LocalNode, RemoteNode
@@ -221,7 +221,7 @@ class Receiver:
         """Start the server. After a restart, it has the same port."""
         await self.connections.start()
         self._server = grpc.aio.server(
-            interceptors=(PeerInterceptor(self.local, self.faults, self.stores),), options=server_options()
+            interceptors=(NodeInterceptor(self.local, self.faults, self.stores),), options=server_options()
         )
         service = ConsensusService(
             local=self.local,

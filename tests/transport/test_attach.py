@@ -17,7 +17,8 @@ from raftd.scheduler.attach import AttachDown, AttachUp, Heartbeat, Renewal
 from raftd.services.status import served
 from raftd.transport.attach import AttachStream, AttachTransport
 from raftd.transport.connection import Connection, ConnectionServer
-from tests.services.hosts import FakeScheduler, Host, make_host, run, serving
+from tests.certificates import member_node
+from tests.services.hosts import CLUSTER, FakeScheduler, Host, make_host, run, serving
 from tests.support import eventually, free_port
 
 Context = grpc.aio.ServicerContext[Any, Any]
@@ -36,7 +37,7 @@ class Leader(FakeScheduler):
 
     @served
     async def Attach(self, request: pb.ConnectRequest, context: Context) -> None:
-        connections = ConnectionServer("127.0.0.1")
+        connections = ConnectionServer("127.0.0.1", encryption=member_node(CLUSTER, 2, "n2").encryption)
         await connections.start()
         try:
             async with connections.accept(context) as connection:

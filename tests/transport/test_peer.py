@@ -206,7 +206,7 @@ def test_a_sender_with_a_wrong_receiver_is_refused_and_this_is_logged_once(
     assert len(told) == 1
     assert reason in told[0].getMessage()
     assert "connected" not in caplog.text
-    loud = [record for record in caplog.records if record.name == "raftd.services.auth"]
+    loud = [record for record in caplog.records if record.name == "raftd.transport.admission"]
     assert [record.levelno for record in loud] == [logging.ERROR], "the receiver also logs it, once"
     assert reason in loud[0].getMessage()
 
@@ -413,7 +413,7 @@ def test_a_new_store_is_heard_by_nodes_that_know_the_old_store_of_its_name(
             assert receiver.learned[-1] == RemoteNode("n1", 7, "n1:1")
 
     run(scenario())
-    told = [record for record in caplog.records if record.name == "raftd.services.auth"]
+    told = [record for record in caplog.records if record.name == "raftd.transport.admission"]
     assert [record.levelno for record in told] == [logging.WARNING], "one warning"
     assert "the member of that name is store 0000000000000001" in told[0].getMessage()
 

@@ -1,0 +1,127 @@
+"""Decides whether the sender of a call belongs to this cluster.
+
+Only what is certainly wrong is refused, for example a message from another cluster. A sender that this node does not
+know as a member is accepted. This node's log may be old, and the sender may have become a member since. The cluster may
+need both this node and the sender for a majority (the paper, §6).
+"""
+
+from __future__ import annotations
+
+import logging
+from typing import Never, Protocol
+
+from raftd.errors import OldCopy, RaftdError, StoreRemoved, WrongIdentity
+from raftd.raft.types import NO_NODE, NodeId
+from raftd.transport.base import CallerIdentity, LocalNode, hex_id
+
+log = logging.getLogger(__name__)
+
+REASONS_KEPT = 64
+
+COPIED = (
+    "stop every raftd that uses this data directory or a copy of it: together, they may vote twice in an election. "
+    "Then give the node a new data directory: raftctl node replace NODE"
+)
+
+
+class Stores(Protocol):
+    """The stores (data directories of nodes) that this node knows, from its applied state."""
+
+    def name_of(self, store_id: NodeId) -> str:
+        """Return the name of the member with this store id; empty if there is none."""
+
+    def store_of(self, name: str) -> NodeId:
+        """Return the store id of the member with this name; 0 if there is none."""
+
+    def is_removed(self, store_id: NodeId) -> bool:
+        """Return whether the store was removed from the cluster; it can never come back."""
+
+
+class LogOnce:
+    """Logs each message once, so that a peer that tries again and again does not fill the log."""
+
+    def __init__(self) -> None:
+        self._reasons: set[str] = set()
+
+    def once(self, level: int, reason: str) -> None:
+        """Log the message unless it has been logged before."""
+        if reason in self._reasons:
+            return
+        if len(self._reasons) >= REASONS_KEPT:
+            self._reasons.clear()
+        self._reasons.add(reason)
+        log.log(level, "%s", reason)
+
+
+class Identity:
+    """Checks the senders of calls.
+
+    Args:
+        local: this node.
+        stores: the members and the removed stores.
+    """
+
+    def __init__(self, local: LocalNode, stores: Stores) -> None:
+        self._local = local
+        self._stores = stores
+        self._log = LogOnce()
+
+    def check(self, sender: CallerIdentity, *, means_store: bool = True) -> None:
+        """Refuse a sender that does not belong to the cluster.
+
+        Args:
+            sender: the identity in the call.
+            means_store: whether the call must contain this node's store id. The id may be missing in a call that is
+                meant for the leader, whichever node leads.
+
+        Raises:
+            WrongIdentity: the cluster or the store is wrong, or the sender's name and store do not belong together.
+            StoreRemoved: the sender was removed from the cluster.
+        """
+        local, store_id, name = self._local, sender.store_id, sender.name
+        if not name or store_id == NO_NODE:
+            self.refuse(f"a call to {local.name} does not name the node and the store that it comes from")
+        if sender.cluster_id != local.cluster_id:
+            self.refuse(
+                f"{name} belongs to cluster {hex_id(sender.cluster_id)}, "
+                f"{local.name} to cluster {hex_id(local.cluster_id)}"
+            )
+        if sender.receiver_store_id != local.store_id and (means_store or sender.receiver_store_id):
+            self.refuse(
+                f"{name} calls store {hex_id(sender.receiver_store_id)}; "
+                f"this is {local.name}, store {hex_id(local.store_id)}"
+            )
+        if self._stores.is_removed(store_id):
+            self._raise(
+                StoreRemoved(
+                    f"{name}, store {hex_id(store_id)}, was removed from cluster {hex_id(local.cluster_id)}",
+                    try_="bring it back with a new data directory: raftctl node add",
+                )
+            )
+        member = self._stores.name_of(store_id)
+        if member and member != name:
+            self.refuse(f"{name} uses store {hex_id(store_id)}, which is the store of {member}")
+
+    def note(self, sender: CallerIdentity) -> None:
+        """Log once if the sender's data directory (store) belongs to no member that this node knows."""
+        if self._stores.name_of(sender.store_id):
+            return
+        known = self._stores.store_of(sender.name)
+        also = f"; the member of that name is store {hex_id(known)}" if known else ""
+        self._log.once(
+            logging.WARNING if known else logging.INFO,
+            f"received a message from {sender.name}, store {hex_id(sender.store_id)}; as far as {self._local.name} "
+            f"knows, it is not a member{also}",
+        )
+
+    def refuse(self, reason: str) -> Never:
+        """Refuse a sender; log each reason once."""
+        self._raise(WrongIdentity(reason, try_="check which data directory each node uses"))
+
+    def refuse_copy(self, reason: str) -> Never:
+        """Refuse a sender because its data directory is an old copy."""
+        self._raise(OldCopy(reason, try_=COPIED))
+
+    def _raise(self, error: RaftdError) -> Never:
+        self._log.once(logging.ERROR, f"refused a peer: {error.message}")
+        raise error
