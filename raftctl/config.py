@@ -16,7 +16,8 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import NamedTuple
 
-from raftctl.errors import UsageError, naming_file
+from raftctl.errors import UsageError
+from raftd.replacing import replacing
 
 NAMES = {
     "cluster": "the cluster that raftctl uses",
@@ -81,8 +82,6 @@ def write_setting(name: str, value: str) -> None:
     kept = [line for line in lines if not re.match(rf"\s*{name}\s*=", line)]
     if value:
         kept.append(f"{name} = {json.dumps(value)}")
-    with naming_file(path):
-        path.parent.mkdir(parents=True, exist_ok=True)
-        scratch = path.with_name(f".{path.name}.{os.getpid()}")
-        scratch.write_text("".join(f"{line}\n" for line in kept), encoding="utf-8")
-        scratch.replace(path)
+    path.parent.mkdir(parents=True, exist_ok=True)
+    with replacing(path) as file:
+        file.write("".join(f"{line}\n" for line in kept).encode())

@@ -20,6 +20,7 @@ from pathlib import Path
 from raftctl.cluster.process import identify
 from raftctl.context import state_home
 from raftctl.errors import CliError
+from raftd.replacing import replacing
 
 _LEADER = "_leader"
 
@@ -37,7 +38,8 @@ def note(cluster: str, task_id: str, request_id: str) -> None:
         if not file.exists():
             file.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
             _remove_old(file.parent)
-        _replace(file, f"{task_id} {request_id}")
+        with replacing(file) as new:
+            new.write(f"{task_id} {request_id}".encode())
 
 
 def noted(cluster: str) -> tuple[str, str]:
@@ -54,7 +56,8 @@ def note_leader(address: str) -> None:
     """Store the address of the leader, or an empty one. It is only a hint, so all clusters share one file."""
     with contextlib.suppress(OSError, CliError):  # the hint is optional, so the command must not fail
         state_home().mkdir(mode=0o700, parents=True, exist_ok=True)
-        _replace(state_home() / _LEADER, address)
+        with replacing(state_home() / _LEADER) as new:
+            new.write(address.encode())
 
 
 def noted_leader() -> str:
@@ -62,17 +65,6 @@ def noted_leader() -> str:
     with contextlib.suppress(OSError, CliError, UnicodeDecodeError):
         return (state_home() / _LEADER).read_text(encoding="utf-8")
     return ""
-
-
-def _replace(file: Path, text: str) -> None:
-    """Replace a file, so that other commands read all of the old text or all of the new one."""
-    scratch = file.with_name(f"{file.name}.{os.getpid()}")
-    try:
-        scratch.write_text(text, encoding="utf-8")
-        scratch.replace(file)
-    except OSError:
-        scratch.unlink(missing_ok=True)
-        raise
 
 
 def _file(cluster: str) -> Path | None:

@@ -10,7 +10,6 @@ that.
 
 from __future__ import annotations
 
-import os
 import struct
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass
@@ -18,8 +17,9 @@ from importlib.util import find_spec
 from pathlib import Path
 from typing import Any, Final
 
-from raftctl.errors import CliError, naming_file
+from raftctl.errors import CliError
 from raftctl.reading import read_file
+from raftd.replacing import replacing
 from raftd.tasks.render import INSTALL, PACKAGE
 
 MAGIC: Final = b"RAFTTILE"
@@ -239,13 +239,8 @@ def write_picture(picture: Picture, path: Path) -> None:
     """
     check_output(path)
     data = encode_png(picture) if path.suffix.lower() == ".png" else encode_exr(picture)
-    partial = path.with_name(f".{path.name}.{os.getpid()}.partial")
-    try:
-        with naming_file(path):
-            partial.write_bytes(data)
-            partial.replace(path)
-    finally:
-        partial.unlink(missing_ok=True)
+    with replacing(path) as file:
+        file.write(data)
 
 
 def assemble_file(tiles: Path, path: Path) -> None:

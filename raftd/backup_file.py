@@ -18,7 +18,6 @@ import errno
 import hashlib
 import json
 import os
-import secrets
 import tarfile
 from collections.abc import Generator, Iterator
 from contextlib import closing, contextmanager, suppress
@@ -27,6 +26,7 @@ from pathlib import Path
 from typing import BinaryIO
 
 from raftd.errors import ConfigError, Rejected, StorageError, UnknownFormat
+from raftd.replacing import replacing
 
 FORMAT = 1
 
@@ -263,24 +263,13 @@ def create_backup(path: Path) -> Iterator[BinaryIO]:
     """
     if path.exists() and not path.is_file():  # the rename at the end would fail, or would replace /dev/null
         raise OSError(errno.EISDIR if path.is_dir() else errno.EINVAL, "not a regular file", str(path))
-    partial = path.with_name(f".{path.name}.{secrets.token_hex(4)}.part")
-    try:
-        with open(partial, "xb", opener=lambda name, flags: os.open(name, flags, 0o600)) as file:
-            yield file
-        partial.replace(path)
-        directory = os.open(path.parent, os.O_RDONLY)
-        try:
-            os.fsync(directory)
-        finally:
-            os.close(directory)
-    finally:
-        partial.unlink(missing_ok=True)
+    with replacing(path, private=True, durable=True) as file:
+        yield file
 
 
 def complete(file: BinaryIO) -> Checked:
-    """Make what was written to a new backup durable, and check it. Raises the errors of ``read_backup``."""
+    """Check what was written to a new backup. Raises the errors of ``read_backup``."""
     file.flush()
-    os.fsync(file.fileno())
     return check_backup(Path(file.name))
 
 

@@ -13,6 +13,8 @@ import time
 from collections.abc import Callable
 from typing import TypeVar
 
+from raftd.pauses import GrowingPause
+
 log = logging.getLogger(__name__)
 
 T = TypeVar("T")
@@ -53,20 +55,20 @@ def wait_for_descriptor(work: Callable[[], T]) -> T:
 
     Never call this on the event loop: the loop could then not close connections, and no descriptor would become free.
     """
-    pause_s = _FIRST_PAUSE_S
+    pause, has_waited = GrowingPause(_FIRST_PAUSE_S, _MAX_PAUSE_S), False
     while True:
         try:
             result = work()
         except OSError as error:
             if not is_exhausted(error):
                 raise
-            if pause_s == _FIRST_PAUSE_S:
+            if not has_waited:
                 log.error(
                     "waiting for a free file descriptor: %s; close connections or raise `ulimit -n`", error
                 )
-            time.sleep(pause_s)
-            pause_s = min(2 * pause_s, _MAX_PAUSE_S)
+            has_waited = True
+            time.sleep(pause.take())
         else:
-            if pause_s != _FIRST_PAUSE_S:
+            if has_waited:
                 log.warning("file descriptors are free again")
             return result

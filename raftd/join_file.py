@@ -47,6 +47,7 @@ from raftd.config import (
     split_reachable_address,
 )
 from raftd.errors import ConfigError, UnknownFormat
+from raftd.replacing import replacing
 
 if TYPE_CHECKING:
     from raftd.certificates import Signer
@@ -264,17 +265,15 @@ def write(path: Path, content: JoinFile, *, replace: bool = False) -> None:
         FileExistsError: the file exists.
         OSError: it cannot be written.
     """
-    target = path.with_name(f".{path.name}.{os.getpid()}") if replace else path
-    fd = os.open(target, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600)
+    data = _encode(path.name, content).encode("ascii")
+    if not replace:
+        path.touch(0o600, exist_ok=False)  # fails if another process creates the file at the same time
     try:
-        with os.fdopen(fd, "w", encoding="ascii") as file:
-            file.write(_encode(path.name, content))
-            file.flush()
-            os.fsync(fd)
-        if replace:
-            target.replace(path)
+        with replacing(path, private=True, durable=True) as file:
+            file.write(data)
     except BaseException:
-        target.unlink(missing_ok=True)
+        if not replace:
+            path.unlink()
         raise
 
 

@@ -1,8 +1,23 @@
-"""Make periodic checks run at the same moments, so that an idle node wakes up less often."""
+"""How long to wait: before the next try after a failure, and before the next periodic check."""
 
 from __future__ import annotations
 
-import asyncio
+
+class GrowingPause:
+    """The pause before the next try. It doubles after each failure, from ``first`` up to ``longest``, in any unit."""
+
+    def __init__(self, first: float, longest: float) -> None:
+        self._first = self._next = first
+        self._longest = longest
+
+    def take(self) -> float:
+        """Return the pause after this failure."""
+        pause, self._next = self._next, min(2 * self._next, self._longest)
+        return pause
+
+    def reset(self) -> None:
+        """Begin with the first pause again."""
+        self._next = self._first
 
 
 def until_next_multiple_s(period_s: float) -> float:
@@ -12,5 +27,7 @@ def until_next_multiple_s(period_s: float) -> float:
     on the same machine. An idle process then wakes up once and not once for each loop. This saves CPU time,
     because the same code takes several times as long after a pause (docs/decisions/raft.md).
     """
+    import asyncio  # not at the top: it is slow to import, and slots need only the class above
+
     now_s = asyncio.get_running_loop().time()
     return period_s - now_s % period_s

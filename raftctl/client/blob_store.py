@@ -4,13 +4,12 @@ from __future__ import annotations
 
 import asyncio
 import io
-import os
 from functools import cached_property
 from pathlib import Path
 from typing import TYPE_CHECKING
 
 from raftctl.client.models import BlobRef, BlobStat
-from raftctl.errors import naming_file
+from raftd.replacing import replacing
 from raftd.tasks.files import check_special
 
 if TYPE_CHECKING:
@@ -63,15 +62,8 @@ class BlobStore:
             OSError: the file cannot be written.
         """
         stat = await self.blob_stat(blob)
-        path = Path(path)
-        partial = path.with_name(f".{path.name}.{os.urandom(4).hex()}.part")
-        try:
-            with naming_file(path):
-                with await asyncio.to_thread(partial.open, "x+b") as file:
-                    await self._transfers.get(stat.blob.digest, file, self._timeout_s, stat.blob.size_bytes)
-                partial.replace(path)
-        finally:
-            partial.unlink(missing_ok=True)
+        with replacing(Path(path)) as file:
+            await self._transfers.get(stat.blob.digest, file, self._timeout_s, stat.blob.size_bytes)
         return stat.blob
 
     async def blob_put(self, data: bytes, *, replicas: int = 0) -> BlobRef:

@@ -31,6 +31,7 @@ from raftctl.client.futures import Future
 from raftctl.client.models import Accepted
 from raftctl.client.parts import NO_CALL, PickledCall
 from raftctl.client.submitter import Room, new_request_id, note_age
+from raftd.pauses import GrowingPause
 from raftd.pb import scheduler_pb2 as pb
 from raftd.tasks.files import KEPT
 
@@ -215,7 +216,7 @@ class CallCore:
         self._window = math.inf
         self._is_connected = False
         self._to_await: list[str] = []  # accepted tasks whose ends this connection does not report yet
-        self._pause_s = 0.0
+        self._pause = GrowingPause(FIRST_PAUSE_S, LONGEST_PAUSE_S)
         self._send_calls_at_s = 0.0  # the queue was full: send no calls before this time
         self._send_at_s = 0.0  # the leader was overloaded: send nothing before this time
         self._actions: list[Action] = []
@@ -298,11 +299,10 @@ class CallCore:
         if refused := [call for reply in response.replies if (call := self._take_reply(reply)) is not None]:
             self._queue_again(self._calls, refused)
             self._window = max(self._in_cluster_count, 1)
-            self._pause_s = min(max(2 * self._pause_s, FIRST_PAUSE_S), LONGEST_PAUSE_S)
-            self._send_calls_at_s = now_s + self._pause_s
+            self._send_calls_at_s = now_s + self._pause.take()
             self._do(Wake(self._send_calls_at_s))
         elif response.ended or response.replies:
-            self._pause_s = 0.0
+            self._pause.reset()
             if self._window < math.inf:
                 self._window += max(self._window // 8, 1)  # find out whether there is more room now
         for request_id in response.running:

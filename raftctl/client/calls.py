@@ -27,6 +27,7 @@ from raftctl.client.runs import Runs
 from raftctl.client.shared_blobs import SharedBlobs
 from raftctl.client.waiting_notice import WaitingNotice
 from raftctl.endpoints import count_of
+from raftd.pauses import GrowingPause
 from raftd.pb import scheduler_pb2 as pb
 
 if TYPE_CHECKING:
@@ -271,7 +272,7 @@ class Calls:
             RaftdError: a node has refused the request, and would refuse a repetition too.
         """
         since_s = self._now_s()
-        pause_s = FIRST_PAUSE_S
+        pause = GrowingPause(FIRST_PAUSE_S, LONGEST_PAUSE_S)
         while True:
             try:
                 answer = await ask()
@@ -283,8 +284,7 @@ class Calls:
             else:
                 self.heard()
                 return answer
-            await asyncio.sleep(pause_s)
-            pause_s = min(2 * pause_s, LONGEST_PAUSE_S)
+            await asyncio.sleep(pause.take())
 
     async def _in_turn(self, transfer: Callable[[], Awaitable[T]]) -> T:
         """Transfer a blob, but at most BLOBS_AT_ONCE at the same time. Otherwise they could be slow and time out."""

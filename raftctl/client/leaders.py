@@ -14,6 +14,7 @@ from contextlib import aclosing
 from typing import TYPE_CHECKING, Any, TypeVar
 
 from raftctl.client import errors
+from raftd.pauses import GrowingPause
 from raftd.pb.admin_pb2 import WatchMembersRequest
 
 if TYPE_CHECKING:
@@ -65,13 +66,13 @@ async def until_replaced(
             the reason why no leader is known.
     """
     await asyncio.sleep(ASK_OTHER_S)
-    pause_s = FIRST_PAUSE_S
+    pause = GrowingPause(FIRST_PAUSE_S, LONGEST_PAUSE_S)
     while True:
         try:
             async with aclosing(_leaders(router, router.another(address), report)) as leaders:
                 async for name, its_address in leaders:
                     if address == its_address or name == router.name_of(address):
-                        pause_s = FIRST_PAUSE_S
+                        pause.reset()
                         continue
                     if await _move_to(router, name, router.address_of(name) or its_address):
                         return
@@ -82,8 +83,7 @@ async def until_replaced(
             report(
                 None
             )  # the node answers, but does not serve this request, for example because it has an old version
-        await asyncio.sleep(pause_s * random.uniform(0.5, 1.0))
-        pause_s = min(2 * pause_s, LONGEST_PAUSE_S)
+        await asyncio.sleep(pause.take() * random.uniform(0.5, 1.0))
 
 
 async def _move_to(router: Router, leader: str, address: str) -> bool:

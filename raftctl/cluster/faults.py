@@ -109,7 +109,7 @@ def write_cuts(directory: ClusterDirectory, change: FaultChange) -> None:
         names = set(directory.require().names)
         cuts = sorted(pair for pair in kept | change.add if names.issuperset(pair))
         if cuts:
-            replace_file(directory.cuts_file, json.dumps(cuts) + "\n", mode=0o600)
+            replace_file(directory.cuts_file, json.dumps(cuts) + "\n")
         else:
             directory.cuts_file.unlink(missing_ok=True)  # this works on a full disk, too
 

@@ -26,8 +26,9 @@ from raftctl.cluster.locks import trying
 from raftctl.cluster.process import ProcessIdentity, ProcessState, is_of_this_boot, state_of
 from raftctl.context import state_home
 from raftctl.endpoints import GO_THERE, NO_FILES, RUNNING_ON, Endpoints, start_command
-from raftctl.errors import CliError, naming_file
+from raftctl.errors import CliError
 from raftd.errors import ExitCode
+from raftd.replacing import replacing
 
 FORMAT: Final = 2
 HOST: Final = "127.0.0.1"
@@ -275,7 +276,7 @@ class ClusterDirectory:
         self.path.mkdir(mode=0o700, parents=True, exist_ok=True)
         for node in record.nodes:
             self.node(node.name).mkdir(mode=0o700, exist_ok=True)
-        replace_file(self.token_file, os.urandom(32).hex() + "\n", mode=0o600)
+        replace_file(self.token_file, os.urandom(32).hex() + "\n")
         self.write(record)
 
     def remove(self, node: str = "") -> tuple[Path, ...]:
@@ -493,22 +494,13 @@ def utc_now() -> str:
 
 def write_json(path: Path, value: Mapping[str, Any]) -> None:
     """Write a value to a file as JSON. Replace the file completely or not at all."""
-    replace_file(path, json.dumps(value, indent=2) + "\n", mode=0o600)
+    replace_file(path, json.dumps(value, indent=2) + "\n")
 
 
-def replace_file(path: Path, text: str, mode: int) -> None:
-    """Replace a file completely or not at all. Its mode is set before its contents are written."""
-    scratch = path.with_name(f".{path.name}.{os.getpid()}")
-    descriptor = os.open(scratch, os.O_WRONLY | os.O_CREAT | os.O_TRUNC, mode)
-    try:
-        with naming_file(path), open(descriptor, "w", encoding="utf-8") as file:
-            file.write(text)
-            file.flush()
-            os.fsync(file.fileno())
-        scratch.replace(path)
-    except OSError:
-        scratch.unlink(missing_ok=True)
-        raise
+def replace_file(path: Path, text: str) -> None:
+    """Replace a file completely or not at all. Only its owner can read it."""
+    with replacing(path, private=True, durable=True) as file:
+        file.write(text.encode())
 
 
 def _record_from_json(found: Mapping[str, Any]) -> ClusterRecord:

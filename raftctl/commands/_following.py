@@ -21,6 +21,7 @@ from raftctl.commands._submitted import waiting_text
 from raftctl.commands._task_output import LogWriter, last_lines
 from raftctl.commands._transcript import Transcript
 from raftctl.context import Invocation
+from raftd.pauses import GrowingPause
 
 if TYPE_CHECKING:
     from raftctl.client.async_client import AsyncClient
@@ -250,7 +251,7 @@ async def _print_attempt(
                 await printer.write(chunk)
     # A client that consumes the output waits long for a node that restarts. A lost attempt is not worth that.
     consume = transcript is not None and watch.outcome(number) is not AttemptOutcome.LOST
-    pause_s, lost_at_s = _FIRST_PAUSE_S, None
+    pause, lost_at_s = GrowingPause(_FIRST_PAUSE_S, _LONGEST_PAUSE_S), None
 
     def on_interruption(_: str) -> None:
         nonlocal lost_at_s
@@ -277,12 +278,11 @@ async def _print_attempt(
         except (errors.LogsGone, errors.Unavailable) as error:
             missing = error.message  # perhaps the attempt has not begun yet
         with contextlib.suppress(TimeoutError):
-            async with asyncio.timeout(pause_s):
+            async with asyncio.timeout(pause.take()):
                 await watch.until_ended(number)
         # If the attempt has ended after a request that failed, its output may be there now. So ask again.
         if had_ended or (not missing and watch.outcome(number) is not AttemptOutcome.RUNNING):
             break
-        pause_s = min(2 * pause_s, _LONGEST_PAUSE_S)
     attempt = watch.attempt(number)
     if missing and attempt is not None and attempt.started_at_ms is not None:
         if transcript is not None and attempt.outcome is AttemptOutcome.SUCCEEDED:

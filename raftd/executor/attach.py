@@ -39,7 +39,7 @@ from raftd.executor.config import (
     NextIncarnation,
 )
 from raftd.formats import FORMAT
-from raftd.pauses import until_next_multiple_s
+from raftd.pauses import GrowingPause, until_next_multiple_s
 from raftd.scheduler.attach import (
     Assignment,
     AttachDown,
@@ -266,7 +266,7 @@ class AttachLoop:
 
     async def _attach(self) -> None:
         """Keep a stream to the current leader open; raise only errors that every leader would return."""
-        pause_ms = _FIRST_PAUSE_MS
+        pause = GrowingPause(_FIRST_PAUSE_MS, self._config.reconnect_max_ms)
         while True:
             leader = self._leaders.leader() or await self._leaders.changed(None)
             if leader is None:
@@ -285,12 +285,11 @@ class AttachLoop:
             except Exception:  # after a bug in one session, log it and open the next session
                 log.exception("the stream to %s has failed", leader[0])
             if self._leaders.leader() != leader:
-                pause_ms = _FIRST_PAUSE_MS
+                pause.reset()
                 continue
             if self._clock.boottime_ms() - began_ms > 10 * self._config.reconnect_max_ms:
-                pause_ms = _FIRST_PAUSE_MS
-            jittered_ms = pause_ms * random.uniform(0.5, 1.0)
-            pause_ms = min(2 * pause_ms, self._config.reconnect_max_ms)
+                pause.reset()
+            jittered_ms = pause.take() * random.uniform(0.5, 1.0)
             await _until_first_ends(asyncio.sleep(jittered_ms / 1000), self._leaders.changed(leader))
 
     def _log_failure(self, leader: Leader, error: RaftdError) -> None:

@@ -19,6 +19,7 @@ import msgspec
 
 from raftd.executor.cleanup import OwnDescriptor
 from raftd.executor.limits import NONE, Limits
+from raftd.replacing import replacing
 from raftd.scheduler.files import SURROUNDINGS_VARIABLE
 
 START = bytes.fromhex("f5a37c0e91d84b26")
@@ -457,9 +458,8 @@ _REPORT = "ended"
 
 def write_report(run_dir: Path, report: EndReport) -> None:
     """Write the report of an attempt's end to a file. The slot reads the file when this process has ended."""
-    unfinished = run_dir / f"{_REPORT}.new"
-    unfinished.write_bytes(encode(report))
-    unfinished.rename(run_dir / _REPORT)
+    with replacing(run_dir / _REPORT) as file:
+        file.write(encode(report))
 
 
 def read_report(run_dir: Path) -> EndReport | None:

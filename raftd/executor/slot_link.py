@@ -25,6 +25,7 @@ from raftd.executor.config import BlobStore, ResultStore
 from raftd.executor.frames import BlobAnswer, Decoder, Frame, OutputPipes, QueueWriter, encode
 from raftd.executor.logs import STDERR, STDOUT, AttemptOutput
 from raftd.executor.supervisor_client import SlotPipes
+from raftd.pauses import GrowingPause
 from raftd.scheduler.model import BlobRef
 
 log = logging.getLogger(__name__)
@@ -381,18 +382,18 @@ class Results:
 
 async def _retry(work: Callable[[], Awaitable[Done]], what: str, timeout_s: float = math.inf) -> Done:
     """Retry ``work`` after retryable errors, for ``timeout_s`` seconds; then raise the last error."""
-    delay_s = _RETRY_FIRST_S
+    pause = GrowingPause(_RETRY_FIRST_S, _RETRY_MAX_S)
     loop = asyncio.get_running_loop()
     give_up = loop.time() + timeout_s
     while True:
         try:
             return await work()
         except RaftdError as error:
+            delay_s = pause.take()
             if not error.retryable or loop.time() + delay_s > give_up:
                 raise
             log.warning("%s failed and is retried: %s", what, error.message)
         await asyncio.sleep(delay_s)
-        delay_s = min(2 * delay_s, _RETRY_MAX_S)
 
 
 def _read_and_remove(path: Path) -> bytes:

@@ -24,6 +24,7 @@ from raftd.errors import Unavailable
 from raftd.executor import kernel
 from raftd.executor.config import ExecutorConfig
 from raftd.executor.supervisor import FDS_COUNT, RECORD_BYTES, Cause, Op, Record, decode
+from raftd.pauses import GrowingPause
 
 log = logging.getLogger(__name__)
 
@@ -175,7 +176,7 @@ class SupervisorClient:
 
     async def _keep(self) -> None:
         loop = asyncio.get_running_loop()
-        delay_s = _RESTART_FIRST_S
+        pause = GrowingPause(_RESTART_FIRST_S, _RESTART_MAX_S)
         while not self._stopping.is_set():
             born = loop.time()
             self._gone.clear()
@@ -189,10 +190,9 @@ class SupervisorClient:
             if self._stopping.is_set():
                 return
             log.error("the supervisor has died with all its slots; starting a new one")
-            delay_s = (
-                _RESTART_FIRST_S if loop.time() - born > _LONG_LIFE_S else min(2 * delay_s, _RESTART_MAX_S)
-            )
-            await asyncio.sleep(delay_s)
+            if loop.time() - born > _LONG_LIFE_S:
+                pause.reset()
+            await asyncio.sleep(pause.take())
 
     def _launch(self, loop: asyncio.AbstractEventLoop) -> None:
         config = self._config

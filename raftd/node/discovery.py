@@ -20,6 +20,7 @@ from contextlib import aclosing
 from typing import Protocol
 
 from raftd.errors import RaftdError
+from raftd.pauses import GrowingPause
 from raftd.scheduler.members import Member
 from raftd.transport.base import RemoteNode
 from raftd.transport.member_calls import MemberReport
@@ -157,14 +158,13 @@ class Discovery:
 
     async def run(self) -> None:
         """Listen to one member after another, until cancelled."""
-        pause_s = FIRST_PAUSE_S
+        pause = GrowingPause(FIRST_PAUSE_S, MAX_PAUSE_S)
         while True:
             for one in self._to_ask():
                 # Skip a member that was removed while others were asked.
                 if one in self._to_ask() and await self._listen(*one):
-                    pause_s = FIRST_PAUSE_S
-            await asyncio.sleep(pause_s * random.uniform(0.5, 1.0))
-            pause_s = min(2 * pause_s, MAX_PAUSE_S)
+                    pause.reset()
+            await asyncio.sleep(pause.take() * random.uniform(0.5, 1.0))
 
     def _to_ask(self) -> list[tuple[str, int, str]]:
         """Return all members in random order, with the leader last.

@@ -20,6 +20,7 @@ from raftd.node.applier import Applier, OfflineCore
 from raftd.node.clock import ClusterClock, SystemClock
 from raftd.node.members import Members, MemberView
 from raftd.node.protocols import Received, SnapshotFile
+from raftd.pauses import GrowingPause
 from raftd.raft.messages import InstallSnapshot
 from raftd.raft.types import Configuration, Entry, EntryType, NodeId, Snapshot
 from raftd.scheduler.machine import StateMachine
@@ -182,7 +183,7 @@ class Snapshots:
         self._tasks: set[asyncio.Task[Any]] = set()
         self._streams: dict[NodeId, tuple[InstallSnapshot, asyncio.Task[None]]] = {}
         """For each follower, the snapshot that is being sent to it. The core waits for the end of the transfer."""
-        self._resend_s: dict[NodeId, float] = {}
+        self._resend_pauses: dict[NodeId, GrowingPause] = {}
         """For each follower, how long to wait if the next stream to it fails. Each failure increases this."""
         self._closed = False
 
@@ -298,7 +299,7 @@ class Snapshots:
                 log.info("sending the snapshot of entry %d to store %016x", snapshot.index, receiver)
                 await self._transport.send(announcement, self._chunks(reader))
                 ok = True
-                self._resend_s.pop(receiver, None)
+                self._resend_pauses.pop(receiver, None)
             finally:
                 await _run_to_end(self._blocking, reader.close)
         except DamagedLog as error:
@@ -311,9 +312,10 @@ class Snapshots:
                 receiver,
                 error.message,
             )
-            pause_s = self._resend_s.get(receiver, 0.0)
-            self._resend_s[receiver] = min(2 * pause_s or RESEND_FIRST_S, RESEND_LONGEST_S)
-            await asyncio.sleep(pause_s)
+            if receiver in self._resend_pauses:
+                await asyncio.sleep(self._resend_pauses[receiver].take())
+            else:  # the first failure is retried at once
+                self._resend_pauses[receiver] = GrowingPause(RESEND_FIRST_S, RESEND_LONGEST_S)
         finally:
             awaited = self._streams.get(receiver)
             if awaited is not None and awaited[0] is announcement:

@@ -29,6 +29,7 @@ from raftd.errors import (
 )
 from raftd.executor.copies import CopyStore, attempts_in, part_of
 from raftd.executor.logs import AttemptLogs
+from raftd.pauses import GrowingPause
 from raftd.pb import scheduler_pb2 as pb
 from raftd.raft.types import NodeId
 from raftd.scheduler.model import Attempt, Health
@@ -181,7 +182,7 @@ class LogsControl:
                 yield response
             return
         attempt = await self._find(task_id, request.attempt, context)
-        pause_s = FIRST_PAUSE_S
+        pause = GrowingPause(FIRST_PAUSE_S, LONGEST_PAUSE_S)
         while True:
             try:
                 async for response in self._pieces(task_id, attempt, request, context):
@@ -193,8 +194,7 @@ class LogsControl:
                 # The scheduler has given the task to a node, which may not have begun it yet.
                 if not request.follow or attempt.outcome is not None:
                     raise
-            await asyncio.sleep(pause_s)
-            pause_s = min(2 * pause_s, LONGEST_PAUSE_S)
+            await asyncio.sleep(pause.take())
             attempt = await self._find(task_id, attempt.number, context)
 
     def _open(self, task_id: int, number: int) -> AttemptLogs:

@@ -147,7 +147,7 @@ class Nemesis:
     def _write_cuts(self, change: FaultChange) -> None:
         """Write the file of cuts directly, because a raftctl command would be slow on a busy machine."""
         self._cuts = change.add if change.heal else self._cuts | change.add
-        replace_file(self._cluster.directory / "cuts.json", json.dumps(sorted(self._cuts)), mode=0o600)
+        replace_file(self._cluster.directory / "cuts.json", json.dumps(sorted(self._cuts)))
 
     def _signal(self, number: int, *names: str) -> None:
         """Send the signal directly, because a raftctl command would be slow on a busy machine."""
