@@ -86,7 +86,7 @@ def test_a_single_node_runs_a_task_and_restarts_with_its_state(tmp_path: Path) -
     async def scenario() -> None:
         config = founded(tmp_path, 1)
         async with running(config) as (server, stub):
-            await eventually(lambda: server.slots_ready, 30, "its slot")
+            await eventually(lambda: server.member.slots_ready, 30, "its slot")
             answer = await stub.Submit(
                 pb.SubmitRequest(submissions=[pb.Submission(kind="noop", request_id="a")]), timeout=20
             )
@@ -101,7 +101,7 @@ def test_a_single_node_runs_a_task_and_restarts_with_its_state(tmp_path: Path) -
 
             await eventually(has_succeeded, 30, "the task's end")
         async with running(config) as (server, stub):
-            await eventually(lambda: server.node.leads, 30, "it leads again")
+            await eventually(lambda: server.member.node.leads, 30, "it leads again")
             got = await stub.Get(pb.GetRequest(task_id=task_id), timeout=20)
             assert got.task.task_id == task_id
 
@@ -113,7 +113,7 @@ def test_the_trace_contains_every_start_of_a_node(tmp_path: Path) -> None:
         config = founded(tmp_path, 1, trace=tmp_path / "trace")
         for _ in range(2):
             async with running(config) as (server, _):
-                await eventually(lambda server=server: server.node.leads, 30, "it leads")  # type: ignore[misc]  # bound now
+                await eventually(lambda server=server: server.member.node.leads, 30, "it leads")  # type: ignore[misc]  # bound now
 
     run(scenario())
     lines = [json.loads(line) for line in (tmp_path / "trace").read_text().splitlines()]
@@ -157,7 +157,7 @@ def test_a_node_stops_while_streams_are_open(tmp_path: Path) -> None:
     async def scenario() -> None:
         config = founded(tmp_path, 1)
         async with running(config) as (server, stub):
-            await eventually(lambda: server.slots_ready, 30, "its slot")
+            await eventually(lambda: server.member.slots_ready, 30, "its slot")
             watch = stub.Watch(pb.WatchRequest())
             assert await watch.read()
             worker = call_metadata(LocalNode(0xC1, 9, "w9", ""), RemoteNode("", 0, config.listen))
@@ -195,7 +195,7 @@ def test_the_started_parts_are_stopped_if_another_part_fails_to_start(
                 await server.start()
         # Port, lock and storage can be used again by the same process.
         async with running(config) as (again, _):
-            await eventually(lambda: again.node.leads, 30, "it leads")
+            await eventually(lambda: again.member.node.leads, 30, "it leads")
 
     run(scenario())
 
@@ -227,36 +227,40 @@ def test_a_node_joins_votes_runs_tasks_leads_and_is_removed(tmp_path: Path, by_s
         settings = {"snapshot_entries": 20, "kept_entries": 0} if by_snapshot else {}
         first, second = founded(tmp_path, 1, **settings), joined(tmp_path, 2, **settings)
         async with running(first) as (founder, stub):
-            await eventually(lambda: founder.slots_ready, 30, "its slot")
+            await eventually(lambda: founder.member.slots_ready, 30, "its slot")
             for _ in range(30 if by_snapshot else 1):
                 await stub.Submit(pb.SubmitRequest(submissions=[pb.Submission(kind="noop")]), timeout=20)
             if by_snapshot:
-                await eventually(lambda: founder.node.status().first_index > 1, 30, "a compacted log")
+                await eventually(lambda: founder.member.node.status().first_index > 1, 30, "a compacted log")
             async with running(second) as (newcomer, _):
-                await founder.membership.add("n2", 2, second.address, learner=False, replaces="", timeout=20)
-                await eventually(lambda: newcomer.slots_ready, 30, "it executes")
-                await eventually(lambda: newcomer.node.configuration.voters == (1, 2), 30, "it votes")
-                assert bool(newcomer.node.status().snapshot_index) is by_snapshot
-                assert await founder.membership.transfer("n2", timeout=20) == (
-                    "n2",
-                    newcomer.node.status().term,
+                await founder.member.membership.add(
+                    "n2", 2, second.address, learner=False, replaces="", timeout=20
                 )
-                await eventually(lambda: newcomer.node.leads, 30, "it leads")
-                await newcomer.membership.remove("n1", timeout=20)
+                await eventually(lambda: newcomer.member.slots_ready, 30, "it executes")
+                await eventually(lambda: newcomer.member.node.configuration.voters == (1, 2), 30, "it votes")
+                assert bool(newcomer.member.node.status().snapshot_index) is by_snapshot
+                assert await founder.member.membership.transfer("n2", timeout=20) == (
+                    "n2",
+                    newcomer.member.node.status().term,
+                )
+                await eventually(lambda: newcomer.member.node.leads, 30, "it leads")
+                await newcomer.member.membership.remove("n1", timeout=20)
                 await asyncio.wait_for(founder.removed(), 30)
-                assert newcomer.node.configuration.voters == (2,)
+                assert newcomer.member.node.configuration.voters == (2,)
         # Start the removed node twice. The second time, it learns of its removal from the snapshot that is taken below.
         # Each time, it ends only when the other node has confirmed the removal.
         for _ in range(2):
             async with running(first) as (again, _):
                 removed = asyncio.ensure_future(again.removed())
-                await eventually(lambda: again.node.status().configuration.voters == (2,), 30, "it knows")
+                await eventually(
+                    lambda: again.member.node.status().configuration.voters == (2,), 30, "it knows"
+                )
                 assert not removed.done()
                 async with running(second):
                     with pytest.raises(StoreRemoved, match="n1, store 0000000000000001"):
                         await asyncio.wait_for(removed, 30)
-                await again.snapshots.take_snapshot()
-                assert again.node.status().snapshot_index == again.node.status().applied
+                await again.member.snapshots.take_snapshot()
+                assert again.member.node.status().snapshot_index == again.member.node.status().applied
 
     run(scenario())
 
@@ -265,11 +269,13 @@ def test_a_learner_that_was_removed_while_it_was_down_ends_itself(tmp_path: Path
     async def scenario() -> None:
         first, second = founded(tmp_path, 1), joined(tmp_path, 2)
         async with running(first) as (founder, _):
-            await eventually(lambda: founder.node.leads, 30, "it leads")
+            await eventually(lambda: founder.member.node.leads, 30, "it leads")
             async with running(second) as (newcomer, _):
-                await founder.membership.add("n2", 2, second.address, learner=True, replaces="", timeout=20)
-                await eventually(lambda: newcomer.node.configuration.learners == (2,), 30, "it knows")
-            await founder.membership.remove("n2", timeout=20)
+                await founder.member.membership.add(
+                    "n2", 2, second.address, learner=True, replaces="", timeout=20
+                )
+                await eventually(lambda: newcomer.member.node.configuration.learners == (2,), 30, "it knows")
+            await founder.member.membership.remove("n2", timeout=20)
             async with running(second) as (again, _):
                 with pytest.raises(StoreRemoved, match="n2, store 0000000000000002, was removed"):
                     await asyncio.wait_for(again.removed(), 30)
@@ -283,14 +289,14 @@ def test_compacted_entries_are_not_loaded_into_memory(tmp_path: Path) -> None:
     async def scenario() -> None:
         config = founded(tmp_path, 1, snapshot_entries=20, kept_entries=0)
         async with running(config) as (server, stub):
-            await eventually(lambda: server.slots_ready, 30, "its slot")
+            await eventually(lambda: server.member.slots_ready, 30, "its slot")
             for _ in range(30):
                 await stub.Submit(pb.SubmitRequest(submissions=[pb.Submission(kind="noop")]), timeout=20)
-            await eventually(lambda: server.node.status().first_index > 1, 30, "a compacted log")
-            await server.snapshots.take_snapshot()
+            await eventually(lambda: server.member.node.status().first_index > 1, 30, "a compacted log")
+            await server.member.snapshots.take_snapshot()
         assert first_index_on_disk(config) == 1, "the disk still has all entries"
         async with running(config) as (server, _):
-            assert server.node.status().first_index > 20
+            assert server.member.node.status().first_index > 20
 
     run(scenario())
 
@@ -306,13 +312,13 @@ def test_an_old_copy_of_a_data_directory_ends_itself(tmp_path: Path) -> None:
     async def scenario() -> None:
         config = founded(tmp_path, 1)
         async with running(config) as (server, _):
-            await eventually(lambda: server.slots_ready, 30, "its incarnation is recorded")
+            await eventually(lambda: server.member.slots_ready, 30, "its incarnation is recorded")
         counter = config.data_dir / "incarnation.json"
         old = counter.read_bytes()
         async with running(config) as (server, _):
-            await eventually(lambda: server.slots_ready, 30, "a later incarnation is recorded")
+            await eventually(lambda: server.member.slots_ready, 30, "a later incarnation is recorded")
         async with running(config) as (server, _):
-            await eventually(lambda: server.slots_ready, 30, "an even later incarnation is recorded")
+            await eventually(lambda: server.member.slots_ready, 30, "an even later incarnation is recorded")
         counter.write_bytes(old)
         put_back(shutil.copytree(config.data_dir, tmp_path / "saved"), config.data_dir)
         ended: list[BaseException] = []
@@ -350,7 +356,7 @@ def test_only_a_running_node_of_this_cluster_can_be_added(tmp_path: Path) -> Non
         create_joining_dir(tmp_path / "stranger", "n3", "c2", "3", SEGMENT_BYTES)
         stranger = Config(tmp_path / "stranger", listen=f"127.0.0.1:{port}", segment_bytes=SEGMENT_BYTES)
         async with running(first) as (founder, _), running(stranger):
-            await eventually(lambda: founder.node.leads, 30, "it leads")
+            await eventually(lambda: founder.member.node.leads, 30, "it leads")
             for store_id, name, address, error, said in (
                 (2, "n2", second.address, PeerUnreachable, f"cannot reach n2 at {second.address}"),
                 (
@@ -362,18 +368,20 @@ def test_only_a_running_node_of_this_cluster_can_be_added(tmp_path: Path) -> Non
                 ),
             ):
                 with pytest.raises(error, match=said):
-                    await founder.membership.add(
+                    await founder.member.membership.add(
                         name, store_id, address, learner=True, replaces="", timeout=20
                     )
             async with running(second):
                 for store_id, name, said in ((7, "n2", "n1 calls store"), (2, "n9", "not n9, store")):
                     with pytest.raises(WrongIdentity, match=said):
-                        await founder.membership.add(
+                        await founder.member.membership.add(
                             name, store_id, second.address, learner=True, replaces="", timeout=20
                         )
-                assert not founder.node.configuration.learners
-                await founder.membership.add("n2", 2, second.address, learner=True, replaces="", timeout=20)
-                assert founder.node.configuration.learners == (2,)
+                assert not founder.member.node.configuration.learners
+                await founder.member.membership.add(
+                    "n2", 2, second.address, learner=True, replaces="", timeout=20
+                )
+                assert founder.member.node.configuration.learners == (2,)
 
     run(scenario())
 
@@ -384,13 +392,15 @@ def test_a_copy_that_is_one_start_old_ends_and_cannot_start_again(tmp_path: Path
     async def scenario() -> None:
         first, second = founded(tmp_path, 1), joined(tmp_path, 2)
         async with running(first) as (founder, _):
-            await eventually(lambda: founder.node.leads, 30, "it leads")
+            await eventually(lambda: founder.member.node.leads, 30, "it leads")
             async with running(second) as (newcomer, _):
-                await founder.membership.add("n2", 2, second.address, learner=True, replaces="", timeout=20)
-                await eventually(lambda: newcomer.slots_ready, 30, "it executes")
+                await founder.member.membership.add(
+                    "n2", 2, second.address, learner=True, replaces="", timeout=20
+                )
+                await eventually(lambda: newcomer.member.slots_ready, 30, "it executes")
             shutil.copytree(second.data_dir, tmp_path / "saved")
             async with running(second) as (newcomer, _):
-                await eventually(lambda: newcomer.slots_ready, 30, "the next start")
+                await eventually(lambda: newcomer.member.slots_ready, 30, "the next start")
             put_back(tmp_path / "saved", second.data_dir)
             ended: list[BaseException] = []
             server = Server(second, opened(second), ended.append)
@@ -408,7 +418,7 @@ def test_a_data_directory_can_be_moved_after_its_node_was_stopped(tmp_path: Path
     async def scenario() -> None:
         config = founded(tmp_path, 1)
         async with running(config) as (server, _):
-            await eventually(lambda: server.slots_ready, 30, "it runs")
+            await eventually(lambda: server.member.slots_ready, 30, "it runs")
             shutil.copytree(config.data_dir, tmp_path / "early")
         shutil.copytree(config.data_dir, tmp_path / "late")
         with pytest.raises(CopiedDirectory, match="made while the node ran"):
@@ -444,7 +454,7 @@ def test_a_kind_that_cannot_be_loaded_is_logged_and_named_in_refusals(
     async def scenario() -> None:
         async with running(founded(tmp_path, 1)) as (server, stub):
             assert "ignoring the entry point count in raftd.tasks: ModuleNotFoundError" in caplog.text
-            await eventually(lambda: server.slots_ready, 60, "the node is ready")
+            await eventually(lambda: server.member.slots_ready, 60, "the node is ready")
             request = pb.SubmitRequest(submissions=[pb.Submission(kind="count", request_id="a")])
             [reply] = (await stub.Submit(request, timeout=20)).replies
             assert "it cannot be loaded: ModuleNotFoundError" in reply.refusal.message

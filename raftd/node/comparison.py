@@ -10,22 +10,21 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Iterator, Sequence
 from functools import cache
 from hashlib import blake2b
 from pathlib import Path
-from typing import Protocol
 
 import raftd
 from raftd import codec, scheduler
 from raftd.codec.digest import StateDigest
 from raftd.codec.snapshot import encode_snapshot
 from raftd.errors import RaftdError
-from raftd.node.applier import Applier
+from raftd.node.member import Member
 from raftd.raft.quorum import has_quorum
 from raftd.raft.types import Configuration, NodeId
-from raftd.scheduler.commands import Command, CompareStates
-from raftd.scheduler.replies import ComparisonDue, Effect, Reply
+from raftd.scheduler.commands import CompareStates
+from raftd.scheduler.replies import ComparisonDue, Effect
 from raftd.storage.errors import WrongState
 
 log = logging.getLogger(__name__)
@@ -56,60 +55,15 @@ def code_version() -> str:
     return f"{raftd.__version__} {code.hexdigest()}"
 
 
-class Core(Protocol):
-    """The node's loop, as the comparison uses it (``raftd.node.node.Node``)."""
-
-    @property
-    def leads(self) -> bool:
-        """Whether this node leads."""
-
-    @property
-    def configuration(self) -> Configuration:
-        """The voters and learners that the core uses now."""
-
-    async def propose(self, commands: Sequence[Command], *, timeout: float) -> tuple[Reply, ...]:
-        """Commit and apply commands. Raises ``RaftdError``."""
-        ...
-
-
-class Exchange(Protocol):
-    """Exchanges digests with other nodes (``raftd.transport.member_calls.PeerCalls``)."""
-
-    async def exchange(self, member: NodeId, own: StateDigest, timeout_s: float) -> StateDigest:
-        """Send the digest of this node to a member, and return that of the member. Raises ``RaftdError``."""
-        ...
-
-
 class Comparison:
     """Compares the state of this node with those of the other members.
-
-    Args:
-        store_id: the store id of this node.
-        applier: the applied state.
-        core: the node's loop.
-        members: calls the other members.
-        every_s: how often the leader lets all nodes compare their states; 0 for never.
-        halt: ends this node for good.
 
     Attributes:
         others: the members whose states differed from that of this node when both were last compared.
     """
 
-    def __init__(
-        self,
-        store_id: NodeId,
-        applier: Applier,
-        core: Core,
-        members: Exchange,
-        every_s: float,
-        halt: Callable[[BaseException], None],
-    ) -> None:
-        self._store_id = store_id
-        self._applier = applier
-        self._core = core
-        self._members = members
-        self._every_s = every_s
-        self._halt = halt
+    def __init__(self, member: Member) -> None:
+        self._member = member
         self._version = code_version()
         self._due: asyncio.Queue[tuple[int, Configuration, Iterator[bytes]]] = asyncio.Queue()
         """Comparisons to begin: the index of the entry, and the configuration and the frozen state after it."""
@@ -120,20 +74,20 @@ class Comparison:
         self._is_computing = False
         self._has_ended = False
         self.others: set[NodeId] = set()
-        applier.on_effects(self._on_effects)
+        member.applier.on_effects(self._on_effects)
 
     async def propose(self) -> None:
         """Write the command for a comparison to the log from time to time while this node leads, until cancelled."""
-        while self._every_s:
-            await asyncio.sleep(self._every_s)
-            if not self._core.leads or len(self._core.configuration.members()) == 1:
+        while self._member.config.comparison_s:
+            await asyncio.sleep(self._member.config.comparison_s)
+            if not self._member.node.leads or len(self._member.node.configuration.members()) == 1:
                 continue
-            if self._applier.machine.state.format < 4:
+            if self._member.state.format < 4:
                 continue  # a node with an older version does not know the command
             if self._is_computing:
                 continue  # the next comparison would end this one, and none would ever be complete
             try:
-                await self._core.propose((CompareStates(),), timeout=CALL_TIMEOUT_S)
+                await self._member.node.propose((CompareStates(),), timeout=CALL_TIMEOUT_S)
             except RaftdError as error:
                 log.info("the nodes do not compare their states now: %s", error.message)
 
@@ -141,8 +95,8 @@ class Comparison:
         if ComparisonDue not in map(type, effects):
             return
         # Freeze the state here, because the next entry can be applied right after this call.
-        parts = encode_snapshot(self._applier.machine.state.freeze())
-        self._due.put_nowait((index, self._core.configuration, parts))
+        parts = encode_snapshot(self._member.state.freeze())
+        self._due.put_nowait((index, self._member.node.configuration, parts))
 
     async def run(self) -> None:
         """Compute the digest of this node when it is due, and exchange it with all members, until cancelled."""
@@ -155,9 +109,11 @@ class Comparison:
                 continue  # there is a later comparison
             own = StateDigest(index, self._version, digest)
             self._configuration = configuration
-            self._take(self._store_id, own)
-            others = [member for member in configuration.members() if member != self._store_id]
-            await asyncio.gather(*[self._exchange(member, own) for member in others])
+            self._take(self._member.local.store_id, own)
+            others = [
+                store_id for store_id in configuration.members() if store_id != self._member.local.store_id
+            ]
+            await asyncio.gather(*[self._exchange(store_id, own) for store_id in others])
 
     async def _compute(self, parts: Iterator[bytes]) -> bytes | None:
         """Return the digest of a state; None if the next comparison is due before the digest is complete."""
@@ -169,44 +125,44 @@ class Comparison:
                 return None
         return digest.digest()
 
-    async def _exchange(self, member: NodeId, own: StateDigest) -> None:
+    async def _exchange(self, store_id: NodeId, own: StateDigest) -> None:
         try:
-            self._take(member, await self._members.exchange(member, own, CALL_TIMEOUT_S))
+            self._take(store_id, await self._member.calls.exchange(store_id, own, CALL_TIMEOUT_S))
         except RaftdError as error:
             # If the member is down, it will apply the entry after its next start, and then call this node.
-            log.debug("the state was not compared with that of store %016x: %s", member, error.message)
+            log.debug("the state was not compared with that of store %016x: %s", store_id, error.message)
 
-    def receive(self, member: NodeId, digest: StateDigest) -> StateDigest:
+    def receive(self, store_id: NodeId, digest: StateDigest) -> StateDigest:
         """Take the digest of another member, and return that of this node for the same entry, if there is one."""
-        self._take(member, digest)
-        return self._digests.get(self._store_id, StateDigest())
+        self._take(store_id, digest)
+        return self._digests.get(self._member.local.store_id, StateDigest())
 
-    def _take(self, member: NodeId, digest: StateDigest) -> None:
+    def _take(self, store_id: NodeId, digest: StateDigest) -> None:
         if digest.index > self._index:
             self._index = digest.index
             self._digests.clear()
         if digest.index == self._index and digest.index:
-            self._digests[member] = digest
+            self._digests[store_id] = digest
             self._judge()
 
     def _judge(self) -> None:
         """Compare the digests that are there. End this node if it differs from a majority."""
-        own = self._digests.get(self._store_id)
+        own = self._digests.get(self._member.local.store_id)
         if own is None or self._has_ended:
             return
         agreeing: dict[bytes, list[NodeId]] = {}
-        for member, one in self._digests.items():
+        for store_id, one in self._digests.items():
             if one.version != own.version:
                 continue
-            agreeing.setdefault(one.digest, []).append(member)
+            agreeing.setdefault(one.digest, []).append(store_id)
             if one == own:
-                self.others.discard(member)
-            elif member not in self.others:
-                self.others.add(member)
-                log.error("after entry %d, store %016x has another state than this node", own.index, member)
+                self.others.discard(store_id)
+            elif store_id not in self.others:
+                self.others.add(store_id)
+                log.error("after entry %d, store %016x has another state than this node", own.index, store_id)
         majority = [
             digest for digest, members in agreeing.items() if has_quorum(self._configuration, members)
         ]
         if majority and majority != [own.digest]:
             self._has_ended = True
-            asyncio.get_running_loop().call_later(EXIT_S, self._halt, WrongState(own.index))
+            asyncio.get_running_loop().call_later(EXIT_S, self._member.node.halt, WrongState(own.index))

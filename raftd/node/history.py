@@ -112,6 +112,13 @@ class History:
         self._last_index = 0
         self._followers: dict[Subject, set[Follower]] = {}
 
+    def listen_to(self, applier: Applier) -> None:
+        """Add the changes of all entries that are applied from now on."""
+        applier.on_effects(self.on_effects)
+        applier.on_restored(lambda: self.restart(applier.last_applied))
+        if applier.last_applied:
+            self.restart(applier.last_applied)
+
     @property
     def next_index(self) -> int:
         """The index after the last log entry that changed a task, a node or a job."""

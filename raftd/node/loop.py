@@ -25,16 +25,16 @@ from raftd.errors import (
 )
 from raftd.node.applier import Applier, ApplyQueue
 from raftd.node.clock import Clock, ClusterClock, Passed, Ticks
-from raftd.node.leadership import DiskFailover, LeadershipState
 from raftd.node.protocols import (
     DurableView,
     LeaderDuties,
-    LeaderReads,
+    MemberCalls,
     Peers,
     Received,
     Storage,
 )
 from raftd.node.requests import SHARE_ENTRY_S, Proposal, Proposer, Reads
+from raftd.node.role import DiskFailover, LeadershipState
 from raftd.node.writes import Writes
 from raftd.raft import types as raft
 from raftd.raft.messages import InstallSnapshot, Message
@@ -92,7 +92,7 @@ class Loop:
         tick_ms: int,
         on_fatal: Callable[[BaseException], None],
         random_u64: Callable[[], int] = lambda: secrets.randbits(64),
-        leader_reads: LeaderReads | None = None,
+        leader_reads: MemberCalls | None = None,
     ) -> None:
         self._raw = raw
         self._peers = peers

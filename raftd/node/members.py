@@ -1,17 +1,15 @@
-"""The members and the leader as this node knows them: names, addresses, and notifications when they change."""
+"""The members and workers as this node knows them: their names, stores and addresses."""
 
 from __future__ import annotations
 
-import asyncio
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 from dataclasses import dataclass
-from typing import Protocol
 
-from raftd.node.node import Node
-from raftd.raft.ready import Status
+from raftd.raft.types import NodeId
+from raftd.scheduler.machine import StateMachine
 from raftd.scheduler.members import Standing
-from raftd.scheduler.replies import Effect, MembersChanged, NodeChanged
 from raftd.scheduler.state import State
+from raftd.transport.base import RemoteNode
 
 
 @dataclass(frozen=True, slots=True)
@@ -32,37 +30,59 @@ class MemberView:
     by: str = ""
     """Who has added it."""
 
+    @property
+    def remote(self) -> RemoteNode:
+        """What a call to this node needs."""
+        return RemoteNode(self.name, self.store_id, self.address)
 
-class Members:
-    """The members, read from the applied state.
+
+def members_of(state: State) -> tuple[MemberView, ...]:
+    """Return every member, in the order in which they joined.
 
     If a node has registered with a new address, the new address is used, and not the one with which it was added.
     """
+    views = []
+    for member in state.members:
+        node = state.nodes.get(member.name)
+        registered = node is not None and node.store_id == member.store_id and node.address
+        address = node.address if node is not None and registered else member.address
+        views.append(
+            MemberView(
+                member.name,
+                member.store_id,
+                address,
+                member.voter,
+                member.standing is Standing.LEAVING,
+                member.promote,
+                member.replaces,
+                member.by,
+            )
+        )
+    return tuple(views)
 
-    def __init__(self, state: Callable[[], State]) -> None:
-        self._state = state
+
+class Members:
+    """Finds members and workers in the applied state.
+
+    Args:
+        machine: has the applied state.
+        own: the store id of this node.
+        heard_from: returns a node that has sent messages to this one (``Network.remote``).
+    """
+
+    def __init__(
+        self,
+        machine: StateMachine,
+        own: NodeId,
+        heard_from: Callable[[NodeId], RemoteNode | None] = lambda _: None,
+    ) -> None:
+        self._machine = machine
+        self._own = own
+        self._heard_from = heard_from
 
     def all(self) -> tuple[MemberView, ...]:
         """Return every member, in the order in which they joined."""
-        state = self._state()
-        views = []
-        for member in state.members:
-            node = state.nodes.get(member.name)
-            registered = node is not None and node.store_id == member.store_id and node.address
-            address = node.address if node is not None and registered else member.address
-            views.append(
-                MemberView(
-                    member.name,
-                    member.store_id,
-                    address,
-                    member.voter,
-                    member.standing is Standing.LEAVING,
-                    member.promote,
-                    member.replaces,
-                    member.by,
-                )
-            )
-        return tuple(views)
+        return members_of(self._machine.state)
 
     def by_store_id(self, store_id: int) -> MemberView | None:
         """Return the member with this store id, or None."""
@@ -80,7 +100,7 @@ class Members:
             *members,
             *(
                 MemberView(node.name, node.store_id, node.address, voter=False)
-                for node in self._state().nodes.values()
+                for node in self._machine.state.nodes.values()
                 if node.name not in names and node.address
             ),
         )
@@ -89,7 +109,7 @@ class Members:
         """Return the member or worker with this name, or None."""
         return next((node for node in self.all_nodes() if node.name == name), None)
 
-    def name(self, store_id: int) -> str:
+    def name_of(self, store_id: int) -> str:
         """Return the name of the member with this store id, or an empty string."""
         member = self.by_store_id(store_id)
         return "" if member is None else member.name
@@ -98,115 +118,28 @@ class Members:
         """Return the voters."""
         return tuple(member for member in self.all() if member.voter)
 
+    def store_of(self, name: str) -> NodeId:
+        """Return the store id of the member with this name, or 0."""
+        member = self.by_name(name)
+        return 0 if member is None else member.store_id
 
-Leader = tuple[str, str]
-"""A leader's name and its address."""
+    def is_removed(self, store_id: NodeId) -> bool:
+        """Return whether this store was removed from the cluster."""
+        return store_id in self._machine.state.removed_stores
 
-
-class MemberLeaderWatch:
-    """The leader's name and address, for the executor of a member (``raftd.executor.config.LeaderWatch``).
-
-    Args:
-        node: the loop, which knows the leader's store id.
-        members: the members with their registered addresses.
-        own: this node's name and current address, for the time when this node leads. The registered address may be old:
-            it is updated only after the executor of this node has reached the leader.
-    """
-
-    def __init__(self, node: Node, members: Members, own: Leader) -> None:
-        self._node = node
-        self._members = members
-        self._own = own
-
-    def leader(self) -> Leader | None:
-        """Return the leader's name and address, or None if no leader is known."""
-        member = self._members.by_store_id(self._node.leader)
-        if member is None:
+    def remote(self, store_id: NodeId) -> RemoteNode | None:
+        """Return what a call to another member needs; None for this node and for unknown ids."""
+        if store_id == self._own:
             return None
-        return self._own if member.name == self._own[0] else (member.name, member.address)
+        member = self.by_store_id(store_id)
+        # If this node is joining or its log is old, the list of members may not contain the leader yet. Then use the
+        # address from which the leader has sent messages.
+        return self._heard_from(store_id) if member is None else member.remote
 
-    async def changed(self, seen: Leader | None, /) -> Leader | None:
-        """Wait until ``leader()`` differs from ``seen``; return the new value."""
-        while (leader := self.leader()) == seen:
-            await self._node.leader_changed()
-        return leader
+    def remote_named(self, name: str) -> RemoteNode | None:
+        """Return what a call to another member needs; None for this node and for unknown names."""
+        return self.remote(self.store_of(name))
 
-    def failed(self, leader: Leader, /) -> None:
-        """Do nothing: Raft notices a leader that does not respond."""
-
-    def worked(self, leader: Leader, /) -> None:
-        """Do nothing. A worker notes here that this node really leads, but a member knows that from Raft."""
-
-
-class Core(Protocol):
-    """The node's loop, as ``ClusterWatch`` uses it."""
-
-    def status(self) -> Status:
-        """Return the state of the Raft core."""
-
-    async def leader_changed(self) -> None:
-        """Wait until the leader changes."""
-
-
-@dataclass(frozen=True, slots=True)
-class ClusterNotice:
-    """The leader and the members at one moment.
-
-    Attributes:
-        leader: None if it is not known.
-        term: the term of this leader.
-        members: all members with their current addresses.
-        joint: whether the configuration is a joint one, because a change of the membership is in progress.
-    """
-
-    leader: MemberView | None
-    term: int
-    members: tuple[MemberView, ...]
-    joint: bool
-
-
-class ClusterWatch:
-    """Tells clients and workers which node leads and which nodes are members, at once and after every change.
-
-    A waiting caller is woken and then reads the current values. A slow caller may miss some values, but never the
-    latest ones.
-
-    Args:
-        core: the node's loop.
-        members: the members in the applied state.
-    """
-
-    def __init__(self, core: Core, members: Members) -> None:
-        self._core = core
-        self._members = members
-        self._changed = asyncio.Event()
-
-    def now(self) -> ClusterNotice:
-        """Return the current leader and members."""
-        status = self._core.status()
-        leader = self._members.by_store_id(status.leader)
-        term = 0 if leader is None else status.term
-        return ClusterNotice(leader, term, self._members.all(), bool(status.configuration.outgoing))
-
-    async def changed(self) -> None:
-        """Wait until ``now`` may return something else.
-
-        No change is missed if there is no ``await`` between a call of ``now`` and this call.
-        """
-        await self._changed.wait()
-
-    def on_effects(self, _index: int, effects: Sequence[Effect]) -> None:
-        """Wake waiting callers if an applied entry changed the members or their addresses."""
-        if not {MembersChanged, NodeChanged}.isdisjoint(map(type, effects)):
-            self.on_restored()
-
-    def on_restored(self) -> None:
-        """Wake waiting callers."""
-        self._changed.set()
-        self._changed = asyncio.Event()
-
-    async def run(self) -> None:
-        """Wake waiting callers when the leader changes, until cancelled."""
-        while True:
-            self.on_restored()
-            await self._core.leader_changed()
+    def remotes(self) -> tuple[RemoteNode, ...]:
+        """Return what calls to all members need, this node included."""
+        return tuple(member.remote for member in self.all())

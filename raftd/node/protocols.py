@@ -6,12 +6,14 @@ from collections.abc import Collection, Iterable, Sequence
 from dataclasses import dataclass
 from typing import Any, Protocol
 
+from raftd.codec.digest import StateDigest
 from raftd.errors import RaftdError
 from raftd.raft import types as raft
 from raftd.raft.messages import InstallSnapshot, Message
 from raftd.scheduler.commands import Command
 from raftd.scheduler.model import BlobRef
 from raftd.scheduler.state import State
+from raftd.transport.base import RemoteNode
 
 
 class Storage(Protocol):
@@ -93,11 +95,17 @@ class Received:
     state: State
 
 
-class LeaderReads(Protocol):
-    """Asks the leader for a read index (``raftd.transport.member_calls.PeerCalls``)."""
+class MemberCalls(Protocol):
+    """Asks other members (``raftd.transport.member_calls.PeerCalls``). All methods raise ``RaftdError``."""
 
     async def read_index(self, leader: raft.NodeId, timeout_s: float) -> int:
-        """Return the index that this node must have applied so that its state is up to date. Raises ``RaftdError``."""
+        """Return the index that this node must have applied so that its state is up to date."""
+
+    async def exchange(self, member: raft.NodeId, own: StateDigest, timeout_s: float) -> StateDigest:
+        """Send the digest of this node's state to a member, and return that of the member."""
+
+    async def check_identity(self, remote: RemoteNode, timeout_s: float) -> None:
+        """Return if the node at this address belongs to this cluster, and has this name and store."""
 
 
 class LeaderDuties(Protocol):

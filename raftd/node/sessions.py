@@ -14,8 +14,8 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Sequence
-from contextlib import AbstractContextManager, suppress
-from typing import TYPE_CHECKING, Any
+from contextlib import suppress
+from typing import Any
 
 from msgspec.structs import replace
 
@@ -35,8 +35,8 @@ from raftd.errors import (
     WrongIdentity,
     from_code,
 )
-from raftd.node.clock import Clock, ClusterClock
-from raftd.node.protocols import SmallStore
+from raftd.node.leases import NodeLeases
+from raftd.node.member import Member
 from raftd.node.session import (
     MESSAGE_BYTES,
     Session,
@@ -61,7 +61,7 @@ from raftd.scheduler.attach import (
 )
 from raftd.scheduler.commands import Command, ForgetNode, SetWaiting
 from raftd.scheduler.files import STDIN
-from raftd.scheduler.model import Attempt, FencingToken, Health
+from raftd.scheduler.model import FencingToken, Health
 from raftd.scheduler.model import Node as Executor
 from raftd.scheduler.queries import assignment, assignments
 from raftd.scheduler.replies import (
@@ -73,11 +73,6 @@ from raftd.scheduler.replies import (
     Refused,
     StopRequested,
 )
-from raftd.scheduler.state import State
-
-if TYPE_CHECKING:
-    from raftd.node.leadership import Leadership
-    from raftd.node.node import Node
 
 log = logging.getLogger(__name__)
 
@@ -92,35 +87,17 @@ class Sessions:
     """The sessions of all executors that are attached to this leader.
 
     Args:
-        cluster_id: executors of other clusters are refused.
-        leader_name: the name of this node, for the Welcome.
-        consensus: the node's loop.
-        leases: the executors' leases.
-        state: returns the applied state.
-        clock: monotonic time, for leases.
-        cluster_clock: the cluster's time, for the times of attempts.
-        small_blobs: stores results that are too large for the log.
+        plan_soon: called when an executor has come or gone.
+
+    Attributes:
+        attached: the names of the nodes whose executors are connected and can start tasks.
     """
 
-    def __init__(
-        self,
-        cluster_id: int,
-        leader_name: str,
-        consensus: Node,
-        leases: Leadership,
-        state: Callable[[], State],
-        clock: Clock,
-        cluster_clock: ClusterClock,
-        small_blobs: SmallStore,
-    ) -> None:
-        self._cluster_id = cluster_id
-        self._leader_name = leader_name
-        self._consensus = consensus
+    def __init__(self, member: Member, leases: NodeLeases, plan_soon: Callable[[], None]) -> None:
+        self._member = member
         self._leases = leases
-        self._state = state
-        self._clock = clock
-        self._cluster_clock = cluster_clock
-        self._small_blobs = small_blobs
+        self._plan_soon = plan_soon
+        self.attached: frozenset[str] = frozenset()
         self._sessions: dict[str, Session] = {}
         self._heard_ms: dict[str, int] = {}
         self._starts: dict[tuple[int, int], int] = {}
@@ -134,21 +111,13 @@ class Sessions:
         """Return the time since the last message of an executor; None if this leader has received none."""
         session = self._sessions.get(name)
         heard_ms = self._heard_ms.get(name) if session is None else session.last_heard_ms
-        return None if heard_ms is None else self._clock.monotonic_ms() - heard_ms
+        return None if heard_ms is None else self._member.clock.monotonic_ms() - heard_ms
 
     def heard_ms(self, node: Executor) -> int:
         """Return the cluster time at which this node was last heard; 0 if it has sent nothing to this process."""
-        silences_ms = (self.silence_ms(node.name), self._consensus.silence_ms(node.store_id))
+        silences_ms = (self.silence_ms(node.name), self._member.node.silence_ms(node.store_id))
         known_ms = [one for one in silences_ms if one is not None]
-        return self._cluster_clock.now_ms() - min(known_ms) if known_ms else 0
-
-    def lease_left_ms(self, name: str, incarnation: int) -> int | None:
-        """See ``Leadership.left_ms``."""
-        return self._leases.left_ms(name, incarnation)
-
-    def attempt_lease_left_ms(self, attempt: Attempt) -> int | None:
-        """See ``Leadership.attempt_left_ms``."""
-        return self._leases.attempt_left_ms(attempt)
+        return self._member.cluster_clock.now_ms() - min(known_ms) if known_ms else 0
 
     def newest_format(self) -> int:
         """Return the newest format that all nodes can read; 0 if that is not known.
@@ -157,20 +126,12 @@ class Sessions:
         worker reads no log, so lost workers do not count. But wait for all others: if a worker is not connected for a
         moment and does not know the new format, it would be refused afterwards, and would end with its tasks.
         """
-        state = self._state()
+        state = self._member.state
         awaited = {member.store_id for member in state.members}
         awaited |= {node.store_id for node in state.nodes.values() if not _lost(node.health)}
         if not awaited <= {session.hello.store_id for session in self._sessions.values()}:
             return 0
         return min((session.hello.format for session in self._sessions.values()), default=0)
-
-    def renew_client(self, client: str) -> int:
-        """See ``Leadership.renew_client``."""
-        return self._leases.renew_client(client)
-
-    def placing_nothing(self) -> AbstractContextManager[None]:
-        """See ``Leadership.placing_nothing``."""
-        return self._leases.placing_nothing()
 
     async def serve(
         self, incoming: AsyncIterator[AttachUp], write: Callable[[AttachDown], Awaitable[None]]
@@ -243,6 +204,7 @@ class Sessions:
 
     def end_all(self, error: RaftdError) -> None:
         """End all sessions, because this node no longer leads."""
+        self.attached = frozenset()
         self._heard_ms.clear()
         self._starts.clear()
         for session in self._sessions.values():
@@ -271,7 +233,7 @@ class Sessions:
             before.end(Unavailable("the executor has opened another stream"))
         self._sessions[hello.name] = session
         session.registered = self._is_registered(hello)
-        session.last_heard_ms = self._clock.monotonic_ms()
+        session.last_heard_ms = self._member.clock.monotonic_ms()
         self._welcome(session)
         return session
 
@@ -292,38 +254,39 @@ class Sessions:
             size += assignment_bytes(wanted)
             (first_message if size <= MESSAGE_BYTES else later).append(wanted)
         leases = self._leases
-        welcome = Welcome(leases.lease_ms, leases.heartbeat_ms, tuple(first_message), self._leader_name)
+        welcome = Welcome(leases.lease_ms, leases.heartbeat_ms, tuple(first_message), self._member.local.name)
         session.push(AttachDown(welcome=welcome))
         session.push_starts(later)
 
     def _forget(self, name: str, session: Session) -> None:
         """Remove a session. Remember the time of the executor's last message as long as this node leads."""
         del self._sessions[name]
-        if name in self._state().nodes and not isinstance(session.error, NoLeader):
+        if name in self._member.state.nodes and not isinstance(session.error, NoLeader):
             self._heard_ms[name] = session.last_heard_ms
 
     def _check_identity(self, hello: Hello) -> None:
-        if hello.cluster_id != self._cluster_id:
+        if hello.cluster_id != self._member.local.cluster_id:
             raise WrongIdentity(
-                f"{hello.name} belongs to cluster {hello.cluster_id:016x}, but this is cluster {self._cluster_id:016x}"
+                f"{hello.name} belongs to cluster {hello.cluster_id:016x}, but this is cluster "
+                f"{self._member.local.cluster_id:016x}"
             )
-        if hello.format < self._state().format:
+        if hello.format < self._member.state.format:
             raise VersionTooOld(
                 f"{hello.name} has raftd {hello.version}, which knows the formats up to {hello.format}; the cluster "
-                f"uses format {self._state().format} of raftd {__version__}",
+                f"uses format {self._member.state.format} of raftd {__version__}",
                 try_=f"install raftd {__version__} on {hello.name}",
             )
-        if hello.store_id in self._state().removed_stores:
+        if hello.store_id in self._member.state.removed_stores:
             raise StoreRemoved(f"{hello.name}, store {hello.store_id:016x}, was removed from the cluster")
         # The registration checks name and store again, but that is too late. Before it, a new session replaces the old
         # session with the same name. So an executor with a wrong name would end the session of another executor.
-        for member in self._state().members:
+        for member in self._member.state.members:
             if (member.name == hello.name) != (member.store_id == hello.store_id):
                 raise WrongIdentity(
                     f"{hello.name} with store {hello.store_id:016x} does not match the cluster's member "
                     f"{member.name} with store {member.store_id:016x}"
                 )
-        node = self._state().nodes.get(hello.name)
+        node = self._member.state.nodes.get(hello.name)
         if node is not None and node.store_id != hello.store_id and not _lost(node.health):
             raise self._name_in_use(node, hello)
         same = node is not None and node.store_id == hello.store_id
@@ -375,7 +338,7 @@ class Sessions:
 
     def _known(self, hello: Hello) -> Executor | None:
         """Return the record of the executor's present incarnation, or None if it has not registered or is lost."""
-        node = self._state().nodes.get(hello.name)
+        node = self._member.state.nodes.get(hello.name)
         if node is None or (node.store_id, node.incarnation) != (hello.store_id, hello.incarnation):
             return None
         return None if _lost(node.health) else node
@@ -392,13 +355,13 @@ class Sessions:
     def _desired(self, session: Session) -> tuple[Assignment, ...]:
         # A node that was unreachable must register again, but it keeps its attempts.
         known = self._known(session.hello) is not None
-        return assignments(self._state(), session.hello.name) if known else ()
+        return assignments(self._member.state, session.hello.name) if known else ()
 
     async def _read(self, session: Session, incoming: AsyncIterator[AttachUp]) -> None:
         """Handle the executor's messages until the stream ends."""
         try:
             async for message in incoming:
-                session.last_heard_ms = received_ms = self._clock.monotonic_ms()
+                session.last_heard_ms = received_ms = self._member.clock.monotonic_ms()
                 if not session.confirmed:
                     if not session.registered:
                         await self._register(session)
@@ -408,7 +371,7 @@ class Sessions:
                 elif message.leaving and not session.leaving:
                     session.leaving = True
                     self._report_attached()
-                now_ms = self._cluster_clock.now_ms()
+                now_ms = self._member.cluster_clock.now_ms()
                 own = self._own_ends(session, message)
                 ended = [in_cluster_time(end, message.clock_ms, now_ms) for end in own]
                 if message.waiting is not None:
@@ -432,7 +395,7 @@ class Sessions:
         """
         name, own, others = session.hello.name, [], []
         for end in message.ended:
-            task = self._state().tasks.get(end.task_id)
+            task = self._member.state.tasks.get(end.task_id)
             if task is not None and any(one.token == end.token and one.node == name for one in task.attempts):
                 own.append(end)
             else:
@@ -465,7 +428,7 @@ class Sessions:
         with suppress(TimeoutError):
             # The renewal of the executor's lease may wait behind this message.
             async with asyncio.timeout(PAYLOADS_TIMEOUT_S):
-                payloads = await self._small_blobs.read(digests)
+                payloads = await self._member.blobs.read(digests)
 
         def filled(one: Assignment) -> Assignment:
             if one.payload_ref is None:
@@ -491,14 +454,16 @@ class Sessions:
     async def _register(self, session: Session, *, out_of_memory: bool = False) -> None:
         heard_ms = 0
         if session.earlier_heard_ms is not None:
-            heard_ms = self._cluster_clock.now_ms() - (self._clock.monotonic_ms() - session.earlier_heard_ms)
+            heard_ms = self._member.cluster_clock.now_ms() - (
+                self._member.clock.monotonic_ms() - session.earlier_heard_ms
+            )
         command = replace(registration(session.hello), out_of_memory=out_of_memory, heard_ms=heard_ms)
         commands: tuple[Command, ...] = (command,)
-        before = self._state().nodes.get(session.hello.name)
+        before = self._member.state.nodes.get(session.hello.name)
         if before is not None and before.store_id != session.hello.store_id:
             # The name belonged to a node that is lost now. If it has come back meanwhile, both commands are refused.
             commands = (ForgetNode(before.name), *commands)
-        *_, reply = await self._consensus.propose(commands, timeout=COMMIT_TIMEOUT_S)
+        *_, reply = await self._member.node.propose(commands, timeout=COMMIT_TIMEOUT_S)
         if isinstance(reply, Refused):
             raise from_code(reply.code, reply.message, reply.try_)
 
@@ -514,11 +479,11 @@ class Sessions:
         The state machine refuses the end of an attempt that was replaced by a later one. The executor does not report
         such an end again.
         """
-        limit = self._state().settings.max_inline_result_bytes
+        limit = self._member.state.settings.max_inline_result_bytes
         for part, size in split_vacates(
             [vacate(end, limit) for end in await self._store_results(ended, limit)]
         ):
-            replies = await self._consensus.propose(
+            replies = await self._member.node.propose(
                 part,
                 timeout=COMMIT_TIMEOUT_S,
                 size_bytes=size,
@@ -549,7 +514,7 @@ class Sessions:
         if not results:
             return ended
         try:
-            refs, holders = await self._small_blobs.store(results.values())
+            refs, holders = await self._member.blobs.store(results.values())
         except RaftdError as error:
             log.warning("%d results cannot be stored now: %s", len(results), error.message)
             return [end for end in ended if end.token not in results]
@@ -565,7 +530,7 @@ class Sessions:
         Reserved tasks start without the leader. So the node has work, even if the leader records the ends a little
         later.
         """
-        node = self._state().nodes.get(name)
+        node = self._member.state.nodes.get(name)
         return node is not None and sum(map(len, node.reserved)) >= 2 * ended_count
 
     async def _set_waiting(self, session: Session, waiting: Waiting, ended: Sequence[AttemptEnded]) -> None:
@@ -575,13 +540,13 @@ class Sessions:
         # ``SetWaiting`` records in the state which attempts wait. Until the previous one is applied, the state has an
         # old list, so the comparison below would be wrong.
         async with session.setting_waiting:
-            node, tasks = self._state().nodes.get(session.hello.name), self._state().tasks
+            node, tasks = self._member.state.nodes.get(session.hello.name), self._member.state.tasks
             known = (
                 {tasks[task_id].attempts[-1].token for task_id in node.waiting} if node is not None else set()
             )
             if known != set(session.waiting):
                 command = SetWaiting(session.hello.name, session.hello.incarnation, session.waiting)
-                await self._consensus.propose((command,), timeout=COMMIT_TIMEOUT_S)
+                await self._member.node.propose((command,), timeout=COMMIT_TIMEOUT_S)
 
     async def _renew(self, session: Session, heartbeat: Heartbeat, received_ms: int) -> None:
         """Renew the lease, after a quorum has confirmed that this node still leads."""
@@ -590,7 +555,7 @@ class Sessions:
         # confirmation can wait for Raft's next heartbeat. This delay does not extend the lease: it begins when the
         # executor's message arrived, and not when the confirmation does. It does not delay the first task of a new
         # executor either, because the process of a slot takes longer to start.
-        await self._consensus.read_index(timeout=self._leases.lease_ms / 1000, urgent=False)
+        await self._member.node.read_index(timeout=self._leases.lease_ms / 1000, urgent=False)
         if session.error is not None:
             return  # If the node is unreachable, it must register again before its lease is renewed.
         attempts = self._leases.renew(session.hello.name, session.hello.incarnation, received_ms)
@@ -636,7 +601,9 @@ class Sessions:
         return None
 
     def _report_attached(self) -> None:
-        self._leases.attached(frozenset(name for name, session in self._sessions.items() if session.attached))
+        if self._leases.active:
+            self.attached = frozenset(name for name, session in self._sessions.items() if session.attached)
+            self._plan_soon()
 
     def _running(self, name: str) -> frozenset[FencingToken]:
         """Return the attempts that are assigned to a node.
@@ -644,7 +611,7 @@ class Sessions:
         This includes reserved attempts, which wait for an occupied slot. The node starts them as soon as the slot is
         free, and the leader learns it later.
         """
-        state = self._state()
+        state = self._member.state
         node = state.nodes.get(name)
         tasks = () if node is None else node.task_ids
         return frozenset(state.tasks[task].attempts[-1].token for task in tasks)

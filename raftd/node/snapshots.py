@@ -18,7 +18,7 @@ from raftd.codec.snapshot import decode_snapshot, encode_snapshot
 from raftd.errors import RaftdError, ShuttingDown, StorageError, Unavailable, UnknownFormat
 from raftd.node.applier import Applier, OfflineCore
 from raftd.node.clock import ClusterClock, SystemClock
-from raftd.node.members import Members, MemberView
+from raftd.node.members import MemberView, members_of
 from raftd.node.protocols import Received, SnapshotFile
 from raftd.pauses import GrowingPause
 from raftd.raft.messages import InstallSnapshot
@@ -186,6 +186,11 @@ class Snapshots:
         self._resend_pauses: dict[NodeId, GrowingPause] = {}
         """For each follower, how long to wait if the next stream to it fails. Each failure increases this."""
         self._closed = False
+
+    @property
+    def newest(self) -> Snapshot | None:
+        """The newest complete snapshot on disk."""
+        return self._files.newest
 
     # --- take -----------------------------------------------------------------------------------------------------
 
@@ -476,7 +481,7 @@ def load_initial_state(directory: DataDirectory) -> InitialState:
         (snapshot.index, snapshot.term),
         snapshot.configuration,
         snapshot,
-        Members(lambda: state).all(),
+        members_of(state),
     )
 
 
@@ -489,9 +494,7 @@ def committed_state(start: InitialState, entries: Iterable[Entry], commit_index:
         if applier.last_applied < entry.index <= commit_index:
             applier.apply(entry)
     applied = applier.last_applied, applier.last_applied_term
-    return InitialState(
-        start.state, applied, core.configuration, start.snapshot, Members(lambda: start.state).all()
-    )
+    return InitialState(start.state, applied, core.configuration, start.snapshot, members_of(start.state))
 
 
 def registered_incarnations(entries: Iterable[Entry]) -> dict[NodeId, int]:

@@ -7,75 +7,44 @@ sends a signal to the program of a task. With ``ConfirmOutput``, a client says h
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator, Callable
-from contextlib import AbstractContextManager
-from typing import Protocol
+from collections.abc import AsyncIterator
 
 from google.protobuf.message import Message
 
 from raftd.codec.mirror import parse_id
 from raftd.errors import InvalidRequest, LogsGone, NotRunning, PeerUnreachable, TaskNotFound
-from raftd.node.members import Members
-from raftd.node.node import Node
 from raftd.pb import scheduler_pb2 as pb
 from raftd.scheduler.model import FencingToken, TaskState
-from raftd.scheduler.state import State
-from raftd.services.forwarding import Forwarder, was_forwarded
+from raftd.services.forwarding import was_forwarded
 from raftd.services.proved_caller import proved_caller
-from raftd.services.status import Context, remaining_s, served
-from raftd.transport.base import RemoteNode
-from raftd.transport.caller import Caller, Purpose
+from raftd.services.serving import ServingNode
+from raftd.services.serving_member import MemberService
+from raftd.services.status import Context, own_call, remaining_s, served
+from raftd.services.tokens import AttemptId
+from raftd.transport.caller import Purpose
 
 SERVICE = "/raftd.v1.Scheduler/"
 
 
-class OwnAttempts(Protocol):
-    """The attempts of this node; ``raftd.executor.executor.Executor`` implements it."""
+class AttemptRouter(MemberService):
+    """Knows where attempts run, and passes calls about an attempt on to its node. Only members have this."""
 
-    def declare_waiting(self, token: FencingToken) -> AbstractContextManager[None]:
-        """Return a context manager for an attempt that waits. Until it exits, another attempt can use the slot."""
-        ...
+    async def is_running(self, attempt: AttemptId) -> bool:
+        """See ``AttemptCheck``."""
+        if self._member.executor.is_running(attempt.token) or self._is_current(attempt):
+            return True
+        state = self._member.state
+        if attempt.token <= FencingToken(state.epoch, state.token_counter):
+            # This node has already applied the start of the attempt, but the attempt is not current. So it has ended.
+            return False
+        # This node may not have applied the start of the attempt yet.
+        await self._member.forwarder.until_current(own_call())
+        return self._is_current(attempt)
 
-    def signal(self, task_id: int, name: str) -> None:
-        """Send a signal to the program of a task. Raises ``NotRunning`` and ``InvalidRequest``."""
-        ...
-
-    def confirm_output(self, task_id: int, attempt: int, stdout_bytes: int, stderr_bytes: int) -> None:
-        """Record up to which positions a client has the output of an attempt."""
-        ...
-
-    def release_output(self, task_id: int, attempt: int) -> None:
-        """Record that the program of an attempt must not wait for the client of its complete output."""
-        ...
-
-
-class AttemptRouter:
-    """Passes calls about an attempt on to the node that runs it. Only members have this.
-
-    Args:
-        name: this node's name.
-        node: confirms that the applied state is up to date.
-        state: returns the applied state.
-        members: the nodes and their addresses.
-        forwarder: repeats a read if the leader changes.
-        caller: calls other nodes.
-    """
-
-    def __init__(
-        self,
-        name: str,
-        node: Node,
-        state: Callable[[], State],
-        members: Members,
-        forwarder: Forwarder,
-        caller: Caller,
-    ) -> None:
-        self._name = name
-        self._node = node
-        self._state = state
-        self._members = members
-        self._forwarder = forwarder
-        self._caller = caller
+    def _is_current(self, attempt: AttemptId) -> bool:
+        task = self._member.state.tasks.get(attempt.task_id)
+        current = None if task is None else task.current
+        return current is not None and current.token == attempt.token
 
     async def signal(self, request: pb.SignalRequest, context: Context) -> bytes | None:
         """Return the answer of the node that runs a task; None if this node runs it.
@@ -87,19 +56,13 @@ class AttemptRouter:
         if was_forwarded(context):
             return None
         task_id = parse_id(request.task_id, "t")
-
-        def find() -> str:
-            task = self._state().tasks.get(task_id)
-            if task is None:
-                raise TaskNotFound(f"task t{task_id} does not exist", try_="raftctl task list")
-            if task.state is not TaskState.RUNNING:
-                raise not_running(task_id)
-            return task.attempts[-1].node
-
-        node = await self._forwarder.read_here(
-            context, lambda limit_s: self._node.read(find, timeout=limit_s)
-        )
-        return await self._ask(node, "Signal", request, context)
+        await self._member.forwarder.until_current(context)
+        task = self._member.state.tasks.get(task_id)
+        if task is None:
+            raise TaskNotFound(f"task t{task_id} does not exist", try_="raftctl task list")
+        if task.state is not TaskState.RUNNING:
+            raise not_running(task_id)
+        return await self._ask(task.attempts[-1].node, "Signal", request, context)
 
     async def confirm(self, request: pb.ConfirmOutputRequest, context: Context) -> bytes | None:
         """Return the answer of the node that has run an attempt; None if this node has run it.
@@ -110,21 +73,20 @@ class AttemptRouter:
         """
         if was_forwarded(context):
             return None
-        task = self._state().tasks.get(parse_id(request.task_id, "t"))
+        task = self._member.state.tasks.get(parse_id(request.task_id, "t"))
         for attempt in () if task is None else task.attempts:
             if attempt.number == request.attempt:
                 return await self._ask(attempt.node, "ConfirmOutput", request, context)
         raise LogsGone(f"this node does not know attempt {request.attempt} of {request.task_id}")
 
     async def _ask(self, name: str, method: str, request: Message, context: Context) -> bytes | None:
-        if name == self._name:
+        if name == self._member.local.name:
             return None
-        node = self._members.node(name)
+        node = self._member.members.node(name)
         if node is None:
             raise PeerUnreachable(f"{name}, which has run the attempt, has left the cluster")
-        remote = RemoteNode(node.name, node.store_id, node.address)
-        return await self._caller.unary(
-            remote, SERVICE + method, request.SerializeToString(), remaining_s(context), Purpose.LOGS
+        return await self._member.caller.unary(
+            node.remote, SERVICE + method, request.SerializeToString(), remaining_s(context), Purpose.LOGS
         )
 
 
@@ -132,12 +94,11 @@ class AttemptCalls:
     """Serves the calls about attempts, on members and on workers.
 
     Args:
-        own: the attempts of this node.
         router: passes calls on to other nodes; None on a worker.
     """
 
-    def __init__(self, own: OwnAttempts, router: AttemptRouter | None) -> None:
-        self._own = own
+    def __init__(self, node: ServingNode, router: AttemptRouter | None) -> None:
+        self._own = node.executor
         self._router = router
 
     @served

@@ -10,19 +10,15 @@ import grpc
 
 from raftd.errors import RaftdError, Refused, Unauthenticated
 from raftd.join_file import WORKER
-from raftd.scheduler.model import FencingToken
 from raftd.services import rights
 from raftd.services.handlers import Continuation, MethodHandler, refusing, refusing_unknown
 from raftd.services.proved_caller import ProvedCaller, named_user, set_proved_caller
-from raftd.services.status import own_call
 from raftd.services.strangers import StrangerLimits
 from raftd.services.tokens import AttemptId, AttemptTokens, InvitationId, InvitationTokens
 from raftd.transport.base import FROM_NAME, LocalNode
 
 if TYPE_CHECKING:  # Workers do not need these modules, and importing them takes time.
-    from raftd.node.node import Node
-    from raftd.scheduler.state import State
-    from raftd.services.forwarding import Forwarder
+    pass
 
 AttemptCheck: TypeAlias = Callable[[AttemptId], Awaitable[bool]]
 """Returns whether an attempt is running. Raises ``RaftdError`` if this node cannot know it."""
@@ -36,48 +32,6 @@ this node cannot know it."""
 async def accept_no_invitation(_: str) -> bool:
     """See ``InvitationCheck``. This is for servers that answer no persons."""
     return False
-
-
-class CurrentAttempts:
-    """Knows which attempts are running, from the state that this node has applied.
-
-    Args:
-        node: confirms reads.
-        state: returns the applied state.
-        forwarder: knows the leader.
-        runs_here: returns whether this node itself runs the attempt with this token.
-    """
-
-    def __init__(
-        self,
-        node: Node,
-        state: Callable[[], State],
-        forwarder: Forwarder,
-        runs_here: Callable[[FencingToken], bool],
-    ) -> None:
-        self._node = node
-        self._state = state
-        self._forwarder = forwarder
-        self._runs_here = runs_here
-
-    async def is_running(self, attempt: AttemptId) -> bool:
-        """See ``AttemptCheck``."""
-        if self._runs_here(attempt.token) or self._is_current(attempt):
-            return True
-        state = self._state()
-        if attempt.token <= FencingToken(state.epoch, state.token_counter):
-            # This node has already applied the start of the attempt, but the attempt is not current. So it has ended.
-            return False
-        # This node may not have applied the start of the attempt yet. Wait until its state is up to date.
-        return await self._forwarder.read_here(
-            own_call(),
-            lambda timeout_s: self._node.read(lambda: self._is_current(attempt), timeout=timeout_s),
-        )
-
-    def _is_current(self, attempt: AttemptId) -> bool:
-        task = self._state().tasks.get(attempt.task_id)
-        current = None if task is None else task.current
-        return current is not None and current.token == attempt.token
 
 
 class ClientInterceptor(grpc.aio.ServerInterceptor):

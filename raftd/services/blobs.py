@@ -202,9 +202,7 @@ class BlobsService(BlobsServicer):
             return pb.RecordBlobResponse(holders=reply.holders)
 
         # Idempotent: a Record only adds holders.
-        return await self._forwarder.leader_or_forward(
-            SERVICE + "Record", request, context, local, repeatable=True
-        )
+        return await self._forwarder.leader_or_forward(request, context, local, repeatable=True)
 
     async def enter(self, ref: BlobRef, holders: Sequence[str], task_id: int = 0) -> None:
         """See ``raftd.node.results.DirectoryWriter``."""
@@ -291,9 +289,7 @@ class BlobsService(BlobsServicer):
                 )
             raise self._unknown(request.digest if name is None else name.digest)
 
-        response = await self._forwarder.leader_or_forward(
-            SERVICE + "Stat", request, context, local, repeatable=True
-        )
+        response = await self._forwarder.leader_or_forward(request, context, local, repeatable=True)
         response.local = self._blobs.stat(response.blob.digest) is not None
         return response
 
@@ -351,7 +347,7 @@ class BlobsService(BlobsServicer):
             assert isinstance(reply, Named), f"unexpected reply to NameBlob: {reply!r}"
             return pb.NameBlobResponse(blob=_encode_ref(reply.ref))
 
-        return await self._forwarder.leader_or_forward(SERVICE + "Name", request, context, local)
+        return await self._forwarder.leader_or_forward(request, context, local)
 
     @served
     async def Remove(self, request: pb.RemoveBlobsRequest, context: Context) -> pb.RemoveBlobsResponse:
@@ -375,7 +371,7 @@ class BlobsService(BlobsServicer):
             replies = await self._node.propose(removed, timeout=remaining_s(context))
             return pb.RemoveBlobsResponse(removed_count=sum(map(_removed_count, replies)))
 
-        return await self._forwarder.leader_or_forward(SERVICE + "Remove", request, context, local)
+        return await self._forwarder.leader_or_forward(request, context, local)
 
     async def write_barrier(self) -> None:
         """Wait until all commands that were proposed before are applied on this node, or will never be committed.

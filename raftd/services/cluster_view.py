@@ -3,13 +3,8 @@
 from __future__ import annotations
 
 import os
-from collections.abc import Callable
 
 from raftd.codec.api import TOKEN, encode_explanation, encode_page, job_name, task_name
-from raftd.node.clock import ClusterClock
-from raftd.node.members import Members
-from raftd.node.node import Node
-from raftd.node.sessions import Sessions
 from raftd.pb import scheduler_pb2 as pb
 from raftd.raft.ready import Status
 from raftd.raft.types import Role
@@ -20,6 +15,7 @@ from raftd.scheduler.model import Node as Executor
 from raftd.scheduler.queries import explain
 from raftd.scheduler.state import State
 from raftd.scheduler.values import task_title
+from raftd.services.serving_member import MemberService
 
 LIST_BYTES = 1024 * 1024
 """The maximum size of each list of tasks in a Status, so that the answer fits into a message."""
@@ -36,48 +32,19 @@ _ELIGIBILITY = {
 }
 
 
-class ClusterView:
-    """Answers the calls ``Status`` and ``Explain`` on one node.
-
-    Args:
-        name: this node's name.
-        state: returns the applied state.
-        node: knows the status of the Raft core.
-        members: the members of the cluster.
-        sessions: the attached executors; only the leader has any.
-        cluster_clock: the cluster's time.
-        peer_timeout_ms: a peer counts as up if it has sent something within this time.
-    """
-
-    def __init__(
-        self,
-        name: str,
-        state: Callable[[], State],
-        node: Node,
-        members: Members,
-        sessions: Sessions,
-        cluster_clock: ClusterClock,
-        peer_timeout_ms: int,
-    ) -> None:
-        self._name = name
-        self._state = state
-        self._status = node.status
-        self._silence_ms = node.silence_ms
-        self._members = members
-        self._sessions = sessions
-        self._cluster_clock = cluster_clock
-        self._peer_timeout_ms = peer_timeout_ms
+class ClusterView(MemberService):
+    """Answers the calls ``Status`` and ``Explain`` on one node."""
 
     def read_info(self, stale: bool) -> pb.ReadInfo:
         """Return how fresh this node's answer is."""
-        status = self._status()
+        status = self._member.node.status()
         return pb.ReadInfo(
             stale=stale,
-            applied_index=self._state().applied_index,
-            answered_by=self._name,
-            leader=self._members.name(status.leader),
+            applied_index=self._member.state.applied_index,
+            answered_by=self._member.local.name,
+            leader=self._member.members.name_of(status.leader),
             term=status.term,
-            date_ms=self._state().dates.date_ms(self._cluster_clock.now_ms()),
+            date_ms=self._member.state.dates.date_ms(self._member.cluster_clock.now_ms()),
         )
 
     def response(self, stale: bool, recent_count: int) -> pb.StatusResponse:
@@ -87,11 +54,11 @@ class ClusterView:
             stale: whether the answer may lack the latest changes.
             recent_count: how many pending tasks, and how many ended ones, to include.
         """
-        state, status = self._state(), self._status()
+        state, status = self._member.state, self._member.node.status()
         counts = queries.counts(state)
         return pb.StatusResponse(
             cluster_id=f"{state.cluster_id:016x}",
-            leader=self._members.name(status.leader),
+            leader=self._member.members.name_of(status.leader),
             term=status.term,
             commit_index=status.commit,
             quorum=self._quorum(status),
@@ -113,15 +80,12 @@ class ClusterView:
 
     def explanation(self, task: Task, stale: bool) -> pb.ExplainResponse:
         """Return why a task is in its present state. A leader also knows which executors it cannot reach."""
-        state, silent = self._state(), frozenset[str]()
-        if self._status().role is Role.LEADER:
-            sessions = {name: self._sessions.session(name) for name in state.nodes}
-            silent = frozenset(
-                name for name, session in sessions.items() if session is None or not session.attached
-            )
+        state, silent = self._member.state, frozenset[str]()
+        if self._member.node.status().role is Role.LEADER:
+            silent = frozenset(state.nodes) - self._member.leadership.sessions.attached
         attempt = task.current
-        left_ms = None if attempt is None else self._sessions.attempt_lease_left_ms(attempt)
-        found = explain(state, task, self._cluster_clock.now_ms(), silent, left_ms)
+        left_ms = None if attempt is None else self._member.leadership.leases.attempt_left_ms(attempt)
+        found = explain(state, task, self._member.cluster_clock.now_ms(), silent, left_ms)
         return encode_explanation(found, self.read_info(stale), state.dates)
 
     def _reachable(self, status: Status) -> frozenset[int]:
@@ -130,11 +94,11 @@ class ClusterView:
         On other nodes, it is only this node itself. ``recent_active`` of the Raft core cannot be used, because the core
         resets it at each check of the quorum.
         """
-        alive = {status.id}
+        alive, config = {status.id}, self._member.config
         if status.role is Role.LEADER:
             for store_id in status.configuration.members():
-                silence_ms = self._silence_ms(store_id)
-                if silence_ms is not None and silence_ms <= self._peer_timeout_ms:
+                silence_ms = self._member.node.silence_ms(store_id)
+                if silence_ms is not None and silence_ms <= 2 * config.election_ticks * config.tick_ms:
                     alive.add(store_id)
         return frozenset(alive)
 
@@ -144,11 +108,11 @@ class ClusterView:
         return pb.Quorum(voters=len(voters), up=up, ok=status.role is Role.LEADER and up > len(voters) // 2)
 
     def _executing(self, state: State) -> list[pb.ExecutingRow]:
-        now = self._cluster_clock.now_ms()
+        now = self._member.cluster_clock.now_ms()
         rows = []
         for row in sorted(queries.executing(state), key=lambda row: (natural(row.node), row.slot)):
             task, attempt = row.task, row.attempt
-            session = self._sessions.session(attempt.node)
+            session = self._member.leadership.sessions.session(attempt.node)
             progress = None if session is None else session.progress.get(attempt.token)
             rows.append(
                 pb.ExecutingRow(
@@ -179,7 +143,7 @@ class ClusterView:
                 cancelled=row.job.cancelled,
                 left_ms=row.left_ms,
             )
-            for row in unfinished(state, self._cluster_clock.now_ms(), limit)
+            for row in unfinished(state, self._member.cluster_clock.now_ms(), limit)
         ]
 
     def _free_nodes(self, state: State) -> list[pb.FreeNodeRow]:
@@ -189,7 +153,7 @@ class ClusterView:
                 role=_NODE_ROLES[node.role],
                 slots_free=node.slots_free,
                 slots=node.slots,
-                last_seen_ms=self._sessions.silence_ms(node.name),
+                last_seen_ms=self._member.leadership.sessions.silence_ms(node.name),
             )
             for node in sorted(queries.free_nodes(state), key=lambda node: natural(node.name))
         ]
@@ -197,7 +161,7 @@ class ClusterView:
     def _nodes(self, state: State, status: Status) -> list[pb.NodeRow]:
         reachable = self._reachable(status)
         rows = []
-        members = {member.name: member for member in self._members.all()}
+        members = {member.name: member for member in self._member.members.all()}
         for name in sorted({*members, *state.nodes}, key=natural):
             member, node = members.get(name), state.nodes.get(name)
             store_id = member.store_id if member is not None else node.store_id if node is not None else 0
@@ -227,15 +191,17 @@ class ClusterView:
             raft_role=raft_role,
             health="unregistered",
             pid=os.getpid() if store_id == status.id else 0,
-            last_seen_ms=self._sessions.silence_ms(name),
+            last_seen_ms=self._member.leadership.sessions.silence_ms(name),
             reachable=reachable,
         )
-        member = self._members.by_name(name) if is_member else None
+        member = self._member.members.by_name(name) if is_member else None
         if member is not None:
             row.address = member.address
             row.role = "voter" if member.voter else "learner"
         if node is not None:
-            row.role = REMOVED if node.store_id in self._state().removed_stores else _NODE_ROLES[node.role]
+            row.role = (
+                REMOVED if node.store_id in self._member.state.removed_stores else _NODE_ROLES[node.role]
+            )
             row.health = _HEALTH[node.health]
             row.eligibility = _ELIGIBILITY[node.eligibility]
             row.address = node.address
@@ -244,7 +210,7 @@ class ClusterView:
             row.slots_free = node.slots_free
             row.kinds.extend(node.kinds)
             row.labels.update(dict(node.all_labels))
-            row.drain_deadline_ms = self._state().dates.date_ms(node.drain_deadline_ms)
+            row.drain_deadline_ms = self._member.state.dates.date_ms(node.drain_deadline_ms)
             row.reserved = sum(map(len, node.reserved))
             if (lease_left_ms := self._lease_left_ms(node)) is not None:
                 row.lease_left_ms = lease_left_ms
@@ -252,13 +218,14 @@ class ClusterView:
 
     def _lease_left_ms(self, node: Executor) -> int | None:
         """Return after which time the first task of a node starts elsewhere if the node stays silent."""
-        tasks = self._state().tasks
+        tasks = self._member.state.tasks
         lefts_ms = [
-            self._sessions.attempt_lease_left_ms(tasks[task_id].attempts[-1]) for task_id in node.occupants
+            self._member.leadership.leases.attempt_left_ms(tasks[task_id].attempts[-1])
+            for task_id in node.occupants
         ]
         return min(
             (left_ms for left_ms in lefts_ms if left_ms is not None),
-            default=self._sessions.lease_left_ms(node.name, node.incarnation),
+            default=self._member.leadership.leases.left_ms(node.name, node.incarnation),
         )
 
 

@@ -12,11 +12,12 @@ import logging
 from collections.abc import AsyncGenerator, Awaitable, Callable, Coroutine
 from contextlib import aclosing
 from functools import cache
-from typing import Any, Protocol, TypeVar, cast
+from typing import Any, NamedTuple, TypeVar, cast
 
 import grpc
-from google.protobuf import descriptor_pool, message_factory
+from google.protobuf import descriptor_pool
 from google.protobuf.message import Message
+from google.protobuf.message_factory import GetMessageClass
 
 from raftd.errors import (
     NoLeader,
@@ -27,6 +28,8 @@ from raftd.errors import (
     ShuttingDown,
     no_leader,
 )
+from raftd.node.members import Members
+from raftd.node.node import Node
 from raftd.services.proved_caller import proved_caller
 from raftd.services.status import Context, leader_pair, remaining_s
 from raftd.transport.base import RemoteNode
@@ -35,7 +38,6 @@ from raftd.transport.caller import ERROR_KEY, FORWARDED_KEY, Caller, CallFailed,
 log = logging.getLogger(__name__)
 
 Response = TypeVar("Response", bound=Message)
-Found = TypeVar("Found")
 
 LEADER_WAIT_S = 5.0
 """How long a call waits for a leader that accepts it."""
@@ -59,19 +61,12 @@ _NO_ANSWER = frozenset({
 """Statuses that gRPC sets itself if the other node did not answer."""
 
 
-class Leadership(Protocol):
-    """The current leader, as far as this node knows."""
+class _Method(NamedTuple):
+    """A gRPC method: its full name, the type of its answer, and the advice in an ``OutcomeUnknown`` error."""
 
-    @property
-    def leads(self) -> bool:
-        """Whether this node leads and can serve requests."""
-
-    @property
-    def leader(self) -> int:
-        """The leader's store id; 0 if no leader is known."""
-
-    async def leader_changed(self) -> None:
-        """Return when ``leads`` or ``leader`` has changed."""
+    path: str
+    response: type[Message]
+    if_outcome_unknown: str
 
 
 class _TryAgainError(Exception):
@@ -83,50 +78,32 @@ class _TryAgainError(Exception):
 
 
 class Forwarder:
-    """Forwards calls to the leader.
+    """Forwards calls to the leader."""
 
-    Args:
-        node: knows the leader.
-        remote: returns the node with a store id (the id of its data directory); None for this node and for unknown ids.
-        caller: calls other nodes.
-        removed: returns whether this node was removed from its cluster. Then waiting for a leader is useless.
-    """
-
-    def __init__(
-        self,
-        node: Leadership,
-        remote: Callable[[int], RemoteNode | None],
-        caller: Caller,
-        removed: Callable[[], bool] = lambda: False,
-    ) -> None:
-        self._removed = removed
+    def __init__(self, node: Node, members: Members, caller: Caller) -> None:
         self._node = node
-        self._remote = remote
+        self._members = members
         self._caller = caller
 
     def leader(self) -> RemoteNode | None:
         """Return the leader if it is another node; None if no leader is known or this node leads."""
-        return self._remote(self._node.leader) if self._node.leader else None
+        return self._members.remote(self._node.leader) if self._node.leader else None
 
     async def leader_or_forward(
         self,
-        method: str,
         request: Message,
         context: Context,
         local: Callable[[], Awaitable[Response]],
         *,
         repeatable: bool = False,
-        unknown_try: str = "retry under the same request id",
     ) -> Response:
         """Answer a call with ``local`` if this node leads; otherwise forward it to the leader.
 
         Args:
-            method: the full name, such as ``/raftd.v1.Scheduler/Submit``.
-            request: the message to forward.
+            request: the message to forward. Its type says which method is called.
             context: the context of the call. Its deadline includes repetitions after a change of the leader.
             local: answers the call on the leader.
             repeatable: whether the call may be repeated even if the leader may have executed it (reads).
-            unknown_try: the advice in an ``OutcomeUnknown`` error.
 
         Raises:
             NotLeader: another node has forwarded the call to this one, which does not lead. The error names the leader.
@@ -152,9 +129,11 @@ class Forwarder:
                     try:
                         # The cast is right: ``local`` is this node's handler of the same gRPC method, so the leader's
                         # answer has the type that ``local`` returns.
-                        return cast("Response", await self._forward(method, request, context, leader))
+                        return cast("Response", await self._forward(request, context, leader))
                     except CallFailed as failed:
-                        self._check_failure(failed, leader, repeatable, unknown_try)
+                        self._check_failure(
+                            failed, leader, _method_of(request.DESCRIPTOR.full_name), repeatable
+                        )
                         raise
             except _TryAgainError as again:
                 failure = again.error
@@ -162,7 +141,7 @@ class Forwarder:
                     raise failure from None
                 pause = min(RETRY_PAUSE_S, give_up - loop.time())
             else:
-                if self._removed():
+                if self._members.is_removed(self._caller.local.store_id):
                     name = self._caller.local.name
                     raise NoLeader(f"{name} was removed from the cluster", try_="ask another node")
                 pause = give_up - loop.time()
@@ -194,18 +173,19 @@ class Forwarder:
         except (NotLeader, NoLeader) as error:
             raise _TryAgainError(error) from None
 
-    async def _forward(self, method: str, request: Message, context: Context, leader: RemoteNode) -> Message:
+    async def _forward(self, request: Message, context: Context, leader: RemoteNode) -> Message:
+        method = _method_of(request.DESCRIPTOR.full_name)
         try:
             user = proved_caller().user
             asking = self._caller.unary(
-                leader, method, request.SerializeToString(), remaining_s(context), user=user
+                leader, method.path, request.SerializeToString(), remaining_s(context), user=user
             )
             answer = await self._unless_replaced(leader, asking)
         except PeerUnreachable as error:
             raise _TryAgainError(error) from None
         # The client can send its next call directly to the leader.
         context.set_trailing_metadata((leader_pair(leader),))
-        return _response_type(method).FromString(answer)
+        return method.response.FromString(answer)
 
     async def _unless_replaced(self, leader: RemoteNode, asking: Coroutine[Any, Any, bytes]) -> bytes:
         """Return the leader's answer. Raise CallFailed if another node leads and the old leader does not answer."""
@@ -228,7 +208,7 @@ class Forwarder:
             await self._node.leader_changed()
 
     def _check_failure(
-        self, failed: CallFailed, leader: RemoteNode, repeatable: bool, unknown_try: str
+        self, failed: CallFailed, leader: RemoteNode, method: _Method, repeatable: bool
     ) -> None:
         """Raise an error if the leader has not answered the call, or refuses all calls from this node.
 
@@ -245,44 +225,39 @@ class Forwarder:
         if lost:
             raise OutcomeUnknown(
                 f"the leader {leader.name} was lost before it answered: {failed.details}",
-                try_=unknown_try,
+                try_=method.if_outcome_unknown,
             ) from None
 
-    async def read_here(self, context: Context, read: Callable[[float], Awaitable[Found]]) -> Found:
-        """Answer a read from this node's own state, as soon as the state is certainly up to date.
+    async def until_current(self, context: Context) -> None:
+        """Wait until this node's state includes everything that was committed before the call (thesis §6.4).
 
-        This node asks the leader for an index. When the state has applied this index, it is up to date.
-
-        Args:
-            context: the context of the call. Its deadline includes repetitions after a change of the leader.
-            read: answers the read within the given seconds, and raises what ``Node.read`` raises.
+        If the leader changes meanwhile, ask the next one.
 
         Raises:
             NoLeader, NotLeader, PeerUnreachable: no leader confirmed the read in time.
             Unavailable: the leader refuses calls from this node.
-            RaftdError: any error that ``read`` raises.
         """
         loop = asyncio.get_running_loop()
         give_up = loop.time() + min(remaining_s(context), LEADER_WAIT_S)
         while True:
             try:
-                return await self._read_under_one_leader(read, remaining_s(context))
+                await self._read_under_one_leader(remaining_s(context))
             except (NoLeader, NotLeader, PeerUnreachable, ShuttingDown):
                 if was_forwarded(context) or (pause := min(RETRY_PAUSE_S, give_up - loop.time())) <= 0:
                     raise
+            else:
+                return
             await self._leader_changed(pause)
 
-    async def _read_under_one_leader(
-        self, read: Callable[[float], Awaitable[Found]], timeout_s: float
-    ) -> Found:
-        """Run ``read``, but stop when the leader changes.
+    async def _read_under_one_leader(self, timeout_s: float) -> int:
+        """Call ``Node.read_barrier``, but stop when the leader changes.
 
         Otherwise a read that waits for a frozen leader would fail at its deadline, although another node leads by then.
         """
         if self._node.leads:
-            return await read(timeout_s)
+            return await self._node.read_barrier(timeout=timeout_s)
         changed = asyncio.ensure_future(self._node.leader_changed())
-        reading = asyncio.ensure_future(read(timeout_s))
+        reading = asyncio.ensure_future(self._node.read_barrier(timeout=timeout_s))
         try:
             await asyncio.wait((changed, reading), return_when=asyncio.FIRST_COMPLETED)
             if reading.done():
@@ -315,9 +290,19 @@ def _not_leader(local: str, leader: RemoteNode) -> NotLeader:
 
 
 @cache
-def _response_type(method: str) -> type[Message]:
-    """Return the type of a method's answer."""
-    name = method.removeprefix("/").replace("/", ".")
-    descriptor = descriptor_pool.Default().FindMethodByName(name)
-    answer: type[Message] = message_factory.GetMessageClass(descriptor.output_type)
-    return answer
+def _method_of(request_name: str) -> _Method:
+    """Return the method that takes this type of request. No two forwarded methods take the same one."""
+    request = descriptor_pool.Default().FindMessageTypeByName(request_name)
+    (method,) = [
+        method
+        for service in request.file.services_by_name.values()
+        for method in service.methods
+        if method.input_type is request
+    ]
+    service = method.containing_service
+    advice = (
+        "before you repeat the command, check the members and the leader: raftctl raft status"
+        if service.name == "Admin"  # its requests have no ids
+        else "retry under the same request id"
+    )
+    return _Method(f"/{service.full_name}/{method.name}", GetMessageClass(method.output_type), advice)

@@ -3,100 +3,60 @@
 from __future__ import annotations
 
 import hashlib
-from collections.abc import Callable
-from typing import TypeAlias
 
 from raftd.config import check_name
 from raftd.config import hex_id as parse_hex_id
 from raftd.errors import InvalidRequest, NameTaken, StoreRemoved
 from raftd.join_file import INVITED_ROLES
-from raftd.node.clock import ClusterClock
 from raftd.pb import admin_pb2 as pb
 from raftd.scheduler.commands import Invite, Uninvite
 from raftd.scheduler.invitations import current_invitations
-from raftd.scheduler.state import State
-from raftd.services.admin import Consensus, execute
-from raftd.services.forwarding import Forwarder
-from raftd.services.status import Context, own_call
+from raftd.services.serving_member import MemberService, on_leader
+from raftd.services.status import Context, own_call, served
 from raftd.services.tokens import InvitationTokens, attempt_key
-from raftd.transport.admission import Stores
-from raftd.transport.base import LocalNode, hex_id
-
-Issue: TypeAlias = Callable[[bytes, int], bytes]
-"""Returns a certificate for a worker's public key and store id.
-
-Raises ``NameTaken`` if the id belongs to another key.
-"""
+from raftd.transport.base import hex_id
 
 
-class Invitations:
-    """The invitations of the cluster, as a member knows them.
+class InvitationCalls(MemberService):
+    """The calls of the Admin service that concern invitations."""
 
-    Args:
-        local: this node, which has the cluster's token.
-        node: proposes the commands, and confirms reads.
-        state: returns the applied state.
-        cluster_clock: the cluster's time.
-        stores: the stores of members, and removed ones.
-        forwarder: knows the leader.
-        issue: signs the certificates of workers; None if the cluster is not encrypted.
-    """
-
-    def __init__(
-        self,
-        local: LocalNode,
-        node: Consensus,
-        state: Callable[[], State],
-        cluster_clock: ClusterClock,
-        stores: Stores,
-        forwarder: Forwarder,
-        issue: Issue | None = None,
-    ) -> None:
-        self._local = local
-        self._node = node
-        self._state = state
-        self._cluster_clock = cluster_clock
-        self._stores = stores
-        self._forwarder = forwarder
-        self._issue = issue
-        self._tokens = InvitationTokens(local)
-
-    async def invite(self, request: pb.InviteRequest, timeout: float) -> pb.InviteResponse:
-        """Make an invitation, and return its token. Runs on the leader."""
+    @served
+    @on_leader()
+    async def Invite(self, request: pb.InviteRequest, context: Context) -> pb.InviteResponse:
+        """Make a token for a person or for workers; see admin.proto."""
         if request.role not in INVITED_ROLES:
             raise InvalidRequest(f"{request.role!r} is not a role", try_=f"one of {', '.join(INVITED_ROLES)}")
-        if not self._local.token:
+        if not self._member.local.token:
             raise InvalidRequest(
                 "this cluster has no token, so it accepts every call", try_="raftd run --token-file"
             )
-        token = self._tokens.make(request.role, check_name("the name", request.name))
-        await execute(
-            self._node, Invite(request.name, request.role, _digest(token), request.duration_ms), timeout
-        )
+        token = InvitationTokens(self._member.local).make(request.role, check_name("the name", request.name))
+        await self._execute(Invite(request.name, request.role, _digest(token), request.duration_ms), context)
         return pb.InviteResponse(token=token)
 
-    async def uninvite(self, request: pb.UninviteRequest, timeout: float) -> pb.UninviteResponse:
-        """Withdraw an invitation. Runs on the leader."""
-        await execute(self._node, Uninvite(request.name), timeout)
+    @served
+    @on_leader()
+    async def Uninvite(self, request: pb.UninviteRequest, context: Context) -> pb.UninviteResponse:
+        """Withdraw such a token; see admin.proto."""
+        await self._execute(Uninvite(request.name), context)
         return pb.UninviteResponse()
 
-    async def all(self, context: Context) -> pb.GetInvitationsResponse:
+    @served
+    async def GetInvitations(
+        self, request: pb.GetInvitationsRequest, context: Context
+    ) -> pb.GetInvitationsResponse:
         """Return the invitations that have not ended."""
-
-        def read() -> pb.GetInvitationsResponse:
-            now_ms = self._cluster_clock.now_ms()
-            return pb.GetInvitationsResponse(
-                invitations=[
-                    pb.Invitation(name=one.name, role=one.role, left_ms=one.ends_ms and one.ends_ms - now_ms)
-                    for one in current_invitations(self._state(), now_ms)
-                ]
-            )
-
-        return await self._forwarder.read_here(
-            context, lambda timeout_s: self._node.read(read, timeout=timeout_s)
+        await self._member.forwarder.until_current(context)
+        now_ms = self._member.cluster_clock.now_ms()
+        return pb.GetInvitationsResponse(
+            invitations=[
+                pb.Invitation(name=one.name, role=one.role, left_ms=one.ends_ms and one.ends_ms - now_ms)
+                for one in current_invitations(self._member.state, now_ms)
+            ]
         )
 
-    def join(self, request: pb.JoinRequest) -> pb.JoinResponse:
+    @served
+    async def Join(self, request: pb.JoinRequest, context: Context) -> pb.JoinResponse:
         """Return what a new worker needs for its calls to other nodes. Only here does it get any credentials.
 
         The worker has chosen its store id. It must not be that of a member: the worker could vote in its place.
@@ -109,38 +69,34 @@ class Invitations:
             StoreRemoved: the store was removed from the cluster.
         """
         store_id = parse_hex_id("store id", request.store_id)
-        if member := self._stores.name_of(store_id):
+        if member := self._member.members.name_of(store_id):
             raise NameTaken(
                 f"store {hex_id(store_id)} belongs to the member {member}", try_="choose another store id"
             )
-        if self._stores.is_removed(store_id):
+        if self._member.members.is_removed(store_id):
             raise StoreRemoved(
                 f"store {hex_id(store_id)} was removed from the cluster", try_="use a new data directory"
             )
-        encryption = self._local.encryption
-        if encryption is None or self._issue is None:
-            return pb.JoinResponse(token=self._local.token)
+        encryption = self._member.local.encryption
+        if encryption is None:
+            return pb.JoinResponse(token=self._member.local.token)
         return pb.JoinResponse(
-            token=attempt_key(self._local.token),
-            certificate=self._issue(request.public_key, store_id),
+            token=attempt_key(self._member.local.token),
+            certificate=self._member.sign_worker(request.public_key, store_id),
             trusted=encryption.trusted,
         )
 
-    async def is_valid(self, token: str) -> bool:
+    async def is_invited(self, token: str) -> bool:
         """Return whether the token of an invitation is valid; see ``raftd.services.auth.InvitationCheck``."""
-        digest = _digest(token)
+        if not self._knows(token):
+            # This node may not have applied the invitation yet. Strangers cannot cause this wait, because only nodes
+            # can make such a token.
+            await self._member.forwarder.until_current(own_call())
+        return self._knows(token)
 
-        def is_known() -> bool:
-            current = current_invitations(self._state(), self._cluster_clock.now_ms())
-            return any(one.token_digest == digest for one in current)
-
-        if is_known():
-            return True
-        # This node may not have applied the invitation yet. Wait until its state is up to date. Strangers cannot cause
-        # this, because only nodes can make such a token.
-        return await self._forwarder.read_here(
-            own_call(), lambda timeout_s: self._node.read(is_known, timeout=timeout_s)
-        )
+    def _knows(self, token: str) -> bool:
+        digest, now_ms = _digest(token), self._member.cluster_clock.now_ms()
+        return any(one.token_digest == digest for one in current_invitations(self._member.state, now_ms))
 
 
 def _digest(token: str) -> bytes:

@@ -9,10 +9,9 @@ from __future__ import annotations
 import asyncio
 import errno
 import math
-from collections.abc import AsyncGenerator, AsyncIterator, Callable, Sequence
+from collections.abc import AsyncGenerator, AsyncIterator, Sequence
 from contextlib import aclosing, nullcontext, suppress
 from functools import partial
-from typing import TYPE_CHECKING
 
 import grpc
 
@@ -27,21 +26,17 @@ from raftd.errors import (
     StorageError,
     TaskNotFound,
 )
-from raftd.executor.copies import CopyStore, attempts_in, part_of
+from raftd.executor.copies import attempts_in, part_of
 from raftd.executor.logs import AttemptLogs
+from raftd.node.members import MemberView
 from raftd.pauses import GrowingPause
 from raftd.pb import scheduler_pb2 as pb
 from raftd.raft.types import NodeId
 from raftd.scheduler.model import Attempt, Health
+from raftd.services.serving_member import MemberService
 from raftd.services.status import Context, remaining_s
-from raftd.transport.base import RemoteNode, hex_id
-from raftd.transport.caller import Caller, CallFailed, Purpose
-
-if TYPE_CHECKING:
-    from raftd.node.members import Members, MemberView
-    from raftd.node.node import Node
-    from raftd.scheduler.state import State
-
+from raftd.transport.base import hex_id
+from raftd.transport.caller import CallFailed, Purpose
 
 CHUNK_BYTES = 256 * 1024
 LOOKUP_TIMEOUT_S = 5.0
@@ -53,9 +48,6 @@ FIRST_PAUSE_S = 0.005
 LONGEST_PAUSE_S = 0.5
 """How long to wait before looking again for the output of an attempt that has not begun. The pause doubles."""
 
-
-OpenOutput = Callable[[int, int], AttemptLogs]
-"""Returns the output of an attempt, given the task id and the attempt's number. Raises ``LogsGone``."""
 
 STREAMS = (("stdout", pb.LOG_STREAM_STDOUT), ("stderr", pb.LOG_STREAM_STDERR))
 
@@ -99,36 +91,8 @@ async def read_kept(
         await output.changed()
 
 
-class LogsControl:
-    """Answers the calls ``Logs`` and ``StoreLogs`` on one member.
-
-    Args:
-        name: this node's name.
-        node: confirms that the applied state is up to date.
-        state: returns the applied state.
-        members: the members and their addresses.
-        output: opens the output of an attempt that runs or ran on this node.
-        copies: the output of other nodes' attempts that this node stores.
-        caller: calls other nodes.
-    """
-
-    def __init__(
-        self,
-        name: str,
-        node: Node,
-        state: Callable[[], State],
-        members: Members,
-        output: OpenOutput,
-        copies: CopyStore,
-        caller: Caller,
-    ) -> None:
-        self._name = name
-        self._node = node
-        self._state = state
-        self._members = members
-        self._output = output
-        self._copies = copies
-        self._caller = caller
+class LogsControl(MemberService):
+    """Answers the calls ``Logs`` and ``StoreLogs`` on one member."""
 
     async def store(self, request: pb.StoreLogsRequest, sender: NodeId) -> pb.StoreLogsResponse:
         """Store copies of the output of another node's attempts.
@@ -147,10 +111,10 @@ class LogsControl:
         """
         attempts = attempts_in(request.batch)
         if any(self._attempt(*key) is None for key in attempts):
-            await self._node.read_barrier(timeout=LOOKUP_TIMEOUT_S)
+            await self._member.node.read_barrier(timeout=LOOKUP_TIMEOUT_S)
         for task_id, number in sorted(attempts):
             attempt = self._attempt(task_id, number)
-            node = None if attempt is None else self._members.node(attempt.node)
+            node = None if attempt is None else self._member.members.node(attempt.node)
             if node is None:
                 attempts.remove((task_id, number))
             elif node.store_id != sender:
@@ -158,10 +122,10 @@ class LogsControl:
                     f"store {hex_id(sender)} sends output of {task_name(task_id)}, but {node.name} ran attempt {number}"
                 )
         try:
-            await self._copies.store(part_of(request.batch, attempts))
+            await self._member.copies.store(part_of(request.batch, attempts))
         except OSError as error:
             kind = DiskFull if error.errno in (errno.ENOSPC, errno.EDQUOT) else StorageError
-            raise kind(f"{self._name} cannot store copies of output: {error.strerror}") from None
+            raise kind(f"{self._member.local.name} cannot store copies of output: {error.strerror}") from None
         return pb.StoreLogsResponse()
 
     async def read(self, request: pb.LogsRequest, context: Context) -> AsyncIterator[pb.LogsResponse]:
@@ -178,7 +142,7 @@ class LogsControl:
         task_id = parse_id(request.task_id, "t")
         if request.local_only:
             output = self._open(task_id, request.attempt)
-            async for response in answer(output, self._name, request.attempt, request):
+            async for response in answer(output, self._member.local.name, request.attempt, request):
                 yield response
             return
         attempt = await self._find(task_id, request.attempt, context)
@@ -200,8 +164,8 @@ class LogsControl:
     def _open(self, task_id: int, number: int) -> AttemptLogs:
         """Return the output of an attempt that this node has run, or this node's copy. Raises ``LogsGone``."""
         with suppress(LogsGone):
-            return self._output(task_id, number)
-        return self._copies.open(task_id, number)
+            return self._member.executor.logs.open(task_id, number)
+        return self._member.copies.open(task_id, number)
 
     async def _pieces(
         self, task_id: int, attempt: Attempt, request: pb.LogsRequest, context: Context
@@ -248,12 +212,12 @@ class LogsControl:
 
         Nodes that are up are first. Among them, the node that ran the attempt is first.
         """
-        nodes = {node.name: node for node in self._members.all() if attempt.outcome is not None}
-        ran_it = self._members.node(attempt.node)
+        nodes = {node.name: node for node in self._member.members.all() if attempt.outcome is not None}
+        ran_it = self._member.members.node(attempt.node)
         if ran_it is not None:
             nodes[ran_it.name] = ran_it
-        nodes.pop(self._name, None)
-        known = self._state().nodes
+        nodes.pop(self._member.local.name, None)
+        known = self._member.state.nodes
 
         def order(node: MemberView) -> tuple[bool, bool]:
             return node.name in known and known[node.name].health is not Health.UP, node.name != attempt.node
@@ -273,8 +237,8 @@ class LogsControl:
             PeerUnreachable: it cannot be reached, or does not answer.
             CallFailed: its error, if it refuses the call for another reason.
         """
-        answers = self._caller.stream(
-            RemoteNode(node.name, node.store_id, node.address),
+        answers = self._member.caller.stream(
+            node.remote,
             "/raftd.v1.Scheduler/Logs",
             asked.SerializeToString(),
             Purpose.COMPLETE_OUTPUT if asked.consume else Purpose.LOGS,
@@ -305,16 +269,16 @@ class LogsControl:
         """
         attempt = self._attempt(task_id, number)
         if attempt is None:
-            await self._node.read_barrier(timeout=min(remaining_s(context), LOOKUP_TIMEOUT_S))
+            await self._member.node.read_barrier(timeout=min(remaining_s(context), LOOKUP_TIMEOUT_S))
             attempt = self._attempt(task_id, number)
         if attempt is not None:
             return attempt
-        if self._state().tasks.get(task_id) is None:
+        if self._member.state.tasks.get(task_id) is None:
             raise TaskNotFound(f"task {task_name(task_id)} does not exist", try_="raftctl task list")
         raise LogsGone(f"{task_name(task_id)} has no attempt {number or 'yet'}")
 
     def _attempt(self, task_id: int, number: int) -> Attempt | None:
-        task = self._state().tasks.get(task_id)
+        task = self._member.state.tasks.get(task_id)
         if task is None:
             return None
         wanted = [attempt for attempt in task.attempts if number in (0, attempt.number)]

@@ -8,62 +8,42 @@ from __future__ import annotations
 import re
 from collections import defaultdict
 from collections.abc import AsyncIterator, Sequence
-from typing import Protocol
 
 from raftd.codec.log import decode_batch, decode_conf_change
-from raftd.node.raft_events import RaftEvent, RaftEvents
+from raftd.node.raft_events import RaftEvent
 from raftd.pb import admin_pb2 as pb
-from raftd.raft.ready import Status
 from raftd.raft.types import Entry, EntryType
+from raftd.services.serving_member import MemberService
+from raftd.services.status import Context, served
 
 MAX_ENTRIES = 500
 NAMED = 3
 """The content of an entry names at most this many tasks for each command."""
 
 
-class Log(Protocol):
-    """The log of the node (``raftd.node.node.Node``)."""
+class RaftCalls(MemberService):
+    """The calls of the Admin service that show Raft."""
 
-    def last_entries(self, count: int) -> Sequence[Entry]:
-        """Return the last entries."""
-
-    def status(self) -> Status:
-        """Return the state of the Raft core."""
-
-
-class RaftView:
-    """Answers ``WatchRaft`` and ``ReadLog``.
-
-    Args:
-        name: this node's name.
-        started_at_ms: when the process started, in Unix milliseconds.
-        events: the latest events.
-        log: the log.
-    """
-
-    def __init__(self, name: str, started_at_ms: int, events: RaftEvents, log: Log) -> None:
-        self._name = name
-        self._started_at_ms = started_at_ms
-        self._events = events
-        self._log = log
-
-    async def watch(self, request: pb.WatchRaftRequest) -> AsyncIterator[pb.WatchRaftResponse]:
+    @served
+    async def WatchRaft(
+        self, request: pb.WatchRaftRequest, context: Context
+    ) -> AsyncIterator[pb.WatchRaftResponse]:
         """Yield all events that are kept, and then new ones if the client wants to follow."""
-        number = 0
+        events, number = self._member.raft_events, 0
         while True:
-            found = self._events.after(number)
+            found = events.after(number)
             yield pb.WatchRaftResponse(
-                node=self._name,
-                started_at_ms=self._started_at_ms,
-                since_us=self._events.since_us,
-                now_us=self._events.now_us(),
+                node=self._member.local.name,
+                started_at_ms=self._member.started_at_ms,
+                since_us=events.since_us,
+                now_us=events.now_us(),
                 events=map(self._encode, found),
             )
             number = found[-1].number if found else number
             if not request.follow:
                 return
-            while not self._events.after(number):
-                await self._events.changed()
+            while not events.after(number):
+                await events.changed()
 
     def _encode(self, event: RaftEvent) -> pb.RaftEvent:
         return pb.RaftEvent(
@@ -73,16 +53,17 @@ class RaftView:
             event=event.kind,
             peers=event.peers,
             index=event.index,
-            message=event.sentence(self._name),
+            message=event.sentence(self._member.local.name),
         )
 
-    def read_log(self, request: pb.ReadLogRequest) -> pb.ReadLogResponse:
+    @served
+    async def ReadLog(self, request: pb.ReadLogRequest, context: Context) -> pb.ReadLogResponse:
         """Return the last entries of the log."""
-        entries = self._log.last_entries(min(request.entry_count, MAX_ENTRIES))
-        status = self._log.status()
+        entries = self._member.node.last_entries(min(request.entry_count, MAX_ENTRIES))
+        status = self._member.node.status()
         describe = (lambda _: "") if request.only_terms else content_of
         return pb.ReadLogResponse(
-            node=self._name,
+            node=self._member.local.name,
             entries=[pb.LogRow(index=one.index, term=one.term, content=describe(one)) for one in entries],
             commit_index=status.commit,
             last_index=status.last_index,

@@ -496,9 +496,8 @@ class Runs:
                 else:
                     stream.found(task)
 
-        await self._forwarder.read_here(
-            own_call(), lambda timeout_s: self._node.read(look_up, timeout=timeout_s)
-        )
+        await self._forwarder.until_current(own_call())
+        look_up()
 
 
 def _payload_bytes(request: pb.RunRequest) -> int:

@@ -8,11 +8,8 @@ reads from its own state at once.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator, Callable, Collection, Iterator, Mapping
+from collections.abc import AsyncIterator, Collection, Iterator, Mapping
 from dataclasses import replace
-from typing import TypeVar
-
-from google.protobuf.message import Message
 
 from raftd.codec.api import (
     decode_purge,
@@ -25,13 +22,10 @@ from raftd.codec.api import (
     encode_task,
 )
 from raftd.codec.mirror import parse_id
-from raftd.errors import InvalidRequest, JobNotFound, OutcomeUnknown, RaftdError, TaskNotFound, UnknownKind
-from raftd.node.clock import ClusterClock
+from raftd.errors import InvalidRequest, JobNotFound, OutcomeUnknown, RaftdError, TaskNotFound
 from raftd.node.history import (
     EVERYTHING,
-    AwaitedTasks,
     Follower,
-    History,
     Page,
     Subject,
     job_subject,
@@ -39,28 +33,23 @@ from raftd.node.history import (
     subjects_of,
     task_subject,
 )
-from raftd.node.node import Node
-from raftd.node.protocols import SmallStore
-from raftd.node.sessions import Sessions
 from raftd.pb import scheduler_pb2 as pb
 from raftd.pb.scheduler_pb2_grpc import SchedulerServicer
 from raftd.scheduler import commands, job_progress, queries
 from raftd.scheduler.dates import Dates
 from raftd.scheduler.model import Job, Task
 from raftd.scheduler.replies import Affected, Refused, Reply
-from raftd.scheduler.state import State
 from raftd.services.attach import Attachments
 from raftd.services.attempt_list import list_attempts
-from raftd.services.attempts import AttemptCalls, AttemptRouter, OwnAttempts
+from raftd.services.attempts import AttemptCalls, AttemptRouter
 from raftd.services.cluster_view import ClusterView
-from raftd.services.forwarding import Forwarder
 from raftd.services.logs import LogsControl
 from raftd.services.proved_caller import known_caller, proved_caller
 from raftd.services.runs import Runs
+from raftd.services.serving_member import MemberService, ServingMember, on_leader
 from raftd.services.status import Context, remaining_s, served
-from raftd.services.submissions import SERVICE, ArgumentCheck, Submissions
+from raftd.services.submissions import Submissions
 from raftd.transport.connection import ConnectionServer
-from raftd.transport.faults import FaultTable
 
 DEFAULT_PAGE = 100
 MAX_PAGE = 1000
@@ -71,67 +60,30 @@ WATCH_PAGE = 500
 MAX_IDS = 10_000
 """The maximum number of tasks and jobs that one call may name."""
 
-Request = TypeVar("Request", bound=Message)
-Response = TypeVar("Response", bound=Message)
+
+def _is_stale(request: pb.StatusRequest | pb.ExplainRequest) -> bool:
+    return request.options.stale
 
 
-class SchedulerService(AttemptCalls, SchedulerServicer):
-    """Serves clients and executors on one node.
+class SchedulerService(MemberService, AttemptCalls, SchedulerServicer):
+    """Serves clients and executors on one member."""
 
-    Args:
-        node: proposes commands and confirms reads.
-        state: returns the applied state.
-        sessions: the streams between the leader and the executors (Attach).
-        history: the latest changes, for Watch.
-        awaited: reports the ends of the tasks that the clients of Run wait for.
-        view: answers Status and Explain.
-        forwarder: forwards calls to the leader.
-        logs: reads and stores the output of attempts.
-        check, not_offered: see ``Submissions``.
-        faults: the injected network faults, for the Attach streams.
-        cluster_clock: the cluster's time.
-        leader_name: returns the leader's name; empty if no leader is known.
-        connections: accepts the connections of clients and executors.
-        small_blobs: stores and reads inputs and results that are not in the log.
-        own_attempts, attempt_router: see ``AttemptCalls``.
-    """
-
-    def __init__(
-        self,
-        *,
-        node: Node,
-        state: Callable[[], State],
-        sessions: Sessions,
-        history: History,
-        awaited: AwaitedTasks,
-        view: ClusterView,
-        forwarder: Forwarder,
-        logs: LogsControl,
-        check: ArgumentCheck,
-        not_offered: Callable[[str], UnknownKind],
-        faults: FaultTable,
-        cluster_clock: ClusterClock,
-        leader_name: Callable[[], str],
-        connections: ConnectionServer,
-        small_blobs: SmallStore,
-        own_attempts: OwnAttempts,
-        attempt_router: AttemptRouter,
-    ) -> None:
-        super().__init__(own_attempts, attempt_router)
-        self._node = node
-        self._state = state
-        self._sessions = sessions
-        self._history = history
-        self._view = view
-        self._forwarder = forwarder
-        self._logs = logs
-        self._submissions = Submissions(
-            node, state, forwarder, check, not_offered, cluster_clock, small_blobs
+    def __init__(self, member: ServingMember, connections: ConnectionServer) -> None:
+        MemberService.__init__(self, member)
+        AttemptCalls.__init__(self, member, AttemptRouter(member))
+        self._view = ClusterView(member)
+        self._logs = LogsControl(member)
+        self._submissions = Submissions(member)
+        self._runs = Runs(
+            member.node,
+            lambda: member.state,
+            member.awaited,
+            member.forwarder,
+            self._submissions,
+            connections,
+            member.blobs,
         )
-        self._runs = Runs(node, state, awaited, forwarder, self._submissions, connections, small_blobs)
-        self._attachments = Attachments(sessions, faults, connections)
-        self._cluster_clock = cluster_clock
-        self._leader_name = leader_name
+        self._attachments = Attachments(member.leadership.sessions, member.faults, connections)
 
     # --- writes -------------------------------------------------------------------------------------------------
 
@@ -158,56 +110,40 @@ class SchedulerService(AttemptCalls, SchedulerServicer):
         return await self._submissions.retry(request, context)
 
     @served
+    @on_leader()
     async def Purge(self, request: pb.PurgeRequest, context: Context) -> pb.PurgeResponse:
         """Delete the records of ended tasks before their retention time is over."""
-        decode_purge(request, 0)  # refuse an invalid request before it is forwarded
-
-        async def local() -> pb.PurgeResponse:
-            command = decode_purge(request, self._cluster_clock.now_ms())
-            (reply,) = await self._node.propose(
-                (command,), timeout=remaining_s(context), size_bytes=request.ByteSize() + 64
-            )
-            return encode_purge_reply(reply)
-
-        return await self._forwarder.leader_or_forward(SERVICE + "Purge", request, context, local)
+        command = decode_purge(request, self._member.cluster_clock.now_ms())
+        (reply,) = await self._member.node.propose(
+            (command,), timeout=remaining_s(context), size_bytes=request.ByteSize() + 64
+        )
+        return encode_purge_reply(reply)
 
     @served
+    @on_leader()
     async def Cancel(self, request: pb.CancelRequest, context: Context) -> pb.CancelResponse:
         """Cancel tasks and jobs; see scheduler.proto."""
-        named = _named(request.ids)
-
-        async def local() -> pb.CancelResponse:
-            by = known_caller(self._state())
-            wanted = {name: commands.Cancel(*found, by=by) for name, found in named.items()}
-            # The first entry can free a slot or end a dependency, and so start a task that a later entry cancels.
-            with self._sessions.placing_nothing():
-                replies = await self._affect(wanted, context)
-            return pb.CancelResponse(replies=[replies[name] for name in request.ids])
-
-        return await self._forwarder.leader_or_forward(SERVICE + "Cancel", request, context, local)
+        by = known_caller(self._member.state)
+        wanted = {name: commands.Cancel(*found, by=by) for name, found in _named(request.ids).items()}
+        # The first entry can free a slot or end a dependency, and so start a task that a later entry cancels.
+        with self._member.leadership.placing_nothing():
+            replies = await self._affect(wanted, context)
+        return pb.CancelResponse(replies=[replies[name] for name in request.ids])
 
     @served
+    @on_leader()
     async def SetPriority(self, request: pb.SetPriorityRequest, context: Context) -> pb.SetPriorityResponse:
         """Change the priority of tasks and jobs; see scheduler.proto."""
         named = _named(request.ids)
         wanted = {name: commands.SetPriority(request.priority, *found) for name, found in named.items()}
-
-        async def local() -> pb.SetPriorityResponse:
-            replies = await self._affect(wanted, context)
-            return pb.SetPriorityResponse(replies=[replies[name] for name in request.ids])
-
-        return await self._forwarder.leader_or_forward(SERVICE + "SetPriority", request, context, local)
+        replies = await self._affect(wanted, context)
+        return pb.SetPriorityResponse(replies=[replies[name] for name in request.ids])
 
     @served
+    @on_leader(repeatable=True)
     async def KeepAlive(self, request: pb.KeepAliveRequest, context: Context) -> pb.KeepAliveResponse:
         """Record that a client still runs; see scheduler.proto."""
-
-        async def local() -> pb.KeepAliveResponse:
-            return pb.KeepAliveResponse(timeout_ms=self._sessions.renew_client(request.client))
-
-        return await self._forwarder.leader_or_forward(
-            SERVICE + "KeepAlive", request, context, local, repeatable=True
-        )
+        return pb.KeepAliveResponse(timeout_ms=self._member.leadership.renew_client(request.client))
 
     async def _affect(
         self, wanted: Mapping[str, commands.Cancel | commands.SetPriority], context: Context
@@ -226,7 +162,7 @@ class SchedulerService(AttemptCalls, SchedulerServicer):
         answers: dict[str, pb.Affected] = {}
         for names in filter(None, (tasks, *jobs)):
             try:
-                replies = await self._node.propose(
+                replies = await self._member.node.propose(
                     [wanted[name] for name in names], timeout=remaining_s(context), size_bytes=64 * len(names)
                 )
             except RaftdError as error:
@@ -242,51 +178,43 @@ class SchedulerService(AttemptCalls, SchedulerServicer):
     async def Get(self, request: pb.GetRequest, context: Context) -> pb.GetResponse:
         """Return one task with its attempts."""
         task_id = parse_id(request.task_id, "t")
-
-        def local() -> pb.GetResponse:
-            return pb.GetResponse(
-                task=encode_task(self._task(task_id), self._state().dates),
-                read=self._view.read_info(request.options.stale),
-            )
-
-        return await self._read(request.options, context, local)
+        await self._until_current(request.options, context)
+        return pb.GetResponse(
+            task=encode_task(self._task(task_id), self._member.state.dates),
+            read=self._view.read_info(request.options.stale),
+        )
 
     @served
     async def GetJob(self, request: pb.GetJobRequest, context: Context) -> pb.GetJobResponse:
         """Return one job with its counts."""
         job_id = parse_id(request.job_id, "j")
-        return await self._read(request.options, context, lambda: self._job(job_id, request.options.stale))
-
-    def _job(self, job_id: int, stale: bool) -> pb.GetJobResponse:
-        job = self._state().jobs.get(job_id)
+        await self._until_current(request.options, context)
+        job = self._member.state.jobs.get(job_id)
         if job is None:
             raise JobNotFound(f"there is no job j{job_id}")
-        return pb.GetJobResponse(job=self._encode_job(job), read=self._view.read_info(stale))
+        return pb.GetJobResponse(job=self._encode_job(job), read=self._view.read_info(request.options.stale))
 
     def _encode_job(self, job: Job) -> pb.Job:
-        return encode_job(job, self._state().dates, job_progress.title(self._state(), job))
+        return encode_job(job, self._member.state.dates, job_progress.title(self._member.state, job))
 
     @served
     async def ListJobs(self, request: pb.ListJobsRequest, context: Context) -> pb.ListJobsResponse:
         """Return a page of jobs, in the order of their ids."""
         size = min(request.page_size or DEFAULT_PAGE, MAX_PAGE)
         after = parse_id(request.page_token, "j") if request.page_token else 0
-
-        def local() -> pb.ListJobsResponse:
-            page = queries.job_page(
-                self._state(),
-                after=after,
-                limit=size,
-                unfinished_only=request.unfinished,
-                newest_first=request.newest_first,
-            )
-            return pb.ListJobsResponse(
-                jobs=[self._encode_job(job) for job in page.jobs],
-                next_page_token=f"j{page.next_after}" if page.next_after else "",
-                read=self._view.read_info(request.options.stale),
-            )
-
-        return await self._read(request.options, context, local)
+        await self._until_current(request.options, context)
+        page = queries.job_page(
+            self._member.state,
+            after=after,
+            limit=size,
+            unfinished_only=request.unfinished,
+            newest_first=request.newest_first,
+        )
+        return pb.ListJobsResponse(
+            jobs=[self._encode_job(job) for job in page.jobs],
+            next_page_token=f"j{page.next_after}" if page.next_after else "",
+            read=self._view.read_info(request.options.stale),
+        )
 
     @served
     async def List(self, request: pb.ListRequest, context: Context) -> pb.ListResponse:
@@ -295,84 +223,55 @@ class SchedulerService(AttemptCalls, SchedulerServicer):
         after = parse_id(request.page_token, "t") if request.page_token else 0
         job_id = parse_id(request.job_id, "j") if request.job_id else None
         states = decode_states(request.states)
-
-        def local() -> pb.ListResponse:
-            page = queries.task_page(
-                self._state(),
-                after=after,
-                limit=size,
-                states=states,
-                job_id=job_id,
-                name=request.name,
-                newest_first=request.newest_first,
-            )
-            tasks, cut = encode_page(page.tasks, PAGE_BYTES, self._state().dates)
-            next_after = tasks[-1].task_id if cut else f"t{page.next_after}" if page.next_after else ""
-            return pb.ListResponse(
-                tasks=tasks, next_page_token=next_after, read=self._view.read_info(request.options.stale)
-            )
-
-        return await self._read(request.options, context, local)
+        await self._until_current(request.options, context)
+        page = queries.task_page(
+            self._member.state,
+            after=after,
+            limit=size,
+            states=states,
+            job_id=job_id,
+            name=request.name,
+            newest_first=request.newest_first,
+        )
+        tasks, cut = encode_page(page.tasks, PAGE_BYTES, self._member.state.dates)
+        next_after = tasks[-1].task_id if cut else f"t{page.next_after}" if page.next_after else ""
+        return pb.ListResponse(
+            tasks=tasks, next_page_token=next_after, read=self._view.read_info(request.options.stale)
+        )
 
     @served
     async def ListAttempts(
         self, request: pb.ListAttemptsRequest, context: Context
     ) -> AsyncIterator[pb.ListAttemptsResponse]:
         """Yield all attempts that are kept, from this node's own state."""
-        async for response in list_attempts(self._state()):
+        async for response in list_attempts(self._member.state):
             yield response
 
     @served
+    @on_leader(
+        repeatable=True, unless=_is_stale
+    )  # only the leader knows when each executor last sent something
     async def Status(self, request: pb.StatusRequest, context: Context) -> pb.StatusResponse:
         """Return the executing tasks, the free nodes, all nodes, and the counts of tasks."""
-
-        def local() -> pb.StatusResponse:
-            return self._view.response(request.options.stale, min(request.recent_count, MAX_RECENT))
-
-        # Only the leader knows when each executor last sent something.
-        return await self._read_on_leader("Status", request, context, local)
+        if not request.options.stale:
+            await self._member.node.read_barrier(timeout=remaining_s(context))
+        return self._view.response(request.options.stale, min(request.recent_count, MAX_RECENT))
 
     @served
+    @on_leader(repeatable=True, unless=_is_stale)  # only the leader knows which nodes are not connected to it
     async def Explain(self, request: pb.ExplainRequest, context: Context) -> pb.ExplainResponse:
         """Return why a task is in its present state."""
         task_id = parse_id(request.task_id, "t")
+        if not request.options.stale:
+            await self._member.node.read_barrier(timeout=remaining_s(context))
+        return self._view.explanation(self._task(task_id), request.options.stale)
 
-        def local() -> pb.ExplainResponse:
-            return self._view.explanation(self._task(task_id), request.options.stale)
-
-        # Only the leader knows which nodes are not connected to it.
-        return await self._read_on_leader("Explain", request, context, local)
-
-    async def _read_on_leader(
-        self,
-        method: str,
-        request: pb.StatusRequest | pb.ExplainRequest,
-        context: Context,
-        local: Callable[[], Response],
-    ) -> Response:
-        """Answer a read that needs facts which only the leader has. A stale read is answered by this node instead."""
-        if request.options.stale:
-            return local()
-
-        async def leading() -> Response:
-            return await self._node.read(local, timeout=remaining_s(context))
-
-        return await self._forwarder.leader_or_forward(
-            SERVICE + method, request, context, leading, repeatable=True
-        )
-
-    async def _read(
-        self, options: pb.ReadOptions, context: Context, local: Callable[[], Response]
-    ) -> Response:
-        """Answer from this node's state as soon as it includes everything that was committed before the call."""
-        if options.stale:
-            return local()
-        return await self._forwarder.read_here(
-            context, lambda timeout_s: self._node.read(local, timeout=timeout_s)
-        )
+    async def _until_current(self, options: pb.ReadOptions, context: Context) -> None:
+        if not options.stale:
+            await self._member.forwarder.until_current(context)
 
     def _task(self, task_id: int) -> Task:
-        state = self._state()
+        state = self._member.state
         task = state.tasks.get(task_id)
         if task is not None:
             return task
@@ -391,24 +290,24 @@ class SchedulerService(AttemptCalls, SchedulerServicer):
         """Yield changes in log order, from this node's own state, and report when another node becomes the leader."""
         watched = subjects_in(request)
         last_index = request.to_index
-        if last_index > self._state().applied_index:
-            await self._node.read_barrier(timeout=remaining_s(context))
-        next_index = request.from_index or self._history.next_index
+        if last_index > self._member.state.applied_index:
+            await self._member.node.read_barrier(timeout=remaining_s(context))
+        next_index = request.from_index or self._member.history.next_index
         leader = self._leader_name()
         yield pb.WatchResponse(changes=[self._leader_change(leader)], next_index=next_index)
-        with self._node.watched(), self._history.follow(watched) as follower:
+        with self._member.node.watched(), self._member.history.follow(watched) as follower:
             waking = asyncio.create_task(self._wake_when_leader_changes(follower))
             try:
                 while True:
                     while leader != (leader := self._leader_name()):
                         yield pb.WatchResponse(changes=[self._leader_change(leader)], next_index=next_index)
-                    page = self._history.page(next_index, WATCH_PAGE)
+                    page = self._member.history.page(next_index, WATCH_PAGE)
                     next_index = page.next_index
                     is_last = bool(last_index) and (next_index > last_index or not page.changes)
                     if is_last:
                         kept = tuple(change for change in page.changes if change.index <= last_index)
                         page = replace(page, changes=kept)
-                    for response in watch_responses(page, watched, self._state().dates):
+                    for response in watch_responses(page, watched, self._member.state.dates):
                         yield response
                     if is_last:
                         return
@@ -422,14 +321,17 @@ class SchedulerService(AttemptCalls, SchedulerServicer):
 
     async def _wake_when_leader_changes(self, follower: Follower) -> None:
         while True:
-            await self._node.leader_changed()
-            follower.notify(self._history.next_index)
+            await self._member.node.leader_changed()
+            follower.notify(self._member.history.next_index)
+
+    def _leader_name(self) -> str:
+        return self._member.members.name_of(self._member.node.leader)
 
     def _leader_change(self, leader: str) -> pb.Change:
         message = f"{leader} leads" if leader else "no leader is known"
         return pb.Change(
-            index=self._state().applied_index,
-            time_ms=self._state().dates.date_ms(self._cluster_clock.now_ms()),
+            index=self._member.state.applied_index,
+            time_ms=self._member.state.dates.date_ms(self._member.cluster_clock.now_ms()),
             change="leader",
             node=leader,
             message=message,

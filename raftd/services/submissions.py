@@ -5,8 +5,8 @@ from __future__ import annotations
 import asyncio
 import secrets
 from collections import Counter
-from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
-from typing import Protocol, TypeAlias
+from collections.abc import Collection, Iterable, Mapping, Sequence
+from typing import TypeAlias
 
 from msgspec.structs import replace
 
@@ -20,9 +20,6 @@ from raftd.codec.api import (
     task_count,
 )
 from raftd.errors import DiskFull, InvalidRequest, Overloaded, QueueFull, RaftdError, UnknownKind
-from raftd.node.clock import ClusterClock
-from raftd.node.node import Node
-from raftd.node.protocols import SmallStore
 from raftd.node.requests import MAX_CLIENT_COMMANDS
 from raftd.pb import scheduler_pb2 as pb
 from raftd.scheduler import commands
@@ -30,14 +27,12 @@ from raftd.scheduler.limits import refuse_array
 from raftd.scheduler.model import INLINE_PAYLOAD_BYTES, MAX_TIME_MS, BlobRef, TaskSpec
 from raftd.scheduler.replies import Refused, Reply
 from raftd.scheduler.requests import created_ms
-from raftd.scheduler.state import State
 from raftd.scheduler.submission import refuse_new
 from raftd.scheduler.values import fill, has_placeholder
-from raftd.services.forwarding import Forwarder
+from raftd.services.serving_member import MemberService, ServingMember, on_leader
 from raftd.services.status import Context, refuse, remaining_s
 from raftd.tasks.files import check_files
 
-SERVICE = "/raftd.v1.Scheduler/"
 MAX_SUBMISSIONS = 10_000
 MAX_TASKS = 20_000
 """The maximum number of tasks in one call, including those of arrays. A node does nothing else while it applies them.
@@ -64,48 +59,16 @@ Identified: TypeAlias = pb.Submission | pb.Graph | pb.RetryItem
 """The messages with a request id and the time since the client created it."""
 
 
-class ArgumentCheck(Protocol):
-    """Checks the arguments and environment variables of a task by the rules of its kind (``raftd.tasks.registry``)."""
-
-    def __call__(self, kind: str, args: tuple[str, ...], env: Collection[str]) -> None:
-        """Raise ``InvalidArguments`` for wrong arguments. Accept unknown kinds: other nodes may offer them."""
-
-
 def overloaded() -> Overloaded:
     """Return the error for a call of Submit while a node already handles ``REQUESTS_AT_ONCE`` others."""
     return Overloaded("too many requests wait for an answer of the leader", try_="try again in a second")
 
 
-class Submissions:
-    """Checks submissions and proposes them.
+class Submissions(MemberService):
+    """Checks submissions and proposes them."""
 
-    Args:
-        node: proposes commands.
-        state: returns the applied state. Its settings limit the size of arrays and graphs.
-        forwarder: forwards calls to the leader.
-        check: checks the arguments of a task.
-        not_offered: returns the error for a task kind that no node of the cluster has ever been able to run.
-        cluster_clock: the cluster's time, to compute when a client created its request id.
-        small_blobs: stores payloads that are too large for the log.
-    """
-
-    def __init__(
-        self,
-        node: Node,
-        state: Callable[[], State],
-        forwarder: Forwarder,
-        check: ArgumentCheck,
-        not_offered: Callable[[str], UnknownKind],
-        cluster_clock: ClusterClock,
-        small_blobs: SmallStore,
-    ) -> None:
-        self._node = node
-        self._state = state
-        self._forwarder = forwarder
-        self._check = check
-        self._not_offered = not_offered
-        self._cluster_clock = cluster_clock
-        self._small_blobs = small_blobs
+    def __init__(self, member: ServingMember) -> None:
+        super().__init__(member)
         self._checked = 0
         self._open_count = 0
         self._open_ids: Counter[str] = Counter()
@@ -132,11 +95,11 @@ class Submissions:
             raise overloaded()
         self._open_count += call_count
         try:
-            return await self._submit_here_or_forward(request, context)
+            return await self._identify_and_submit(request, context)
         finally:
             self._open_count -= call_count
 
-    async def _submit_here_or_forward(self, request: pb.SubmitRequest, context: Context) -> pb.SubmitResponse:
+    async def _identify_and_submit(self, request: pb.SubmitRequest, context: Context) -> pb.SubmitResponse:
         _check_count(request.submissions, "submissions")
         count = sum(map(self._task_count, request.submissions))
         if count > MAX_TASKS:
@@ -145,51 +108,48 @@ class Submissions:
             )
         for submission in request.submissions:
             self._identify(submission)
-
-        return await self._forwarder.leader_or_forward(
-            SERVICE + "Submit", request, context, lambda: self._submit(request, context)
-        )
+        return await self._submit(request, context)
 
     async def submit_graph(self, request: pb.SubmitGraphRequest, context: Context) -> pb.SubmitGraphResponse:
         """Accept a graph of tasks that wait for each other, or refuse it as a whole."""
         graph = request.graph
         _check_count(graph.tasks, "tasks")
-        limit = self._state().settings.max_graph
+        limit = self._member.state.settings.max_graph
         if len(graph.tasks) > limit:
             raise InvalidRequest(
                 f"the graph has {len(graph.tasks)} tasks; the limit is {limit}", try_="submit it in parts"
             )
         self._identify(graph)
+        return await self._submit_graph(request, context)
 
-        async def local() -> pb.SubmitGraphResponse:
-            command = decode_graph(graph, self._created_ms(graph))
-            for task in command.tasks:
-                await self._check_one(task.spec)
-            size = request.ByteSize() + 64 * len(graph.tasks)
-            (reply,) = await self._propose((command,), size, remaining_s(context))
-            reply = self._explained(reply, [task.spec.kind for task in command.tasks])
-            return pb.SubmitGraphResponse(reply=encode_submit_reply(graph.request_id, reply))
-
-        return await self._forwarder.leader_or_forward(SERVICE + "SubmitGraph", request, context, local)
+    @on_leader()
+    async def _submit_graph(self, request: pb.SubmitGraphRequest, context: Context) -> pb.SubmitGraphResponse:
+        graph = request.graph
+        command = decode_graph(graph, self._created_ms(graph))
+        for task in command.tasks:
+            await self._check_one(task.spec)
+        size = request.ByteSize() + 64 * len(graph.tasks)
+        (reply,) = await self._propose((command,), size, remaining_s(context))
+        reply = self._explained(reply, [task.spec.kind for task in command.tasks])
+        return pb.SubmitGraphResponse(reply=encode_submit_reply(graph.request_id, reply))
 
     async def retry(self, request: pb.RetryRequest, context: Context) -> pb.RetryResponse:
         """Submit ended tasks again, as new tasks."""
         _check_count(request.items, "tasks")
         for item in request.items:
             self._identify(item)
-            decode_retry(item, 0)  # refuse malformed ids before forwarding
+        return await self._retry(request, context)
 
-        async def local() -> pb.RetryResponse:
-            wanted = [decode_retry(item, self._created_ms(item)) for item in request.items]
-            replies = await self._propose(wanted, 128 * len(wanted), remaining_s(context))
-            return pb.RetryResponse(
-                replies=[
-                    encode_submit_reply(command.request_id, reply)
-                    for command, reply in zip(wanted, replies, strict=True)
-                ]
-            )
-
-        return await self._forwarder.leader_or_forward(SERVICE + "Retry", request, context, local)
+    @on_leader()
+    async def _retry(self, request: pb.RetryRequest, context: Context) -> pb.RetryResponse:
+        wanted = [decode_retry(item, self._created_ms(item)) for item in request.items]
+        replies = await self._propose(wanted, 128 * len(wanted), remaining_s(context))
+        return pb.RetryResponse(
+            replies=[
+                encode_submit_reply(command.request_id, reply)
+                for command, reply in zip(wanted, replies, strict=True)
+            ]
+        )
 
     def _identify(self, request: Identified) -> None:
         """Create a request id if there is none.
@@ -202,7 +162,9 @@ class Submissions:
         if not request.request_id:
             request.request_id = secrets.token_hex(16)
         elif request.HasField("request_age_ms"):
-            request.request_age_ms = min(request.request_age_ms + round(self._node.late_ms), MAX_TIME_MS)
+            request.request_age_ms = min(
+                request.request_age_ms + round(self._member.node.late_ms), MAX_TIME_MS
+            )
 
     def _created_ms(self, request: Identified) -> int:
         """Return the earliest cluster time at which the client can have created the request id.
@@ -211,8 +173,11 @@ class Submissions:
         """
         if not request.HasField("request_age_ms"):
             return 0
-        return created_ms(request.request_age_ms, self._cluster_clock.now_ms(), self._state().settings)
+        return created_ms(
+            request.request_age_ms, self._member.cluster_clock.now_ms(), self._member.state.settings
+        )
 
+    @on_leader()
     async def _submit(self, request: pb.SubmitRequest, context: Context) -> pb.SubmitResponse:
         """Check and propose submissions. Each one has its own answer, at the same position.
 
@@ -285,8 +250,9 @@ class Submissions:
         """
         if not isinstance(reply, Refused) or reply.code != UnknownKind.code:
             return reply
-        unknown = next((kind for kind in kinds if kind not in self._state().kinds), None)
-        return reply if unknown is None else refuse(self._not_offered(unknown))
+        offered = self._member.state.kinds
+        unknown = next((kind for kind in kinds if kind not in offered), None)
+        return reply if unknown is None else refuse(self._member.registry.not_offered(unknown, offered))
 
     async def _propose(self, wanted: Sequence[Request], size: int, timeout: float) -> list[Reply]:
         """Propose the requests that can be accepted, in order. Return the replies to all requests.
@@ -296,7 +262,7 @@ class Submissions:
         """
         refused = await self._refusals(wanted, range(len(wanted)))
         if refused:
-            await self._node.catch_up(timeout=timeout)
+            await self._member.node.catch_up(timeout=timeout)
             refused = await self._refusals(wanted, refused)
         proposed = [request for position, request in enumerate(wanted) if position not in refused]
         replies = iter(await self._propose_in_parts(proposed, size, timeout) if proposed else ())
@@ -311,7 +277,7 @@ class Submissions:
             # An earlier copy of a request may still wait to be proposed. Then only the state machine knows the answer.
             if request.request_id in self._open_ids:
                 continue
-            if refusal := refuse_new(self._state(), request):
+            if refusal := refuse_new(self._member.state, request):
                 refused[position] = refusal
         return refused
 
@@ -326,7 +292,7 @@ class Submissions:
                 for start in range(0, len(wanted), MAX_CLIENT_COMMANDS)
             ]
             proposing = [
-                self._node.propose(part, timeout=timeout, size_bytes=size * len(part) // len(wanted))
+                self._member.node.propose(part, timeout=timeout, size_bytes=size * len(part) // len(wanted))
                 for part in parts
             ]
             # A task for a single part would only cost time.
@@ -357,7 +323,7 @@ class Submissions:
         if not payloads:
             return wanted, 0
         try:
-            refs, holders = await self._small_blobs.store(payloads)
+            refs, holders = await self._member.blobs.store(payloads)
         except DiskFull as error:
             raise QueueFull(f"the inputs cannot be stored: {error.message}", try_=error.try_) from None
         stored = dict(zip(payloads, refs, strict=True))
@@ -369,7 +335,7 @@ class Submissions:
 
         An array of invalid size counts as one task. It is refused later, with its own error.
         """
-        return max(1, min(task_count(submission), self._state().settings.max_array))
+        return max(1, min(task_count(submission), self._member.state.settings.max_array))
 
     async def _check_arguments(self, command: commands.Submit) -> None:
         """Check the arguments of a task. In an array, check those of the tasks that get records now, and the last one.
@@ -380,11 +346,11 @@ class Submissions:
         if array is None or not any(has_placeholder(arg, array) for arg in spec.args):
             await self._check_one(spec)
             return
-        if refuse_array(array, spec, self._state().settings) is not None:
+        if refuse_array(array, spec, self._member.state.settings) is not None:
             return  # the state machine refuses it with the same error
         check_files(dict(spec.files), spec.outputs)
         env = dict(spec.env)
-        created = range(min(array.size, self._state().settings.max_array))
+        created = range(min(array.size, self._member.state.settings.max_array))
         for index in map(array.index_at, {*created, array.size - 1}):
             await self._pause()
             values = array.values_at(index)
@@ -395,6 +361,15 @@ class Submissions:
         await self._pause()
         self._check(spec.kind, spec.args, dict(spec.env))
         check_files(dict(spec.files), spec.outputs)
+
+    def _check(self, kind: str, args: tuple[str, ...], env: Collection[str]) -> None:
+        try:
+            self._member.registry.check(kind, args, env)
+        except UnknownKind:
+            # Accept the kind, because other nodes may offer it. But if it cannot be loaded on this node, and no node
+            # has ever offered it, raise this error: it says why the kind cannot be loaded.
+            if kind in self._member.registry.broken and kind not in self._member.state.kinds:
+                raise
 
     async def _pause(self) -> None:
         """Yield to the event loop regularly, so that messages of peers do not wait for thousands of checks."""

@@ -31,49 +31,8 @@ COMPARE_STATES = "/raftd.v1.Consensus/CompareStates"
 IDENTITY_TIMEOUT_S = 5.0
 
 
-class IdentityCheck:
-    """Checks that a node is what an operator says it is, before it becomes a member.
-
-    A check after the change would come too late. For example, a node of another cluster would become a learner that
-    never receives the log, and after its removal its store id could not be used again.
-
-    Args:
-        caller: calls other nodes.
-    """
-
-    def __init__(self, caller: Caller) -> None:
-        self._caller = caller
-
-    async def check(self, name: str, store_id: int, address: str, timeout_s: float) -> None:
-        """Return if the node at this address belongs to this cluster and has this name and store.
-
-        Raises:
-            PeerUnreachable: no node answers at the address.
-            WrongIdentity: the node has another cluster, name or store.
-            RaftdError: the node refuses to answer.
-        """
-        request = admin_pb2.NodeInfoRequest().SerializeToString()
-        remote = RemoteNode(name, store_id, address)
-        limit_s = min(timeout_s, IDENTITY_TIMEOUT_S)
-        try:
-            answer = await self._caller.unary_on_new_connection(remote, NODE_INFO, request, limit_s)
-        except PeerUnreachable as error:
-            raise PeerUnreachable(error.message, try_=f"start {name} first: raftd run") from None
-        except CallFailed as failed:
-            # The other node also compares the identities in the call's metadata. Its refusal says what is wrong.
-            raise failed.error() from None
-        found = admin_pb2.NodeInfoResponse.FromString(answer)
-        wanted = (name, hex_id(store_id), hex_id(self._caller.local.cluster_id))
-        if (found.name, found.store_id, found.cluster_id) != wanted:
-            raise WrongIdentity(
-                f"the node at {address} is {found.name}, store {found.store_id} of cluster {found.cluster_id}, "
-                f"not {name}, store {wanted[1]} of cluster {wanted[2]}",
-                try_="check which data directory the node at this address uses",
-            )
-
-
 class PeerCalls:
-    """Calls other members, for ``raftd.node.protocols.LeaderReads`` and ``raftd.node.comparison.Exchange``.
+    """Calls other members (``raftd.node.protocols.MemberCalls``).
 
     Args:
         caller: calls other nodes.
@@ -104,6 +63,35 @@ class PeerCalls:
         """
         answer = await self._ask(member, COMPARE_STATES, DIGEST.to_message(own), timeout_s)
         return DIGEST.from_message(consensus_pb2.StateDigest.FromString(answer))
+
+    async def check_identity(self, remote: RemoteNode, timeout_s: float) -> None:
+        """Return if the node at this address belongs to this cluster and has this name and store.
+
+        The leader asks this before it adds a member. Otherwise a node of another cluster would become a learner that
+        never receives the log, and after its removal its store id could not be used again.
+
+        Raises:
+            PeerUnreachable: no node answers at the address.
+            WrongIdentity: the node has another cluster, name or store.
+            RaftdError: the node refuses to answer.
+        """
+        request = admin_pb2.NodeInfoRequest().SerializeToString()
+        limit_s = min(timeout_s, IDENTITY_TIMEOUT_S)
+        try:
+            answer = await self._caller.unary_on_new_connection(remote, NODE_INFO, request, limit_s)
+        except PeerUnreachable as error:
+            raise PeerUnreachable(error.message, try_=f"start {remote.name} first: raftd run") from None
+        except CallFailed as failed:
+            # The other node also compares the identities in the call's metadata. Its refusal says what is wrong.
+            raise failed.error() from None
+        found = admin_pb2.NodeInfoResponse.FromString(answer)
+        wanted = (remote.name, hex_id(remote.store_id), hex_id(self._caller.local.cluster_id))
+        if (found.name, found.store_id, found.cluster_id) != wanted:
+            raise WrongIdentity(
+                f"the node at {remote.address} is {found.name}, store {found.store_id} of cluster "
+                f"{found.cluster_id}, not {remote.name}, store {wanted[1]} of cluster {wanted[2]}",
+                try_="check which data directory the node at this address uses",
+            )
 
     async def _ask(self, member: NodeId, method: str, request: Message, timeout_s: float) -> bytes:
         remote = self._remote(member)

@@ -18,15 +18,13 @@ from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, Metri
 from raftd import __version__
 from raftd.executor.executor import Executor
 from raftd.node.measurements import Measurements
-from raftd.node.members import Members
-from raftd.node.node import Node
-from raftd.node.raft_events import RaftEventKind, RaftEvents
+from raftd.node.raft_events import RaftEventKind
 from raftd.raft.types import Role
 from raftd.scheduler import queries
 from raftd.scheduler.model import Health, TaskState
 from raftd.scheduler.state import State
 from raftd.services.metrics import Metrics, MetricsServer, counter, gauge, gauges, histograms
-from raftd.storage.thread import StorageThread
+from raftd.services.serving_member import ServingMember
 from raftd.wiring.parts import Parts
 
 KINDS_SHOWN = 50
@@ -124,12 +122,8 @@ def certificate_metrics(certificate: bytes) -> Iterator[Metric]:
 class MemberMetrics:
     """The metrics that only members have: Raft, the log, and the scheduler."""
 
-    node: Node
-    members: Members
-    raft_events: RaftEvents
+    member: ServingMember
     measured: Measurements
-    storage: StorageThread
-    state: Callable[[], State]
 
     def collect(self) -> Iterator[Metric]:
         """Yield all metrics. Only the event loop may call this."""
@@ -139,11 +133,11 @@ class MemberMetrics:
         yield from self._tasks()
 
     def _raft(self) -> Iterator[Metric]:
-        status, counts = self.node.status(), self.raft_events.counts
+        status, counts = self.member.node.status(), self.member.raft_events.counts
         leaders = counts[RaftEventKind.LEADS] + counts[RaftEventKind.FOLLOWS]
         yield gauge("raftd_raft_term", "Raft's current term.", status.term)
         yield gauge("raftd_raft_is_leader", "1 if this node leads.", status.role is Role.LEADER)
-        yield gauge("raftd_raft_has_leader", "1 if this node knows a leader.", self.node.leader_known)
+        yield gauge("raftd_raft_has_leader", "1 if this node knows a leader.", self.member.node.leader_known)
         yield counter(
             "raftd_raft_elections",
             "Elections that this node has started.",
@@ -165,14 +159,14 @@ class MemberMetrics:
 
     def _followers(self) -> Iterator[Metric]:
         """Yield what a leader knows about its followers; no values on other nodes."""
-        status = self.node.status()
+        status = self.member.node.status()
         lags, silences_s = {}, {}
         for progress in status.progress:
             if progress.node == status.id:
                 continue
-            name = self.members.name(progress.node) or f"{progress.node:016x}"
+            name = self.member.members.name_of(progress.node) or f"{progress.node:016x}"
             lags[name] = status.last_index - progress.match_index
-            if (silence_ms := self.node.silence_ms(progress.node)) is not None:
+            if (silence_ms := self.member.node.silence_ms(progress.node)) is not None:
                 silences_s[name] = silence_ms / 1000
         yield gauges(
             "raftd_raft_follower_lag_entries",
@@ -189,7 +183,7 @@ class MemberMetrics:
         measured = {
             name: times
             for node, times in self.measured.round_trips_s.items()
-            if (name := self.members.name(node))
+            if (name := self.member.members.name_of(node))
         }
         yield histograms(
             "raftd_raft_round_trip_seconds",
@@ -203,23 +197,27 @@ class MemberMetrics:
             "raftd_log_fsync_seconds",
             "Time to write to the log, with fsync.",
             "",
-            {"": self.storage.fsyncs_s},
+            {"": self.member.storage.fsyncs_s},
         )
         yield counter(
-            "raftd_log_written_bytes", "Bytes written to the log.", self.storage.metrics().bytes_written
+            "raftd_log_written_bytes",
+            "Bytes written to the log.",
+            self.member.storage.metrics().bytes_written,
         )
         yield gauge(
-            "raftd_disk_full", "1 if this node refuses tasks because its disk is full.", self.node.disk_full
+            "raftd_disk_full",
+            "1 if this node refuses tasks because its disk is full.",
+            self.member.node.disk_full,
         )
         yield gauge(
             "raftd_event_loop_delay_seconds",
             "Longest delay of the event loop in the last 10 to 20 seconds.",
-            self.node.late_ms / 1000,
+            self.member.node.late_ms / 1000,
         )
 
     def _tasks(self) -> Iterator[Metric]:
         """Yield the metrics of the scheduler. Gauges have values only on the leader."""
-        state, leads = self.state(), self.node.leads
+        state, leads = self.member.state, self.member.node.leads
         tasks, queued, nodes = {}, {}, {}
         if leads:
             counts = queries.counts(state)

@@ -200,10 +200,6 @@ class Parts:
                 log.error("%s", failure.message)
         self.fatal(error)
 
-    def is_ready(self, executor: Executor) -> bool:
-        """Return whether the executor is connected to a leader and all its slot processes are ready."""
-        return bool(executor.attached_to) and executor.slots_ready == self.config.slots
-
     def watch(self, work: asyncio.Task[None], started: AsyncExitStack) -> None:
         """End the node if ``work`` fails, and cancel ``work`` when the node stops."""
         work.add_done_callback(self._on_ended)

@@ -15,7 +15,7 @@ from raftd.node.discovery import Discovery
 from raftd.node.results import RemoteDirectory, ResultBlobs
 from raftd.services.server import ServerHost, Services
 from raftd.services.tokens import AttemptId
-from raftd.services.worker import WorkerAdmin, WorkerBlobs, WorkerScheduler, no_member
+from raftd.services.worker import ServingWorker, WorkerAdmin, WorkerBlobs, WorkerScheduler
 from raftd.storage.directory import WorkerDirectory
 from raftd.transport.base import RemoteNode
 from raftd.transport.member_calls import GrpcMemberReports, ask_cluster_id
@@ -64,23 +64,19 @@ class WorkerServer:
         )
         self.executor = parts.executor("worker", self.members, self.blobs, self.blobs)
         self._copier = parts.copier(self.executor, self.members.members)
+        self._worker = worker = ServingWorker(
+            config=config,
+            local=parts.local,
+            executor=self.executor,
+            caller=parts.caller,
+            faults=parts.faults,
+            started_at_ms=parts.started_at_ms,
+            members=self.members,
+        )
         services = Services(
-            scheduler=WorkerScheduler(
-                parts.local.name,
-                self.executor.logs.open,
-                self.members,
-                self.executor,
-            ),
-            admin=WorkerAdmin(
-                local=parts.local,
-                incarnation=lambda: self.executor.incarnation,
-                address=config.address,
-                started_at_ms=parts.started_at_ms,
-                members=self.members,
-                slots_ready=lambda: self.slots_ready,
-                faults=parts.faults,
-            ),
-            blobs=WorkerBlobs(parts.local.name, self.members),
+            scheduler=WorkerScheduler(worker),
+            admin=WorkerAdmin(worker),
+            blobs=WorkerBlobs(worker),
             stores=self.members,
             is_running=self._is_running,
             is_invited=self._is_invited,
@@ -123,7 +119,7 @@ class WorkerServer:
     @property
     def slots_ready(self) -> bool:
         """Whether the executor is connected to a leader and all its slot processes are ready."""
-        return self._parts.is_ready(self.executor)
+        return self._worker.slots_ready
 
     async def removed(self) -> None:
         """Wait forever. A worker needs no such check: the leader tells its executor, which then ends the process."""
@@ -135,14 +131,14 @@ class WorkerServer:
     async def _is_running(self, attempt: AttemptId) -> bool:
         if not self.executor.is_running(attempt.token):
             # The attempt may run on another node. Only members know that, so the error tells the client to ask one.
-            raise no_member(self._parts.local.name, self.members)
+            raise self._worker.no_member()
         return True
 
     async def _is_invited(self, token: str) -> bool:
         """Ask the leader: a worker does not know the invitations."""
         leader = self.members.leader()
         if leader is None:
-            raise no_member(self._parts.local.name, self.members)
+            raise self._worker.no_member()
         try:
             await ask_cluster_id(leader[1], token)
         except Unauthenticated:

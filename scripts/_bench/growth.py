@@ -35,17 +35,21 @@ async def main(directory: Path, listen: str, entries: int) -> None:
     create_founder_dir(directory, "n1", "c1", [f"n1=1@{listen}"], 16 << 20)
     server = Server(Config(directory, listen=listen), DataDirectory.open(str(directory)), _end)
     await server.start()
-    while not server.node.leads:
-        await server.node.leader_changed()
+    while not server.member.node.leads:
+        await server.member.node.leader_changed()
     pid = os.getpid()
     began_s, first, most = time.monotonic(), memory_mib(pid), 0.0
     command = [Cancel(task_id=10**9)]  # there is no such task: the state stays empty
-    while (last := server.node.status().last_index) < entries:
-        await asyncio.gather(*(server.node.propose(command, timeout=60) for _ in range(AT_ONCE)))
+    while (last := server.member.node.status().last_index) < entries:
+        await asyncio.gather(*(server.member.node.propose(command, timeout=60) for _ in range(AT_ONCE)))
         most = max(most, memory_mib(pid))
     took_s = time.monotonic() - began_s
     log_mib = sum(entry.stat().st_size for entry in os.scandir(directory / "log")) / 2**20
-    print(json.dumps([first, most, memory_mib(pid), took_s, server.node.status().first_index, last, log_mib]))
+    print(
+        json.dumps(
+            [first, most, memory_mib(pid), took_s, server.member.node.status().first_index, last, log_mib]
+        )
+    )
     await server.stop()
 
 

@@ -98,7 +98,7 @@ MUTANTS = (
     Mutant(
         "serve before its own no-op is applied",
         "a leader serves clients after it has applied an entry of its own term",
-        (Edit("raftd/node/leadership.py", "            and applied_term == term\n", ""),),
+        (Edit("raftd/node/role.py", "            and applied_term == term\n", ""),),
         checks=WHERE,
         tests=("tests/node/test_books.py",),
     ),
@@ -115,8 +115,8 @@ MUTANTS = (
         (
             Edit(
                 SESSIONS,
-                "        await self._consensus.read_index(timeout=",
-                "        0 and await self._consensus.read_index(timeout=",
+                "        await self._member.node.read_index(timeout=",
+                "        0 and await self._member.node.read_index(timeout=",
             ),
         ),
         checks=WHERE,
@@ -164,7 +164,7 @@ MUTANTS = (
         "a new leader assumes that its predecessor has just renewed the leases of all attempts",
         (
             Edit(
-                "raftd/node/leadership.py",
+                "raftd/node/leases.py",
                 "now_ms), self._attempt_leases(node.name))",
                 "now_ms))",
             ),
@@ -399,7 +399,7 @@ MUTANTS = (
     Mutant(
         "report success if the node was removed before the start",
         "a removed store cannot start again",
-        (Edit("raftd/node/membership.py", "if self._was_removed or 0 <", "if 0 <"),),
+        (Edit("raftd/node/own_membership.py", "if self._was_removed or 0 <", "if 0 <"),),
         checks=(TESTS,),
         tests=("tests/node/test_own_membership.py",),
     ),
@@ -437,14 +437,14 @@ MUTANTS = (
     Mutant(
         "continue to run on an old copy of a directory",
         "a node on a copied or restored directory is detected and stops",
-        (Edit("raftd/node/membership.py", "and node.incarnation > (mine", "and 0 > (mine"),),
+        (Edit("raftd/node/own_membership.py", "and node.incarnation > (mine", "and 0 > (mine"),),
         checks=WHERE,
         tests=("tests/node/test_own_membership.py",),
     ),
     Mutant(
         "stop a removed node before the others know about its removal",
         "a removed node runs until a majority of the remaining nodes knows about its removal",
-        (Edit("raftd/node/membership.py", "> len(voters) // 2", "> 0"),),
+        (Edit("raftd/node/own_membership.py", "> len(voters) // 2", "> 0"),),
         checks=(TESTS,),
         tests=("tests/node/test_own_membership.py",),
     ),
@@ -466,7 +466,7 @@ MUTANTS = (
         "the peers change with the membership",
         (
             Edit(
-                "raftd/node/membership.py",
+                "raftd/node/own_membership.py",
                 "if members and members != connected_to:",
                 "if members and not connected_to:",
             ),

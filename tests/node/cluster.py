@@ -11,20 +11,24 @@ import asyncio
 import random
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
+from pathlib import Path
 from typing import Self
 
+from raftd.codec.digest import StateDigest
 from raftd.codec.log import encode_genesis
 from raftd.codec.snapshot import decode_snapshot
+from raftd.config import Config as Settings
 from raftd.errors import PeerUnreachable
 from raftd.node.applier import Applier
 from raftd.node.clock import ClusterClock, SystemClock
+from raftd.node.comparison import Comparison
 from raftd.node.history import AwaitedTasks, History
 from raftd.node.leadership import Leadership
+from raftd.node.member import Member as RealMember
 from raftd.node.members import Members
 from raftd.node.membership import Membership
 from raftd.node.node import Node
-from raftd.node.protocols import LeaderReads
-from raftd.node.sessions import Sessions
+from raftd.node.protocols import MemberCalls
 from raftd.node.snapshots import IncomingSnapshot, Policy, Snapshots
 from raftd.raft.messages import InstallSnapshot, Message
 from raftd.raft.raw_node import RawNode
@@ -36,6 +40,7 @@ from raftd.scheduler.replies import Effect, MembersChanged
 from raftd.scheduler.state import State
 from raftd.storage.identity import Identity
 from raftd.storage.thread import LogStore, StorageThread
+from raftd.transport.base import LocalNode, RemoteNode
 from tests.blobs.fakes import FakeSmallBlobs
 from tests.node.snapshot_files import MemoryFiles, Streams
 from tests.storage.memory import MemoryDirectory
@@ -65,8 +70,12 @@ class Wire:
 
     members: dict[int, Member] = field(default_factory=dict)
     cut: set[tuple[int, int]] = field(default_factory=set)
-    reads: dict[int, LeaderReads] = field(default_factory=dict)
+    reads: dict[int, MemberCalls] = field(default_factory=dict)
     """By store id: the nodes that ask the leader for a read index over gRPC. The others call the leader directly."""
+    servers: dict[int, RemoteNode] = field(default_factory=dict)
+    """By store id: the nodes that have a gRPC server."""
+    comparisons: dict[int, Comparison] = field(default_factory=dict)
+    """By store id: the nodes that compare their states."""
     streams: Streams = field(init=False)
     small_blobs: FakeSmallBlobs = field(default_factory=FakeSmallBlobs)
 
@@ -98,8 +107,19 @@ class Wire:
         self.cut.clear()
 
 
-class WireReads:
-    """Asks another member for a read index, unless it is cut off (``raftd.node.protocols.LeaderReads``)."""
+class WireMembers(Members):
+    """The members, with the addresses of their gRPC servers instead of those in the state."""
+
+    def __init__(self, wire: Wire, machine: StateMachine, own: int) -> None:
+        super().__init__(machine, own)
+        self._wire = wire
+
+    def remote(self, store_id: int) -> RemoteNode | None:
+        return None if store_id == self._own else self._wire.servers.get(store_id)
+
+
+class WireCalls:
+    """Asks other members, unless they are cut off (``raftd.node.protocols.MemberCalls``)."""
 
     def __init__(self, wire: Wire, asker: int) -> None:
         self._wire = wire
@@ -112,6 +132,14 @@ class WireReads:
         if member is None or {(self._asker, leader), (leader, self._asker)} & self._wire.cut:
             raise PeerUnreachable(f"store {leader} is out of reach")
         return await member.node.read_index(timeout=timeout_s, reader=self._asker)
+
+    async def exchange(self, member: int, own: StateDigest, _timeout_s: float) -> StateDigest:
+        if member not in self._wire.comparisons:
+            raise PeerUnreachable(f"store {member} is out of reach")
+        return self._wire.comparisons[member].receive(self._asker, own)
+
+    async def check_identity(self, remote: RemoteNode, _timeout_s: float) -> None:
+        """Accept every node."""
 
 
 def _core_config(store_id: int) -> Config:
@@ -172,32 +200,30 @@ class Member:
             cluster_clock=cluster_clock,
             tick_ms=tick_ms,
             on_fatal=self.fatal.append,
-            leader_reads=WireReads(wire, self.store_id),
+            leader_reads=WireCalls(wire, self.store_id),
         )
-        self.leadership = Leadership(self.applier, clock, cluster_clock)
-        self.sessions = Sessions(
-            CLUSTER_ID,
-            self.name,
-            self.node,
-            self.leadership,
-            lambda: self.state,
-            clock,
-            cluster_clock,
-            wire.small_blobs,
+        self.parts = RealMember(
+            config=Settings(Path(self.name), tick_ms=1_000),  # so that no peer counts as silent
+            local=LocalNode(CLUSTER_ID, self.store_id, self.name, ""),
+            node=self.node,
+            applier=self.applier,
+            members=WireMembers(wire, self.machine, self.store_id),
+            calls=WireCalls(wire, self.store_id),
+            blobs=wire.small_blobs,
+            clock=clock,
+            cluster_clock=cluster_clock,
         )
-        self.leadership.bind(self.sessions)
+        self.leadership = Leadership(self.parts)
+        self.sessions = self.leadership.sessions
         self.history = History()
+        self.history.listen_to(self.applier)
         self.applier.on_effects(self._on_effects)
-        self.applier.on_restored(lambda: self.history.restart(self.applier.last_applied))
         self.awaited = AwaitedTasks(self.applier)
-        if applied[0]:
-            self.history.restart(applied[0])
         self.snapshots = Snapshots(files, wire.streams, self.applier, self.node, policy)
-        self.membership = Membership(self.node, Members(lambda: self.state))
+        self.membership = Membership(self.parts)
         self._promoting: asyncio.Task[None] | None = None
 
-    def _on_effects(self, index: int, effects: Sequence[Effect]) -> None:
-        self.history.on_effects(index, effects)
+    def _on_effects(self, _index: int, effects: Sequence[Effect]) -> None:
         if any(isinstance(effect, MembersChanged) for effect in effects):
             self.node.members_changed()
 

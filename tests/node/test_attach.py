@@ -181,7 +181,7 @@ def test_a_new_worker_takes_the_name_of_one_that_has_shut_down() -> None:
             old.end(assignment, AttemptOutcome.SUCCEEDED)
             await eventually(lambda: leader.state.tasks[task_id].state is TaskState.SUCCEEDED, 10, "its end")
             await old.detach()
-            began_ms = leader.leadership.left_ms("w1", 1)
+            began_ms = leader.leadership.leases.left_ms("w1", 1)
             await eventually(
                 lambda: leader.state.nodes["w1"].health is Health.LOST, 5, "the end of its lease"
             )
@@ -215,7 +215,7 @@ def test_a_worker_that_leaves_while_it_has_a_task_keeps_its_lease() -> None:
             await eventually(lambda: old.started, 10, "assignment")
             old.leave()
             await old.detach()
-            left_ms = leader.leadership.left_ms("w1", 1)
+            left_ms = leader.leadership.leases.left_ms("w1", 1)
             assert left_ms is not None
             assert left_ms > 0
 
@@ -304,7 +304,7 @@ def test_a_node_that_comes_back_keeps_its_long_attempt() -> None:
             await eventually(is_unreachable, 20, "the end of the node's lease")
             assert leader.state.tasks[long_id].state is TaskState.RUNNING
             assert leader.state.tasks[short_id].state is TaskState.PENDING
-            left_ms = leader.leadership.attempt_left_ms(leader.state.tasks[long_id].attempts[-1])
+            left_ms = leader.leadership.leases.attempt_left_ms(leader.state.tasks[long_id].attempts[-1])
             assert left_ms is not None
             assert left_ms > 30_000
 
@@ -316,7 +316,7 @@ def test_a_node_that_comes_back_keeps_its_long_attempt() -> None:
 
             # A new leader does not know when the lease began, and waits for its whole length.
             leader.leadership.begin(leader.node.status().term)
-            left_ms = leader.leadership.attempt_left_ms(leader.state.tasks[long_id].attempts[-1])
+            left_ms = leader.leadership.leases.attempt_left_ms(leader.state.tasks[long_id].attempts[-1])
             assert left_ms is not None
             assert left_ms > 59_000
 

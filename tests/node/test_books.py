@@ -6,12 +6,13 @@ import asyncio
 from dataclasses import replace
 
 import pytest
+from msgspec import structs
 
 from raftd.errors import DeadlinePassed, NotLeader, OutcomeUnknown, ShuttingDown, TooManyUncommitted
 from raftd.node.clock import ClusterClock
 from raftd.node.history import History, task_subject
-from raftd.node.leadership import LeadershipState
-from raftd.node.members import MemberLeaderWatch, Members
+from raftd.node.member import MemberLeaderWatch
+from raftd.node.members import Members
 from raftd.node.requests import (
     MAX_BATCH_BYTES,
     MAX_BATCH_COMMANDS,
@@ -22,9 +23,11 @@ from raftd.node.requests import (
     Reads,
     Waiter,
 )
+from raftd.node.role import LeadershipState
 from raftd.raft.ready import ReadState
 from raftd.raft.types import Role, SoftState
 from raftd.scheduler.commands import Cancel, Vacate
+from raftd.scheduler.machine import StateMachine
 from raftd.scheduler.members import MemberRecord, Standing
 from raftd.scheduler.model import (
     AttemptOutcome,
@@ -377,7 +380,7 @@ def test_a_leader_serves_after_the_first_entry_of_its_term_is_applied() -> None:
 
 def test_a_member_has_the_address_with_which_it_last_registered() -> None:
     state = State()
-    members = Members(lambda: state)
+    members = Members(StateMachine(state), 1)
     assert members.all() == ()
     assert members.by_store_id(1) is None
     state.members = (
@@ -397,7 +400,7 @@ def test_a_member_has_the_address_with_which_it_last_registered() -> None:
     found = members.by_name("n1")
     assert found is not None
     assert found.address == "h:1"
-    assert (members.name(2), members.name(3)) == ("n2", "")
+    assert (members.name_of(2), members.name_of(3)) == ("n2", "")
     assert [m.name for m in members.voters()] == ["n1"]
 
 
@@ -406,9 +409,8 @@ def test_the_leader_watch_reports_the_next_leader() -> None:
         async with Cluster(3) as cluster:
             leader = await cluster.leader()
             follower = next(member for member in cluster.members if member is not leader)
-            leaders = MemberLeaderWatch(
-                follower.node, Members(lambda: follower.state), (follower.name, "elsewhere:1")
-            )
+            local = structs.replace(follower.parts.local, address="elsewhere:1")
+            leaders = MemberLeaderWatch(replace(follower.parts, local=local))
             expected = (leader.name, f"127.0.0.1:{7000 + leader.store_id}")
             await eventually(lambda: leaders.leader() == expected, 10, "the leader is known")
             assert await leaders.changed(None) == expected

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import dataclasses
 from collections.abc import AsyncIterator, Collection
 from contextlib import asynccontextmanager
 
@@ -10,7 +11,7 @@ import pytest
 from msgspec.structs import replace
 
 from raftd.codec.digest import StateDigest
-from raftd.errors import PeerUnreachable, Unavailable
+from raftd.errors import Unavailable
 from raftd.formats import FORMAT
 from raftd.node.comparison import Comparison
 from raftd.scheduler.commands import Command, CompareStates, UseFormat
@@ -30,9 +31,9 @@ class Comparisons(dict[int, Comparison]):
 
     def start(self, member: Member, every_s: float = 0) -> None:
         """Let a member take part."""
-        made = self[member.store_id] = Comparison(
-            member.store_id, member.applier, member.node, From(self, member), every_s, member.fatal.append
-        )
+        config = replace(member.parts.config, comparison_s=every_s)
+        made = self[member.store_id] = Comparison(dataclasses.replace(member.parts, config=config))
+        member.wire.comparisons = self
         self._running += [self._tasks.create_task(made.run()), self._tasks.create_task(made.propose())]
 
     def stop(self) -> None:
@@ -43,19 +44,6 @@ class Comparisons(dict[int, Comparison]):
         """Return the last digest of a member, as the other members get it."""
         found = self[store_id].receive(0, StateDigest())
         return found if found.index else None
-
-
-class From:
-    """Calls from one member to the others (``raftd.node.comparison.Exchange``)."""
-
-    def __init__(self, comparisons: Comparisons, caller: Member) -> None:
-        self._comparisons = comparisons
-        self._store_id = caller.store_id
-
-    async def exchange(self, member: int, own: StateDigest, _timeout_s: float) -> StateDigest:
-        if member not in self._comparisons:
-            raise PeerUnreachable(f"store {member} is out of reach")
-        return self._comparisons[member].receive(self._store_id, own)
 
 
 @asynccontextmanager

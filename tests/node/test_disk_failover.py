@@ -1,6 +1,6 @@
 """The choice of the node to which a leader transfers its leadership when its disk is full."""
 
-from raftd.node.leadership import RETRY_ELECTIONS, DiskFailover
+from raftd.node.role import RETRY_ELECTIONS, DiskFailover
 from tests.raft.cluster import Cluster
 
 

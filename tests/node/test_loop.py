@@ -18,7 +18,7 @@ from raftd.errors import (
     TooManyUncommitted,
     Unavailable,
 )
-from raftd.node.leadership import STALL_MS
+from raftd.node.role import STALL_MS
 from raftd.raft.messages import AppendEntries, AppendEntriesReply, Message
 from raftd.raft.types import LostEntries
 from raftd.scheduler.commands import Cancel, NodeLost

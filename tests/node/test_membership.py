@@ -4,16 +4,18 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from dataclasses import replace
+from types import SimpleNamespace
 from typing import cast
 
 import pytest
 
+from raftd.node.member import Member
 from raftd.node.members import Members
 from raftd.node.membership import Membership
-from raftd.node.node import Node
 from raftd.raft.ready import ProgressStatus, Status
 from raftd.raft.types import Configuration, Role
 from raftd.scheduler.commands import MembershipChange, MembershipChangeKind
+from raftd.scheduler.machine import StateMachine
 from raftd.scheduler.members import MemberRecord, Standing
 from raftd.scheduler.state import State
 from tests.node.test_node import run
@@ -61,7 +63,9 @@ def promoted_after(*answers: Status) -> int:
     state = State()
     state.members = (MemberRecord("n4", 4, "h:4", Standing.LEARNER),)
     node = ToldNode(*answers)
-    membership = Membership(cast("Node", node), Members(lambda: state))
+    membership = Membership(
+        cast("Member", SimpleNamespace(node=node, members=Members(StateMachine(state), 1), calls=None))
+    )
 
     async def scenario() -> None:
         assert await membership.promote("n4", timeout=30) == 99

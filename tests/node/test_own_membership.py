@@ -5,40 +5,51 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Sequence
 from functools import partial
+from types import SimpleNamespace
+from typing import Any, cast
 
 import pytest
 
 from raftd.errors import NoLeader, OldCopy, StoreRemoved, StoreTwice, WrongIdentity
-from raftd.node.members import Members, MemberView
-from raftd.node.membership import OwnMembership
+from raftd.node.applier import Applier
+from raftd.node.clock import ClusterClock, SystemClock
+from raftd.node.members import Members
+from raftd.node.own_membership import OwnMembership
+from raftd.scheduler.machine import StateMachine
 from raftd.scheduler.members import MemberRecord, Standing
 from raftd.scheduler.model import Eligibility, Health, Node, NodeRole
 from raftd.scheduler.replies import MembersChanged
 from raftd.scheduler.state import State
+from raftd.transport.base import LocalNode, RemoteNode
 from tests.node.test_node import run
 from tests.support import eventually
+
+
+@pytest.fixture(autouse=True)
+def short_grace(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("raftd.node.own_membership.REFUSAL_GRACE_S", 0.05)
 
 
 class Watched:
     """The `OwnMembership` of node n1 with the store id 1. The node's incarnation, which every start increases, is 3."""
 
-    def __init__(self, removal_wait_s: float = 60.0, state: State | None = None) -> None:
+    def __init__(self, state: State | None = None) -> None:
         self.state = state or State()
         self.connected_to: list[list[str]] = []
         self.fatal: list[BaseException] = []
+        applier = Applier(StateMachine(self.state), ClusterClock(SystemClock()))
+        member = SimpleNamespace(
+            local=LocalNode(0xC1, 1, "n1", ""),
+            node=SimpleNamespace(halt=self.fatal.append, members_changed=lambda: None),
+            applier=applier,
+            state=self.state,
+            members=Members(applier.machine, 1),
+        )
         self.own_membership = OwnMembership(
-            "n1",
-            1,
-            lambda: 3,
-            lambda: self.state,
-            Members(lambda: self.state),
-            self._set_peers,
-            self.fatal.append,
-            refusal_grace_s=0.05,
-            removal_wait_s=removal_wait_s,
+            cast("Any", member), cast("Any", SimpleNamespace(incarnation=3)), self._set_peers
         )
 
-    async def _set_peers(self, members: Sequence[MemberView]) -> None:
+    async def _set_peers(self, members: Sequence[RemoteNode]) -> None:
         self.connected_to.append([member.name for member in members])
 
     def has_connected(self, count: int) -> bool:
@@ -201,7 +212,9 @@ def test_a_node_removed_according_to_a_refusal_runs_until_a_majority_refuses_it(
     run(scenario())
 
 
-def test_after_a_timeout_one_refusal_is_enough_for_a_removed_node(caplog: pytest.LogCaptureFixture) -> None:
+def test_after_a_timeout_one_refusal_is_enough_for_a_removed_node(
+    caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """A removed node usually keeps running until a majority of the voters that it knows has refused its messages.
 
     If most of these voters were removed, too, and do not run any more, that never happens. So after a timeout, one
@@ -209,7 +222,8 @@ def test_after_a_timeout_one_refusal_is_enough_for_a_removed_node(caplog: pytest
     """
 
     async def scenario() -> None:
-        watched = Watched(removal_wait_s=0.05)
+        monkeypatch.setattr("raftd.node.own_membership.REMOVAL_WAIT_S", 0.05)
+        watched = Watched()
         watched.apply("n2", "n3", removed=frozenset({1}))
         removed = asyncio.ensure_future(watched.own_membership.removed())
         await eventually(

@@ -9,7 +9,7 @@ import pytest
 
 from raftd.errors import OutcomeUnknown
 from raftd.node.clock import STAMP_EVERY_MS
-from raftd.node.leadership import ClientLeases
+from raftd.node.leases import ClientLeases
 from tests.node.cluster import Cluster, Member
 from tests.node.test_node import a_submit, register, run
 from tests.support import eventually

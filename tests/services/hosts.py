@@ -7,7 +7,7 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Mapp
 from contextlib import asynccontextmanager
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import Any
+from typing import Any, cast
 
 import grpc
 from google.protobuf import descriptor_pool
@@ -18,6 +18,8 @@ from msgspec.structs import replace
 
 from raftd.encryption import Encryption, cluster_name
 from raftd.errors import RaftdError
+from raftd.node.members import Members
+from raftd.node.node import Node
 from raftd.pb import blobs_pb2
 from raftd.pb import scheduler_pb2 as pb
 from raftd.pb.admin_pb2_grpc import AdminServicer
@@ -27,7 +29,7 @@ from raftd.pb.scheduler_pb2_grpc import SchedulerServicer
 from raftd.services.auth import AttemptCheck, InvitationCheck, accept_no_invitation
 from raftd.services.forwarding import Forwarder
 from raftd.services.server import ServerHost, Services
-from raftd.services.status import remaining_s, served
+from raftd.services.status import own_call, remaining_s, served
 from raftd.services.tokens import AttemptId
 from raftd.storage.starts import Starts
 from raftd.transport.base import LocalNode, RemoteNode, open_channel
@@ -58,6 +60,10 @@ class FakeStores:
         self.members = {"n1": 1, "n2": 2, "n3": 3} if members is None else dict(members)
         self.removed = set(removed)
         self.incarnations: dict[int, int] = {}
+        self.others: dict[int, RemoteNode] = {}
+
+    def remote(self, store_id: int) -> RemoteNode | None:
+        return self.others.get(store_id)
 
     def name_of(self, store_id: int) -> str:
         return next((name for name, store in self.members.items() if store == store_id), "")
@@ -94,6 +100,11 @@ class FakeNode:
         self.leads = False
         self.leader = 0
         self._changed = asyncio.Event()
+        self.confirm_read: Callable[[], Awaitable[object]] = lambda: asyncio.sleep(0)
+
+    async def read_barrier(self, *, timeout: float) -> int:
+        await self.confirm_read()
+        return 0
 
     def follow(self, leader: int, *, leads: bool = False) -> None:
         """Set the leader that this node knows (0: none), and whether this node serves as the leader."""
@@ -159,7 +170,7 @@ class FakeScheduler(empty_answers("Scheduler", SchedulerServicer)):  # type: ign
             await self._answer(context)
             return pb.SubmitResponse(replies=[pb.SubmitReply(request_id=self._name)])
 
-        return await self._forwarder.leader_or_forward("/raftd.v1.Scheduler/Submit", request, context, local)
+        return await self._forwarder.leader_or_forward(request, context, local)
 
     @served
     async def Status(self, request: pb.StatusRequest, context: Context) -> pb.StatusResponse:
@@ -167,9 +178,7 @@ class FakeScheduler(empty_answers("Scheduler", SchedulerServicer)):  # type: ign
             await self._answer(context)
             return pb.StatusResponse(read=pb.ReadInfo(answered_by=self._name))
 
-        return await self._forwarder.leader_or_forward(
-            "/raftd.v1.Scheduler/Status", request, context, local, repeatable=True
-        )
+        return await self._forwarder.leader_or_forward(request, context, local, repeatable=True)
 
     @served
     async def Watch(self, request: pb.WatchRequest, context: Context) -> AsyncIterator[pb.WatchResponse]:
@@ -181,11 +190,8 @@ class FakeScheduler(empty_answers("Scheduler", SchedulerServicer)):  # type: ign
 
     @served
     async def Get(self, request: pb.GetRequest, context: Context) -> pb.GetResponse:
-        async def read(_: float) -> pb.GetResponse:
-            await self._answer(context)
-            return pb.GetResponse(read=pb.ReadInfo(answered_by=self._name))
-
-        return await self._forwarder.read_here(context, read)
+        await self._forwarder.until_current(context)
+        return pb.GetResponse(read=pb.ReadInfo(answered_by=self._name))
 
 
 FakeAdmin = empty_answers("Admin", AdminServicer)
@@ -240,7 +246,6 @@ def make_host(
     listen: str = "",
     consensus: ConsensusServicer | None = None,
     admin: AdminServicer | None = None,
-    make_admin: Callable[[Forwarder], AdminServicer] | None = None,
     scheduler: type[FakeScheduler] = FakeScheduler,
     blobs: Callable[[LocalNode, Forwarder, Caller, dict[int, RemoteNode]], BlobsServicer] | None = None,
     is_running: AttemptCheck = no_attempt,
@@ -254,14 +259,13 @@ def make_host(
     faults = OwnFaults(local.name, path / f"faults-{number}.json")
     caller = Caller(local, faults)
     node = FakeNode()
-    others: dict[int, RemoteNode] = {}
-    forwarder = Forwarder(node, others.get, caller)
+    stores = FakeStores()
+    others = stores.others
+    forwarder = Forwarder(cast("Node", node), cast("Members", stores), caller)
     served_scheduler = scheduler(local.name, forwarder)
+    node.confirm_read = lambda: served_scheduler._answer(own_call())
     fake_blobs = FakeBlobs()
     served_blobs = fake_blobs if blobs is None else blobs(local, forwarder, caller, others)
-    stores = FakeStores()
-    if make_admin is not None:
-        admin = make_admin(forwarder)
     services = Services(
         served_scheduler,
         admin or FakeAdmin(),

@@ -1,4 +1,4 @@
-"""The real Scheduler service in front of an in-memory cluster.
+"""The real Scheduler and Admin services in front of an in-memory cluster.
 
 The nodes run the real code of Raft and of the scheduler. Network, disk and executors are fakes. Only the read indices,
 for which followers ask the leader, are sent over gRPC.
@@ -6,44 +6,61 @@ for which followers ask the leader, are sent over gRPC.
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator, Collection
+import asyncio
+from collections.abc import AsyncGenerator, AsyncIterator, Sequence
 from contextlib import AbstractContextManager, AsyncExitStack, asynccontextmanager, nullcontext
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
+from functools import cache
 from pathlib import Path
+from typing import cast
 
 import grpc
 
 from raftd.codec.digest import StateDigest
-from raftd.errors import InvalidArguments, LogsGone, UnknownKind
+from raftd.errors import BlobNotFound, InvalidArguments
 from raftd.executor.copies import CopyStore
-from raftd.executor.logs import AttemptLogs
-from raftd.node.members import Members
+from raftd.executor.executor import Executor
+from raftd.executor.logs import LogStore
+from raftd.node.backup import Backups
+from raftd.node.comparison import Comparison
+from raftd.node.raft_events import RaftEvents
+from raftd.pb.admin_pb2_grpc import AdminStub
 from raftd.pb.scheduler_pb2_grpc import SchedulerStub
 from raftd.scheduler.model import FencingToken
+from raftd.services.admin import AdminService
 from raftd.services.attempts import AttemptRouter
-from raftd.services.auth import CurrentAttempts
-from raftd.services.cluster_view import ClusterView
 from raftd.services.consensus import ConsensusService
 from raftd.services.forwarding import Forwarder
-from raftd.services.logs import LogsControl
 from raftd.services.scheduler import SchedulerService
 from raftd.services.server import ServerHost, Services
+from raftd.services.serving_member import ServingMember
+from raftd.storage.directory import DataDirectory
+from raftd.tasks import registry
+from raftd.tasks.registry import Registry
 from raftd.transport.base import LocalNode, RemoteNode
 from raftd.transport.caller import Caller
 from raftd.transport.connection import ConnectionServer
 from raftd.transport.member_calls import PeerCalls
 from tests.node.cluster import CLUSTER_ID, Cluster, Member
-from tests.services.hosts import FakeAdmin, FakeBlobs, FakeStores, no_starts
+from tests.services.hosts import FakeBlobs, FakeStores, no_starts
 from tests.transport.cuts import OwnFaults
 
-PATIENCE_MS = 60_000
+STARTED_AT_MS = 1_700_000_000_000
 
 
 class RecordedAttempts:
     """The attempts of a node without an executor. ``calls`` has what it was asked to do."""
 
-    def __init__(self) -> None:
+    incarnation = 4
+    attached_to = "n1"
+    slots_ready = 1
+
+    def __init__(self, path: Path) -> None:
         self.calls: list[tuple[object, ...]] = []
+        self.logs = LogStore(path, 2048)
+
+    def is_running(self, token: FencingToken) -> bool:
+        return False
 
     def declare_waiting(self, token: FencingToken) -> AbstractContextManager[None]:
         return nullcontext()
@@ -58,6 +75,25 @@ class RecordedAttempts:
         self.calls.append((task_id, attempt))
 
 
+class ScriptedBackups:
+    """Makes a backup that lacks two blobs. It begins when ``blobs_fetched`` is set."""
+
+    def __init__(self) -> None:
+        self.blobs_fetched = asyncio.Event()
+        self.blobs_fetched.set()
+        self.ended = asyncio.Event()
+
+    async def make(self, *, allow_missing: bool, without_results: bool) -> AsyncGenerator[bytes, None]:
+        try:
+            await self.blobs_fetched.wait()
+        finally:
+            self.ended.set()
+        yield b"a backup"
+        if not allow_missing:
+            raise BlobNotFound("no node can send 2 inputs or results now")
+        yield b" without two blobs"
+
+
 @dataclass
 class ServedMember:
     """A member and its server."""
@@ -67,7 +103,10 @@ class ServedMember:
     caller: Caller
     faults: OwnFaults
     stub: SchedulerStub
+    admin: AdminStub
     attempts: RecordedAttempts
+    backups: ScriptedBackups
+    serving: ServingMember
 
     @property
     def address(self) -> str:
@@ -75,34 +114,23 @@ class ServedMember:
         return f"127.0.0.1:{self.server.port}"
 
 
-def check(kind: str, args: tuple[str, ...], env: Collection[str]) -> None:
-    """Refuse the argument ``bad``."""
+def _check(args: Sequence[str]) -> None:
     if "bad" in args:
-        raise InvalidArguments(f"{kind} takes no such argument")
+        raise InvalidArguments("noop takes no such argument")
 
 
-def no_output(task_id: int, attempt: int) -> AttemptLogs:
-    """Return no output."""
-    raise LogsGone(f"there is no output of attempt {attempt} of t{task_id}")
-
-
-def view_of(member: Member, members: Members) -> ClusterView:
-    """Return what answers Status and Explain on a member."""
-    return ClusterView(
-        member.name,
-        lambda: member.state,
-        member.node,
-        members,
-        member.sessions,
-        member.cluster_clock,
-        PATIENCE_MS,
-    )
+@cache
+def _registry() -> Registry:
+    """Return the kinds ``noop``, which refuses only the argument ``bad``, and ``unheard-of``, which no node allows."""
+    noop = replace(registry.load().kinds["noop"], check=_check)
+    return Registry({"noop": noop, "unheard-of": replace(noop, opt_in=True)})
 
 
 class ServedCluster:
     """A cluster with a server for each member."""
 
-    def __init__(self, cluster: Cluster, path: Path) -> None:
+    def __init__(self, cluster: Cluster, path: Path, token: str = "") -> None:
+        self._token = token
         self.cluster = cluster
         self.served: dict[int, ServedMember] = {}
         self._path = path
@@ -118,53 +146,39 @@ class ServedCluster:
 
     async def serve(self, member: Member, stack: AsyncExitStack) -> None:
         """Start a server for a member."""
-        local = LocalNode(CLUSTER_ID, member.store_id, member.name, "")
+        local = LocalNode(CLUSTER_ID, member.store_id, member.name, self._token)
         faults = OwnFaults(member.name, self._path / f"faults-{member.name}.json")
         caller = Caller(local, faults)
-        members = Members(lambda: member.state)
-
-        def remote(store_id: int) -> RemoteNode | None:
-            other = self.served.get(store_id)
-            if other is None or store_id == member.store_id:
-                return None
-            return RemoteNode(other.member.name, store_id, other.address)
-
         connections = ConnectionServer("127.0.0.1")
         await connections.start()
         stack.callback(connections.stop)
         copies = CopyStore(self._path / f"copies-{member.name}")
         copies.load()
-        attempts = RecordedAttempts()
-        forwarder = Forwarder(member.node, remote, caller)
-        scheduler = SchedulerService(
-            node=member.node,
-            state=lambda: member.state,
-            sessions=member.sessions,
+        attempts, backups = RecordedAttempts(self._path / f"output-{member.name}"), ScriptedBackups()
+        members = member.parts.members
+        serving = ServingMember(
+            **vars(replace(member.parts, local=local)),
+            executor=cast("Executor", attempts),
+            caller=caller,
+            faults=faults,
+            started_at_ms=STARTED_AT_MS,
+            directory=cast("DataDirectory", member.directory),
+            storage=member.storage,
+            registry=_registry(),
+            forwarder=Forwarder(member.node, members, caller),
+            leadership=member.leadership,
+            membership=member.membership,
+            comparison=Comparison(member.parts),
+            snapshots=member.snapshots,
+            backups=cast("Backups", backups),
+            raft_events=RaftEvents(members.name_of, is_first_start=False),
             history=member.history,
             awaited=member.awaited,
-            view=view_of(member, members),
-            forwarder=forwarder,
-            logs=LogsControl(
-                member.name, member.node, lambda: member.state, members, no_output, copies, caller
-            ),
-            check=check,
-            not_offered=lambda kind: UnknownKind(f"{kind} must be allowed", try_=f"--allow {kind}"),
-            faults=faults,
-            cluster_clock=member.cluster_clock,
-            leader_name=lambda: members.name(member.node.leader),
-            connections=connections,
-            small_blobs=self.cluster.wire.small_blobs,
-            own_attempts=attempts,
-            attempt_router=AttemptRouter(
-                member.name,
-                member.node,
-                lambda: member.state,
-                members,
-                forwarder,
-                caller,
-            ),
+            copies=copies,
+            signing_keys=None,
+            sign_worker=lambda _key, _store_id: b"signed",
         )
-        self.cluster.wire.reads[member.store_id] = PeerCalls(caller, remote)
+        self.cluster.wire.reads[member.store_id] = PeerCalls(caller, members.remote)
         consensus = ConsensusService(
             local=local,
             stores=FakeStores(),
@@ -177,23 +191,42 @@ class ServedCluster:
             compare=lambda _store_id, _theirs: StateDigest(),
             connections=connections,
         )
-        current = CurrentAttempts(member.node, lambda: member.state, forwarder, lambda _: False)
-        services = Services(scheduler, FakeAdmin(), FakeStores(), current.is_running, consensus, FakeBlobs())
+        admin = AdminService(serving)
+        services = Services(
+            SchedulerService(serving, connections),
+            admin,
+            FakeStores(),
+            AttemptRouter(serving).is_running,
+            consensus,
+            FakeBlobs(),
+            admin.is_invited,
+        )
         server = ServerHost("127.0.0.1:0", local, faults, member.node, services)
         await server.start()
         stack.push_async_callback(server.stop, 0)
         stack.push_async_callback(caller.close)
         channel = await stack.enter_async_context(grpc.aio.insecure_channel(f"127.0.0.1:{server.port}"))
         self.served[member.store_id] = ServedMember(
-            member, server, caller, faults, SchedulerStub(channel), attempts
+            member,
+            server,
+            caller,
+            faults,
+            SchedulerStub(channel),
+            AdminStub(channel),
+            attempts,
+            backups,
+            serving,
+        )
+        self.cluster.wire.servers[member.store_id] = RemoteNode(
+            member.name, member.store_id, f"127.0.0.1:{server.port}"
         )
 
 
 @asynccontextmanager
-async def served_cluster(path: Path, size: int) -> AsyncIterator[ServedCluster]:
+async def served_cluster(path: Path, size: int, token: str = "") -> AsyncIterator[ServedCluster]:
     """Run a cluster with this many members."""
     async with Cluster(size) as cluster, AsyncExitStack() as stack:
-        served = ServedCluster(cluster, path)
+        served = ServedCluster(cluster, path, token)
         for member in cluster.members:
             await served.serve(member, stack)
         yield served

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 from contextlib import suppress
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any, cast
 
 import grpc
@@ -12,8 +13,7 @@ from google.protobuf import descriptor_pool
 from msgspec.structs import replace
 
 from raftd.scheduler.model import FencingToken
-from raftd.services.auth import CurrentAttempts
-from raftd.services.forwarding import Forwarder
+from raftd.services.attempts import AttemptRouter
 from raftd.services.tokens import AttemptId, AttemptTokens
 from raftd.transport.base import Metadata
 from raftd.transport.peer import WRITE_FAILED
@@ -120,25 +120,20 @@ def test_a_node_with_an_old_log_waits_for_the_start_of_an_attempt(tmp_path: Path
     task_id = world.submit()
     reads = 0
 
-    class Behind:
-        """A node that learns only from its first linearizable read that the attempt has started."""
-
-        async def read(self, read: Any, timeout: float) -> object:
-            nonlocal reads
-            reads += 1
-            if reads == 1:
-                world.occupy(task_id)
-            return read()
+    async def confirm_read() -> None:
+        """The node learns only from its first linearizable read that the attempt has started."""
+        nonlocal reads
+        reads += 1
+        if reads == 1:
+            world.occupy(task_id)
 
     async def scenario() -> None:
         host = make_host(tmp_path)
         host.node.follow(1, leads=True)
-        attempts = CurrentAttempts(
-            cast("Any", Behind()),
-            lambda: world.state,
-            Forwarder(host.node, host.others.get, host.caller),
-            lambda _: False,
-        )
+        host.node.confirm_read = confirm_read
+        executor = SimpleNamespace(is_running=lambda _: False)
+        member = SimpleNamespace(state=world.state, forwarder=host.forwarder, executor=executor)
+        attempts = AttemptRouter(cast("Any", member))
         counter = world.state.token_counter
         attempt = AttemptId(task_id, FencingToken(world.state.epoch, counter + 1))
         assert await attempts.is_running(attempt)

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import asyncio
 from pathlib import Path
-from typing import cast
+from typing import Any, cast
 
 import grpc
 import pytest
@@ -21,7 +21,17 @@ from raftd.services.status import Context, OwnCall
 from raftd.transport.caller import FORWARDED_KEY, Caller
 from raftd.transport.faults import FaultTable
 from tests.certificates import member_node
-from tests.services.hosts import FakeNode, Host, channel_to, failure_of, make_host, once, run, serving
+from tests.services.hosts import (
+    FakeNode,
+    FakeStores,
+    Host,
+    channel_to,
+    failure_of,
+    make_host,
+    once,
+    run,
+    serving,
+)
 from tests.support import eventually
 
 Code = grpc.StatusCode
@@ -113,10 +123,10 @@ def test_a_removed_node_tells_callers_to_ask_another_node(tmp_path: Path) -> Non
 
     async def scenario() -> None:
         caller = Caller(member_node(1, 1, "n1"), FaultTable("n1", None))
-        forwarder = Forwarder(Waits(), lambda _: None, caller, lambda: True)
+        forwarder = Forwarder(cast("Any", Waits()), cast("Any", FakeStores(removed=[1])), caller)
         context = cast("Context", OwnCall(30))
         with pytest.raises(errors.NoLeader, match="n1 was removed"):
-            await forwarder.leader_or_forward("Submit", pb.SubmitRequest(), context, never)
+            await forwarder.leader_or_forward(pb.SubmitRequest(), context, never)
 
     run(scenario())
 

@@ -2,111 +2,91 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
 from pathlib import Path
-from typing import Any, cast
 
+import grpc
 import pytest
 
-from raftd.errors import ConfigError, InvalidRequest, NameTaken, StoreRemoved
-from raftd.node.clock import ClusterClock
 from raftd.pb import admin_pb2 as pb
-from raftd.scheduler.commands import Command
-from raftd.scheduler.replies import Reply
-from raftd.services.forwarding import Forwarder
-from raftd.services.invitations import Invitations
-from raftd.services.tokens import InvitationTokens, attempt_key
-from raftd.transport.caller import Caller
-from raftd.transport.faults import FaultTable
+from raftd.services.invitations import InvitationCalls
+from raftd.services.tokens import InvitationTokens
 from tests.certificates import TOKEN, member_node
-from tests.scheduler.world import World
-from tests.services.hosts import CLUSTER, FakeNode, FakeStores, channel_to, make_host, run, serving
-from tests.services.test_admin import StoppedClock
+from tests.services.hosts import CLUSTER, channel_to, make_host, run, serving
+from tests.services.members import ServedMember, served_cluster
 from tests.services.test_attempt_tokens import refusal
 
 NODE = member_node(CLUSTER, 1, "n1")
 
 
-class Log:
-    """A leader that applies commands at once, or only before the next read: like a follower with an old log."""
-
-    def __init__(self) -> None:
-        self.world = World()
-        self.waiting: list[Command] = []
-        self.is_late = False
-
-    async def propose(self, commands: Sequence[Command], *, timeout: float) -> tuple[Reply, ...]:
-        if self.is_late:
-            self.waiting += commands
-            return (cast("Reply", None),)
-        return self.world.apply(*commands).replies
-
-    async def read(self, read: Any, *, timeout: float) -> Any:
-        if self.waiting:
-            self.world.apply(*self.waiting)
-            self.waiting.clear()
-        return read()
+OPERATOR = (("authorization", f"Bearer {TOKEN}"),)
 
 
-def invitations(path: Path, log: Log) -> Invitations:
-    node = FakeNode()
-    node.follow(1, leads=True)
-    forwarder = Forwarder(node, lambda _: None, Caller(NODE, FaultTable("n1", None)))
-    clock = ClusterClock(StoppedClock())
-    clock.observe(log.world.now_ms)
-    return Invitations(
-        NODE, log, lambda: log.world.state, clock, FakeStores(removed=[9]), forwarder, lambda *_: b"signed"
-    )
+async def invite(served: ServedMember, name: str = "anna", role: str = "viewer") -> str:
+    request = pb.InviteRequest(name=name, role=role, duration_ms=60_000)
+    answer: pb.InviteResponse = await served.admin.Invite(request, metadata=OPERATOR)
+    return answer.token
 
 
 def test_a_token_is_valid_until_it_is_withdrawn(tmp_path: Path) -> None:
     async def scenario() -> None:
-        log = Log()
-        found = invitations(tmp_path, log)
-        token = (await found.invite(pb.InviteRequest(name="anna", role="viewer", duration_ms=5), 1)).token
-        assert await found.is_valid(token)
-        assert not await found.is_valid(InvitationTokens(NODE).make("viewer", "anna")), (
-            "another token of this name"
-        )
-        assert token.encode() not in repr(log.world.state.invitations).encode()
-        await found.uninvite(pb.UninviteRequest(name="anna"), 1)
-        assert not await found.is_valid(token)
+        async with served_cluster(tmp_path, 1, TOKEN) as served:
+            leader = await served.leader()
+            is_invited = InvitationCalls(leader.serving).is_invited
+            token = await invite(leader)
+            assert await is_invited(token)
+            assert not await is_invited(InvitationTokens(NODE).make("viewer", "anna")), (
+                "another token of this name"
+            )
+            assert token.encode() not in repr(leader.member.state.invitations).encode()
+            listed = await leader.admin.GetInvitations(pb.GetInvitationsRequest(), metadata=OPERATOR)
+            assert [(one.name, one.role) for one in listed.invitations] == [("anna", "viewer")]
+            await leader.admin.Uninvite(pb.UninviteRequest(name="anna"), metadata=OPERATOR)
+            assert not await is_invited(token)
 
     run(scenario())
 
 
 def test_a_member_with_an_old_log_waits_for_a_new_invitation(tmp_path: Path) -> None:
     async def scenario() -> None:
-        log = Log()
-        log.is_late = True
-        found = invitations(tmp_path, log)
-        token = (await found.invite(pb.InviteRequest(name="anna", role="viewer"), 1)).token
-        assert log.world.state.invitations == ()
-        assert await found.is_valid(token)
+        async with served_cluster(tmp_path, 3, TOKEN) as served:
+            leader, follower = await served.leader(), await served.follower()
+            served.cluster.wire.isolate(follower.member.store_id)
+            token = await invite(leader)
+            assert follower.member.state.invitations == ()
+            served.cluster.wire.heal()
+            assert await InvitationCalls(follower.serving).is_invited(token)
 
     run(scenario())
 
 
 def test_wrong_invitations_are_refused(tmp_path: Path) -> None:
     async def scenario() -> None:
-        found = invitations(tmp_path, Log())
-        with pytest.raises(InvalidRequest, match="'root' is not a role"):
-            await found.invite(pb.InviteRequest(name="anna", role="root"), 1)
-        with pytest.raises(ConfigError, match="is not a valid name"):
-            await found.invite(pb.InviteRequest(name="a/b", role="viewer"), 1)
+        async with served_cluster(tmp_path, 1, TOKEN) as served:
+            leader = await served.leader()
+            with pytest.raises(grpc.aio.AioRpcError, match="'root' is not a role"):
+                await invite(leader, role="root")
+            with pytest.raises(grpc.aio.AioRpcError, match="is not a valid name"):
+                await invite(leader, name="a/b")
 
     run(scenario())
 
 
 def test_a_worker_cannot_join_with_the_store_of_a_member(tmp_path: Path) -> None:
-    found = invitations(tmp_path, Log())
-    assert found.join(pb.JoinRequest(store_id="ab")).token == attempt_key(TOKEN)
-    with pytest.raises(NameTaken, match="store 0000000000000002 belongs to the member n2"):
-        found.join(pb.JoinRequest(store_id="2"))
-    with pytest.raises(StoreRemoved):
-        found.join(pb.JoinRequest(store_id="9"))
-    with pytest.raises(ConfigError):
-        found.join(pb.JoinRequest(store_id="x"))
+    async def scenario() -> None:
+        async with served_cluster(tmp_path, 1, TOKEN) as served:
+            leader = await served.leader()
+            leader.member.state.removed_stores |= {9}
+            metadata = (("authorization", f"Bearer {await invite(leader, 'w', 'worker')}"),)
+            assert (await leader.admin.Join(pb.JoinRequest(store_id="ab"), metadata=metadata)).token
+            for store_id, reason in (
+                ("1", "store 0000000000000001 belongs to the member n1"),
+                ("9", "was removed from the cluster"),
+                ("x", "store id"),
+            ):
+                with pytest.raises(grpc.aio.AioRpcError, match=reason):
+                    await leader.admin.Join(pb.JoinRequest(store_id=store_id), metadata=metadata)
+
+    run(scenario())
 
 
 def test_a_worker_may_only_join_and_a_person_may_do_everything_else(tmp_path: Path) -> None:

@@ -17,6 +17,7 @@ from raftd.executor.copies import CopyStore, Outbox
 from raftd.executor.logs import LogStore
 from raftd.node.members import Members, MemberView
 from raftd.pb import scheduler_pb2 as pb
+from raftd.scheduler.machine import StateMachine
 from raftd.scheduler.model import AttemptOutcome
 from raftd.services import logs as logs_module
 from raftd.services.copies import STORE_LOGS, OutputCopier, choose_holders
@@ -81,7 +82,7 @@ class NetMembers(Members):
     """The members of a ``Net``."""
 
     def __init__(self, net: Net) -> None:
-        super().__init__(lambda: net.world.state)
+        super().__init__(StateMachine(net.world.state), 0)
         self._net = net
 
     def all(self) -> tuple[MemberView, ...]:
@@ -124,15 +125,16 @@ class OneNode:
         self.copies = CopyStore(path / "copies")
         self.copies.load()
         members, caller = NetMembers(net), cast("Caller", NetCaller(net, name))
-        self.control = LogsControl(
-            name,
-            cast("Any", SimpleNamespace(read_barrier=net.read_barrier)),
-            lambda: net.world.state,
-            members,
-            self.own.open,
-            self.copies,
-            caller,
+        member = SimpleNamespace(
+            local=caller.local,
+            node=net,
+            state=net.world.state,
+            members=members,
+            executor=SimpleNamespace(logs=self.own),
+            copies=self.copies,
+            caller=caller,
         )
+        self.control = LogsControl(cast("Any", member))
         self.copier = OutputCopier(Outbox(self.own), members.all, caller, check_s=0.01, retry_s=0.01)
 
     def has_copy(self, task_id: int) -> bool:

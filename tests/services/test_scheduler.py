@@ -23,7 +23,7 @@ from raftd.services.scheduler import WATCH_BYTES
 from tests.node.executors import FakeExecutor
 from tests.node.test_node import a_submit, run
 from tests.services.hosts import failure_of
-from tests.services.members import PATIENCE_MS, ServedCluster, ServedMember, served_cluster
+from tests.services.members import ServedCluster, ServedMember, served_cluster
 from tests.support import eventually
 
 Code = grpc.StatusCode
@@ -107,7 +107,7 @@ def test_each_submission_of_a_batch_has_its_answer_at_the_same_position(tmp_path
                 "invalid_request", "invalid_request", "invalid_request", "invalid_request", "invalid_request",
                 "invalid_request", "payload_too_large", "payload_too_large",
             ]  # fmt: skip
-            assert getattr(replies[3].refusal, "try") == "--allow unheard-of"
+            assert "--allow unheard-of" in getattr(replies[3].refusal, "try")
             assert replies[4].accepted.duplicate
             assert replies[5].accepted.task_count == 3
             await executor.detach()
@@ -509,7 +509,7 @@ def test_a_dead_voter_is_shown_before_its_lease_ends(tmp_path: Path) -> None:
                 # just after that. So ask for it so often that some requests arrive at such a moment.
                 assert await all_up()
             await dead.stop()
-            leader.member.clock.shift_ms += PATIENCE_MS + 1_000
+            leader.member.clock.shift_ms += 60_000 + 1_000
 
             async def is_missed() -> bool:
                 alive = await up()

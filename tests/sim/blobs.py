@@ -128,7 +128,7 @@ class NodeBlobs:
         async def propose(leader: SimulatedNode) -> Reply:
             return (await leader.node.propose([command], timeout=ASK_TIMEOUT_S))[0]
 
-        if not (leader := self._host.members.name(self._host.node.leader)):
+        if not (leader := self._host.members.name_of(self._host.node.leader)):
             raise NoLeader("no leader is known")
         return await self._call(leader, propose)
 

@@ -24,10 +24,11 @@ from raftd.node.clock import ClusterClock
 from raftd.node.comparison import Comparison
 from raftd.node.history import History
 from raftd.node.leadership import Leadership
-from raftd.node.members import MemberLeaderWatch, Members, MemberView
-from raftd.node.membership import Membership, OwnMembership
+from raftd.node.member import Member, MemberLeaderWatch
+from raftd.node.members import Members
+from raftd.node.membership import Membership
 from raftd.node.node import Node
-from raftd.node.sessions import Sessions
+from raftd.node.own_membership import OwnMembership
 from raftd.node.snapshots import IncomingSnapshot, Policy, Snapshots, load_initial_state
 from raftd.raft.messages import InstallSnapshot, Message
 from raftd.raft.raw_node import RawNode
@@ -44,6 +45,7 @@ from raftd.storage.segment import parse_segment_name
 from raftd.storage.snapshots import SnapshotReader, SnapshotWriter
 from raftd.storage.snapshots import SnapshotStore as Store
 from raftd.storage.thread import Installable, LogStore
+from raftd.transport.base import LocalNode, RemoteNode
 from tests.sim.blobs import BlobDisk, NodeBlobs
 from tests.sim.clock import MachineClock
 from tests.sim.disk import SimulatedDisk
@@ -188,8 +190,8 @@ class SnapshotStream:
                 other.process.start(abort)
 
 
-class Reads:
-    """Asks another node for a read index (``raftd.node.protocols.LeaderReads``)."""
+class Calls:
+    """Asks other members (``raftd.node.protocols.MemberCalls``)."""
 
     def __init__(self, host: SimulatedNode) -> None:
         self._host = host
@@ -204,13 +206,6 @@ class Reads:
         self._host.world.trace.count("follower read")
         return index
 
-
-class States:
-    """Exchanges digests of the replicated state with other nodes (``raftd.node.comparison.Exchange``)."""
-
-    def __init__(self, host: SimulatedNode) -> None:
-        self._host = host
-
     async def exchange(self, member: int, own: StateDigest, _timeout_s: float) -> StateDigest:
         async def ask(host: Host) -> StateDigest:
             return cast("SimulatedNode", host).comparison.receive(self._host.store_id, own)
@@ -219,6 +214,9 @@ class States:
         if found.index == own.index:
             self._host.world.trace.count("states compared")
         return found
+
+    async def check_identity(self, remote: RemoteNode, _timeout_s: float) -> None:
+        """Accept every node."""
 
 
 class SimulatedNode:
@@ -242,7 +240,7 @@ class SimulatedNode:
         if begin.snapshot is None:
             begin = replace(begin, state=State(plan.settings))
         self.state_machine = StateMachine(begin.state)
-        self.members: Members = Members(lambda: self.state)
+        self.members: Members = Members(self.state_machine, machine.store_id)
         self.applier = WatchedApplier(self, self.state_machine, cluster_clock, begin.applied)
         view = LogStore(recovered.entries, base_index=recovered.base_index, base_term=recovered.base_term)
         log = WatchedLog(directory.log, machine.disk, machine.durable)
@@ -275,31 +273,26 @@ class SimulatedNode:
             tick_ms=plan.tick_ms,
             on_fatal=self._fatal,
             random_u64=lambda: machine.random.getrandbits(64),
-            leader_reads=Reads(self),
+            leader_reads=Calls(self),
         )
         self.blobs = NodeBlobs(self)
-        self._make_membership(plan)
-        self.leadership = Leadership(self.applier, machine.clock, cluster_clock)
-        self.sessions = Sessions(
-            CLUSTER_ID,
-            machine.name,
-            self.node,
-            self.leadership,
-            lambda: self.state,
-            machine.clock,
-            cluster_clock,
-            self.blobs.small,
+        self.member = Member(
+            config=Config(Path(DATA), comparison_s=plan.comparison_s),
+            local=LocalNode(CLUSTER_ID, machine.store_id, machine.name, "", f"{machine.name}:1"),
+            node=self.node,
+            applier=self.applier,
+            members=self.members,
+            calls=Calls(self),
+            blobs=self.blobs.small,
+            clock=machine.clock,
+            cluster_clock=cluster_clock,
         )
-        self.leadership.bind(self.sessions)
-        self.history = History(plan.changes_kept)
-        self.applier.on_effects(self.history.on_effects)
-        self.applier.on_restored(lambda: self.history.restart(self.applier.last_applied))
+        self._make_duties(plan)
         self._make_executor(plan)
 
-    def _make_membership(self, plan: Plan) -> None:
-        machine, directory = self.machine, self.directory
+    def _make_duties(self, plan: Plan) -> None:
         self.snapshots = Snapshots(
-            WatchedFiles(self, directory.snapshots),
+            WatchedFiles(self, self.directory.snapshots),
             SnapshotStream(self),
             self.applier,
             self.node,
@@ -307,21 +300,13 @@ class SimulatedNode:
             self._elsewhere,
             chunk_bytes=plan.chunk_bytes,
         )
-        self.comparison = Comparison(
-            machine.store_id, self.applier, self.node, States(self), plan.comparison_s, self._fatal
-        )
-        self.membership = Membership(self.node, self.members, stored_data=self.blobs.upkeep)
-        self.own_membership = OwnMembership(
-            machine.name,
-            machine.store_id,
-            lambda: directory.incarnation,
-            lambda: self.state,
-            self.members,
-            self._set_peers,
-            self._fatal,
-        )
-        self.applier.on_effects(self.own_membership.on_effects)
-        self.applier.on_restored(self.own_membership.on_restored)
+        self.comparison = Comparison(self.member)
+        self.membership = Membership(self.member, self.blobs.upkeep)
+        self.own_membership = OwnMembership(self.member, self.directory, self._set_peers)
+        self.leadership = Leadership(self.member)
+        self.sessions = self.leadership.sessions
+        self.history = History(plan.changes_kept)
+        self.history.listen_to(self.applier)
 
     def _make_executor(self, plan: Plan) -> None:
         machine = self.machine
@@ -347,7 +332,7 @@ class SimulatedNode:
             config,
             self.directory.incarnation,
             self._next_incarnation,
-            MemberLeaderWatch(self.node, self.members, (machine.name, f"{machine.name}:1")),
+            MemberLeaderWatch(self.member),
             self,
             self.pool,
             machine.clock,
@@ -453,8 +438,8 @@ class SimulatedNode:
             raise ShuttingDown("this process has ended")
         return work(*args, **named)
 
-    async def _set_peers(self, _members: Sequence[MemberView]) -> None:
-        self.node.members_changed()
+    async def _set_peers(self, _members: Sequence[RemoteNode]) -> None:
+        """Do nothing: the simulated network needs no connections."""
 
     def _on_full(self, full: bool) -> None:
         self.world.trace.count("disk has no room" if full else "disk has room again")

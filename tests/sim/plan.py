@@ -113,7 +113,7 @@ class Plan:
     snapshot_entries: int = 1 << 40
     kept_entries: int = 3
     chunk_bytes: int = 256 * 1024
-    comparison_s: float = 1.5
+    comparison_s: int = 2
     settings: Settings = field(default_factory=Settings)
 
     @property

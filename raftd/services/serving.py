@@ -1,0 +1,57 @@
+"""What the services of members and of workers have in common."""
+
+from __future__ import annotations
+
+import os
+import time
+from dataclasses import dataclass
+
+import raftd
+from raftd.config import Config
+from raftd.executor.executor import Executor
+from raftd.pb import admin_pb2
+from raftd.services.certified import old_certificate_ends_ms
+from raftd.transport.base import LocalNode, hex_id
+from raftd.transport.caller import Caller
+from raftd.transport.faults import FaultTable
+
+
+@dataclass(frozen=True, kw_only=True, eq=False)
+class ServingNode:
+    """The parts that the services of every node use.
+
+    Attributes:
+        caller: calls other nodes.
+        faults: the injected network faults.
+        started_at_ms: when the process started, in Unix milliseconds.
+    """
+
+    config: Config
+    local: LocalNode
+    executor: Executor
+    caller: Caller
+    faults: FaultTable
+    started_at_ms: int
+
+    @property
+    def slots_ready(self) -> bool:
+        """Whether the executor is connected to a leader and all its slot processes are ready."""
+        return bool(self.executor.attached_to) and self.executor.slots_ready == self.config.slots
+
+    def node_info(self) -> admin_pb2.NodeInfoResponse:
+        """Return the fields of ``NodeInfo`` that members and workers both have."""
+        return admin_pb2.NodeInfoResponse(
+            name=self.local.name,
+            cluster_id=hex_id(self.local.cluster_id),
+            store_id=hex_id(self.local.store_id),
+            incarnation=self.executor.incarnation,
+            address=self.config.address,
+            pid=os.getpid(),
+            version=raftd.__version__,
+            fault_injection=self.faults.enabled,
+            cuts=[admin_pb2.Cut(from_node=sender, to_node=receiver) for sender, receiver in self.faults.cuts],
+            started_at_ms=self.started_at_ms,
+            slots_ready=self.slots_ready,
+            old_certificate_ends_ms=old_certificate_ends_ms(self.local),
+            clock_ms=time.time_ns() // 1_000_000,
+        )

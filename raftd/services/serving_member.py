@@ -1,0 +1,108 @@
+"""The one object that the services of a member take, and the decorator for handlers that run on the leader."""
+
+from __future__ import annotations
+
+import functools
+from collections.abc import Callable, Coroutine
+from dataclasses import dataclass
+from typing import TYPE_CHECKING, Any, TypeVar, cast
+
+from google.protobuf.message import Message
+
+from raftd.errors import from_code
+from raftd.executor.copies import CopyStore
+from raftd.node.backup import Backups
+from raftd.node.comparison import Comparison
+from raftd.node.history import AwaitedTasks, History
+from raftd.node.leadership import Leadership
+from raftd.node.member import Member
+from raftd.node.membership import Membership
+from raftd.node.raft_events import RaftEvents
+from raftd.node.snapshots import Snapshots
+from raftd.scheduler.commands import Command
+from raftd.scheduler.replies import Refused, Reply
+from raftd.services.forwarding import Forwarder
+from raftd.services.serving import ServingNode
+from raftd.services.status import Context, remaining_s
+from raftd.storage.directory import DataDirectory
+from raftd.storage.thread import StorageThread
+from raftd.tasks.registry import Registry
+
+if TYPE_CHECKING:  # slow to import
+    from raftd.services.signing_keys import SigningKeys
+
+
+@dataclass(frozen=True, kw_only=True, eq=False)
+class ServingMember(Member, ServingNode):
+    """A ``Member`` with its duties, and with the parts that only a real process has.
+
+    Attributes:
+        storage: writes the log.
+        registry: the task kinds of this installation.
+        history: the latest changes of tasks, jobs and nodes.
+        awaited: reports the ends of the tasks that clients wait for.
+        copies: the output of other nodes' attempts that this node stores.
+        signing_keys: the keys that sign certificates; None if the cluster is not encrypted.
+        sign_worker: returns a certificate for a worker's public key and store id.
+    """
+
+    directory: DataDirectory
+    storage: StorageThread
+    registry: Registry
+    forwarder: Forwarder
+    leadership: Leadership
+    membership: Membership
+    comparison: Comparison
+    snapshots: Snapshots
+    backups: Backups
+    raft_events: RaftEvents
+    history: History
+    awaited: AwaitedTasks
+    copies: CopyStore
+    signing_keys: SigningKeys | None
+    sign_worker: Callable[[bytes, int], bytes]
+
+
+class MemberService:
+    """The base class of everything that answers calls on a member."""
+
+    def __init__(self, member: ServingMember) -> None:
+        self._member = member
+
+    async def _execute(self, command: Command, context: Context) -> Reply:
+        """Propose a command, and return its reply. If the command is refused, raise the reason."""
+        (reply,) = await self._member.node.propose((command,), timeout=remaining_s(context))
+        if isinstance(reply, Refused):
+            raise from_code(reply.code, reply.message, reply.try_)
+        return reply
+
+
+Handler = TypeVar("Handler", bound=Callable[[Any, Any, Context], Coroutine[Any, Any, Message]])
+
+
+def on_leader(
+    *, repeatable: bool = False, unless: Callable[[Any], bool] = lambda _: False
+) -> Callable[[Handler], Handler]:
+    """Run a handler of a ``MemberService`` only on the leader. Any other member forwards the call to the leader.
+
+    The handler runs again if it raises ``NotLeader`` or ``NoLeader`` and this node is then elected again. So it may
+    raise these errors only while it has changed nothing. ``Forwarder.leader_or_forward`` lists the errors of the call.
+
+    Args:
+        repeatable: whether the call may be sent again although the leader may have executed it.
+        unless: returns whether any member may answer this request itself, for example a stale read.
+    """
+
+    def decorate(handler: Handler) -> Handler:
+        @functools.wraps(handler)
+        async def routed(self: MemberService, request: Message, context: Context) -> Message:
+            here = functools.partial(handler, self, request, context)
+            if unless(request):
+                return await here()
+            return await self._member.forwarder.leader_or_forward(
+                request, context, here, repeatable=repeatable
+            )
+
+        return cast("Handler", routed)
+
+    return decorate
