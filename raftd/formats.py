@@ -10,7 +10,11 @@ from raftd import __version__
 from raftd.errors import UnknownFormat
 
 FIRST_FORMAT = 3
-"""The format of version 0.1.0. Every new cluster begins with it, except one that is made from a backup."""
+"""The oldest format that this version can read. Every log of versions 0.1.0 and 0.2.0 begins with it."""
+
+BASE_FORMAT = 5
+"""The format of version 0.3.0, whose nodes cannot talk to older ones. Every node that can take part in a cluster knows
+it, so new clusters and data directories begin with it. It stays the same when ``FORMAT`` is raised."""
 
 FORMAT = 5
 """The newest format that this version can read. The cluster uses it as soon as all nodes can read it."""

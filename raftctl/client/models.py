@@ -342,7 +342,7 @@ class Job(Answer):
         stopping: whether it was cancelled or had too many failures, so that no more of its tasks start.
         graph: whether its tasks depend on each other.
         read: how fresh this answer is.
-        title: its name, or else the program and the arguments of its tasks. Nodes of version 0.2.0 leave it empty.
+        title: its name, or else the program and the arguments of its tasks.
     """
 
     job_id: str

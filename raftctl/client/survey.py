@@ -92,8 +92,7 @@ class Survey:
                 asked, lambda s: s.admin.NodeInfo, request, self._answer_s, worker
             )
             info = wire.NODE_INFO.from_message(answer)
-            if answer.clock_ms:  # nodes of version 0.1.0 do not send it
-                self.clocks_ahead_ms[info.name] = -shift_between(asked_ms, answer.clock_ms, now_ms())
+            self.clocks_ahead_ms[info.name] = -shift_between(asked_ms, answer.clock_ms, now_ms())
             self.cuts.update((cut.from_node, cut.to_node) for cut in info.cuts)
         except errors.Unavailable:
             return None

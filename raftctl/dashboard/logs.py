@@ -5,12 +5,10 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Collection, Iterable, Mapping
 from dataclasses import dataclass, replace
-from functools import partial
 
 from raftctl.client import survey
 from raftctl.client.async_client import AsyncClient
-from raftctl.client.errors import NodeNotFound, Unavailable, UnknownFormat
-from raftctl.client.nodes import NodeLog
+from raftctl.client.errors import NodeNotFound, Unavailable
 from raftctl.durations import now_ms
 
 ENTRIES_SHOWN = 60
@@ -47,7 +45,9 @@ async def read_logs(
     async def read(node: str) -> LogEnd:
         try:
             if node not in absent:
-                log = await _read_log(client, node)
+                log = await client.read_log(
+                    node, entry_count=ENTRIES_SHOWN, only_terms=True, timeout_s=survey.NODE_ANSWERS_S
+                )
                 terms = tuple(entry.term for entry in log.entries)
                 return LogEnd(node, terms, log.last_index, log.commit_index)
         except (Unavailable, NodeNotFound):
@@ -56,11 +56,3 @@ async def read_logs(
         return known if known.known_at_ms is not None else replace(known, known_at_ms=now_ms())
 
     return {log.node: log for log in await asyncio.gather(*map(read, nodes))}
-
-
-async def _read_log(client: AsyncClient, node: str) -> NodeLog:
-    ask = partial(client.read_log, node, entry_count=ENTRIES_SHOWN, timeout_s=survey.NODE_ANSWERS_S)
-    try:
-        return await ask(only_terms=True)
-    except UnknownFormat:  # version 0.1.0 refuses this option
-        return await ask()

@@ -36,8 +36,7 @@ several tasks share the blob or file, a colon and the position of this task foll
 SHELL_VARIABLE = "RAFTD_SHELL"
 """The variable in ``TaskSpec.env`` with the shell of the user, for a task whose arguments end with ``sh -c LINE``.
 
-The node decides whether this shell replaces ``sh``, because only the node knows which programs it has. Nodes of version
-0.2 ignore the variable.
+The node decides whether this shell replaces ``sh``, because only the node knows which programs it has.
 """
 
 NOT_IN_BACKUP = "not-in-backup"

@@ -250,8 +250,8 @@ class TaskSpec(SparseRecord):
         inputs: files of earlier tasks that the task gets, such as ``t17:model.bin`` and ``j3:*.csv``. The module
             ``returned_files`` explains them.
         received: the files for ``inputs``, as soon as the earlier tasks have ended.
-        path_parts: whether ``{.}`` and the other ``values.PARTS`` are replaced, and ``${NAME}`` is not. Older
-            versions do the opposite, so they must refuse such a task.
+        path_parts: whether ``{.}`` and the other ``values.PARTS`` are replaced, and ``${NAME}`` is not. Version
+            0.2.0 did the opposite, and tasks from its backups keep their meaning.
     """
 
     kind: str

@@ -58,6 +58,7 @@ from raftd.storage.identity import (
     Incarnation,
     check_condemned,
     check_identity,
+    check_version,
     find_inodes,
     is_copy,
     read_identity,
@@ -280,13 +281,14 @@ class DataDirectory(OpenDirectory):
                 made, and the original must never be used again. The caller must then ask the other members whether the
                 original was started later, and call ``begin`` (see ``is_unconfirmed``).
 
-        Raises ``NotInitialised``, ``DataDirectoryLocked``, ``WrongIdentity``, ``Condemned``, ``CopiedDirectory``,
-        ``UnknownFormat``, ``DamagedLog``, ``LostEntries``, ``StorageFailed``.
+        Raises ``NotInitialised``, ``OldDirectory``, ``DataDirectoryLocked``, ``WrongIdentity``, ``Condemned``,
+        ``CopiedDirectory``, ``UnknownFormat``, ``DamagedLog``, ``LostEntries``, ``StorageFailed``.
         """
         fs = fs or RealFileSystem()
         path = path.rstrip("/") or "/"
         try:
             check_initialised(fs, path)
+            check_version(fs, path)  # before the lock, which writes to the directory
             with ExitStack() as unless_opened:
                 lock = take_lock(fs, path)
                 unless_opened.callback(lock.release)
@@ -554,12 +556,13 @@ class WorkerDirectory(OpenDirectory):
             cluster_id: the cluster that the directory must belong to; None accepts every cluster.
             moved: as for ``DataDirectory.open``.
 
-        Raises ``NotInitialised``, ``DataDirectoryLocked``, ``WrongIdentity``, ``Condemned``, ``CopiedDirectory``,
-        ``UnknownFormat``, ``DamagedLog``, ``StorageFailed``.
+        Raises ``NotInitialised``, ``OldDirectory``, ``DataDirectoryLocked``, ``WrongIdentity``, ``Condemned``,
+        ``CopiedDirectory``, ``UnknownFormat``, ``DamagedLog``, ``StorageFailed``.
         """
         fs = RealFileSystem()
         try:
             check_initialised(fs, path)
+            check_version(fs, path)  # before the lock, which writes to the directory
             with ExitStack() as undo:
                 lock = take_lock(fs, path)
                 undo.callback(lock.release)

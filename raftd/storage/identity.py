@@ -17,13 +17,12 @@ from zlib import crc32
 from raftd import __version__
 from raftd.errors import WrongIdentity
 from raftd.filesystem import FileSystem, Inode
-from raftd.formats import check_format
-from raftd.storage.errors import Condemned, CopiedDirectory, DamagedLog
+from raftd.formats import BASE_FORMAT, check_format
+from raftd.storage.errors import Condemned, CopiedDirectory, DamagedLog, OldDirectory
 
 IDENTITY_FILE = "identity.json"
 INCARNATION_FILE = "incarnation.json"
 CONDEMNED_FILE = "condemned.json"
-FIRST_FORMAT = 1
 MAX_ID = (1 << 64) - 1
 
 
@@ -80,6 +79,16 @@ def read_identity(fs: FileSystem, directory: str) -> Identity:
         raise DamagedLog(path, 0, f"invalid identity fields: {error}") from error
 
 
+def check_version(fs: FileSystem, directory: str) -> None:
+    """Refuse a directory of version 0.2.0 or older. Change nothing, so that this version can still be started in it.
+
+    Raises ``OldDirectory``, ``DamagedLog``, ``UnknownFormat``; ``OSError``.
+    """
+    path = f"{directory}/{IDENTITY_FILE}"
+    if fs.exists(path) and int((fields := unseal(path, fs.read(path)))["format"]) < BASE_FORMAT:
+        raise OldDirectory(directory, str(fields.get("version", "0.1.0")))
+
+
 @dataclass(frozen=True, slots=True)
 class Incarnation:
     """The content of ``incarnation.json``.
@@ -134,7 +143,7 @@ def read_incarnation(fs: FileSystem, directory: str, store_id: int) -> Incarnati
     incarnation = fields.get("incarnation")
     if fields.get("store_id") != f"{store_id:016x}" or not isinstance(incarnation, int) or incarnation < 0:
         raise DamagedLog(path, 0, "the file belongs to another store")
-    inodes = fields.get("inodes")  # files of older versions have no inodes
+    inodes = fields.get("inodes")
     try:
         known = None if inodes is None else tuple(Inode(*map(int, one)) for one in inodes)
         own = Inode(*map(int, fields["own_inode"])) if "own_inode" in fields else None
@@ -253,7 +262,7 @@ def replace_file(fs: FileSystem, directory: str, name: str, data: bytes | Callab
 
 def seal(fields: dict[str, Any]) -> bytes:
     """Return one line of JSON with these fields, the format, the version of raftd and a checksum."""
-    versioned = {"format": FIRST_FORMAT, "version": __version__, **fields}
+    versioned = {"format": BASE_FORMAT, "version": __version__, **fields}
     return json.dumps({**versioned, "checksum": _checksum(versioned)}).encode() + b"\n"
 
 

@@ -4,9 +4,6 @@ Each start of a store has a random number. ``own-starts.json`` has all numbers o
 a message contains it. ``starts.json`` has the latest start of each other store, and is durable before this node handles
 a message of that start. So the original directory of a store contains every start that a member knows. A directory that
 lacks one is an old copy, however often it is started (docs/raft.md, "An old copy has no vote").
-
-The own starts have a file of their own, because version 0.2.0 would drop them from the files that it knows. A node may
-go back to that version during an upgrade.
 """
 
 from __future__ import annotations
@@ -27,7 +24,7 @@ class Start(NamedTuple):
 
     Attributes:
         incarnation: the highest incarnation; 0 if it knows none.
-        number: the random number of the start; 0 if it knows none. Version 0.2.0 does not record these numbers.
+        number: the random number of the start; 0 if it knows none.
     """
 
     incarnation: int = 0

@@ -278,7 +278,6 @@ class CallPickler(_Pickler):
             finish: the function that sets the state.
         """
         if function.__globals__ is self.main:
-            # Nodes of version 0.2.0 make this an attribute of the function, which does no harm.
             what = "the global variable {}, which the function {} uses,"
             # Further names of the same objects must arrive together with them, or they would get other copies.
             used = state[1]["__globals__"]

@@ -1,4 +1,4 @@
-"""A rolling upgrade from an old release, while clients submit programs, functions and files.
+"""Upgrades: a rolling one while clients work, and that of a running cluster of 0.2.0 through a backup.
 
 Only ``scripts/nightly`` runs this file, because it needs the history of the repository.
 """
@@ -8,22 +8,22 @@ from __future__ import annotations
 import json
 import subprocess
 import sys
-import tarfile
 from collections.abc import Iterator
 from contextlib import contextmanager
-from io import BytesIO
 from pathlib import Path
 
 import pytest
 
-from raftctl import __version__
-from raftd.formats import FIRST_FORMAT, FORMAT
-from tests.e2e.conftest import COMMAND_TIMEOUT_S, ROOT, Cluster, ClusterFactory
+from tests.e2e.conftest import COMMAND_TIMEOUT_S, ROOT, Cluster, ClusterFactory, shell
+from tests.old_versions import source_of
 from tests.support import wait_until
 
 pytestmark = pytest.mark.timeout(900)
 
-RELEASE = "0.1.0"
+ROLLING_FROM = "HEAD"
+"""The oldest commit whose nodes can be in one cluster with those of this version."""
+
+VERSION_0_2_0 = "d408e5131270a0fef8161b89993941b2b04ab981"
 
 FUNCTIONS = """
 import sys
@@ -64,29 +64,19 @@ print(rounds)
 """
 
 
-@pytest.fixture
-def release(tmp_path: Path) -> Path:
-    """The source code of the old release, from the history of the repository."""
-    releases = dict(line.split() for line in (ROOT / "tests" / "releases.txt").read_text().splitlines())
-    archive = subprocess.run(["git", "archive", releases[RELEASE]], cwd=ROOT, capture_output=True, check=True)
-    directory = tmp_path / RELEASE
-    with tarfile.open(fileobj=BytesIO(archive.stdout)) as files:
-        files.extractall(directory, filter="data")
-    return directory
-
-
 class Installed:
     """One version of the project, which is used on a cluster."""
 
     def __init__(self, cluster: Cluster, source: Path) -> None:
-        self._directory = cluster.home
+        self._cluster = cluster
+        self._source = source
         self._environment = {**cluster.environment, "PYTHONPATH": str(source)}
 
     def start(self, *words: str) -> subprocess.Popen[str]:
         """Start Python with these arguments."""
         return subprocess.Popen(
             [sys.executable, *words],
-            cwd=self._directory,
+            cwd=self._cluster.home,
             env=self._environment,
             stdin=subprocess.DEVNULL,
             stdout=subprocess.PIPE,
@@ -103,14 +93,20 @@ class Installed:
         )
         return stdout + stderr
 
-    def versions(self) -> dict[str, str]:
-        """Return the version of each node."""
-        found: dict[str, str] = json.loads(self.run("version", "-o", "json"))["nodes"]
-        return found
+    def nodes(self) -> set[str]:
+        """Return the nodes that run this source code. Two commits can have the same version number."""
+        variable = f"PYTHONPATH={self._source}".encode()
+        return {
+            name
+            for name in self._cluster.nodes()
+            if variable in Path(f"/proc/{self._cluster.pid(name)}/environ").read_bytes().split(b"\0")
+        }
 
-    def format(self) -> int:
-        """Return the format that the cluster uses."""
-        return int(json.loads(self.run("version", "-o", "json"))["format"])
+    def format(self, *options: str) -> int:
+        """Return the format of a cluster, after its leader has had the chance to use a newer one."""
+        self.run("cluster", "wait", "--for", "healthy", *options)
+        self.run("submit", "--wait", *options, "noop")
+        return int(json.loads(self.run("version", "-o", "json", *options))["format"])
 
 
 @contextmanager
@@ -136,26 +132,68 @@ def working(cluster: Cluster, *versions: Installed) -> Iterator[None]:
 
 
 def test_nodes_are_upgraded_one_after_the_other_while_the_cluster_works(
-    cluster: ClusterFactory, release: Path, patient: tuple[str, str]
+    cluster: ClusterFactory, tmp_path: Path, patient: tuple[str, str]
 ) -> None:
     made = cluster(0)
-    old, new = Installed(made, release), Installed(made, ROOT)
+    old, new = Installed(made, source_of(ROLLING_FROM, tmp_path / "old")), Installed(made, ROOT)
+    new.run("cluster", "up", "fresh", "-n", "1")
+    new_format = new.format("-c", "fresh")
+    new.run("cluster", "down", "fresh")
     old.run("cluster", "up", "-n", "3", "--slots", "2", *patient)
-    assert set(old.versions().values()) == {RELEASE}
+    old_format = old.format()
     with working(made, old, new):
         new.run("node", "restart", "n1")
         new.run("node", "restart", "n2")
-        assert new.versions() == {"n1": __version__, "n2": __version__, "n3": RELEASE}
-        assert f"version {RELEASE}" in new.run("status")
+        assert (new.nodes(), old.nodes()) == ({"n1", "n2"}, {"n3"})
         old.run("node", "restart", "n1")
-        assert new.versions()["n1"] == RELEASE, "a node can go back until the last one has been upgraded"
-        assert new.format() == FIRST_FORMAT
+        assert old.nodes() == {"n1", "n3"}, "a node can go back until the last one has been upgraded"
+        assert new.format() == old_format
         new.run("cluster", "restart", "--rolling", "--drain")
-        assert set(new.versions().values()) == {__version__}
-        wait_until(lambda: new.format() == FORMAT, 30, "the new format is used")
-        refused = old.run("node", "restart", "n1", code=1)
-        assert "an entry of the log has format" in refused
-        assert f"this is raftd {RELEASE}" in refused
-        new.run("node", "start", "n1")
+        assert new.nodes() == {"n1", "n2", "n3"}
+        assert new.format() == new_format
+        if new_format == old_format:
+            old.run("node", "restart", "n1")
+        else:
+            assert f"has format {new_format}" in old.run("node", "restart", "n1", code=1)
+            new.run("node", "start", "n1")
     assert made.tasks("--state", "failed") == []
     assert made.tasks("--state", "cancelled") == []
+
+
+@pytest.mark.parametrize("stops_first", [True, False], ids=["stop", "recover --force"])
+def test_a_running_cluster_of_0_2_0_becomes_a_new_one_with_its_tasks(
+    cluster: ClusterFactory, tmp_path: Path, stops_first: bool
+) -> None:
+    made = cluster(0)
+    old = Installed(made, source_of(VERSION_0_2_0, tmp_path / "old"))
+    large = "0123456789" * 100_000
+    (made.home / "large.txt").write_text(large)
+    (made.home / "here.txt").write_text("here")
+    old.run("cluster", "up", "-n", "3", "--workers", "1")
+    old.run("submit", "--wait", "--in", "large.txt", "--out", "copy.txt", *shell("cp large.txt copy.txt"))
+    old.run("submit", *shell("until [ -e go ]; do sleep 0.1; done"))
+    wait_until(lambda: json.loads(old.run("status", "-o", "json"))["executing"], 30, "t2 runs")
+    old.run("submit", "--after", "t2", *shell('echo "$NO_COLOR $(cat here.txt)"'))
+    old.run("submit", "--after", "t2", "--in", "t1:copy.txt", *shell("wc -c < copy.txt"))
+
+    assert "raftctl cluster recover" in made.run("status", code=1).stderr
+    if stops_first:
+        assert made.json("cluster", "stop")["stopped"] == ["n1", "n2", "n3", "w1"]
+    made.run("cluster", "recover", "--force", "--into", "old.backup")
+    assert made.processes() == ()
+    old.run("cluster", "start")  # there is a way back
+    made.run("cluster", "down")
+    assert made.processes() == ()
+
+    made.run("cluster", "up", "-n", "3", "--from", "old.backup")
+    (made.home / "go").touch()
+    made.run("node", "uncordon", "--all")
+    made.run("task", "wait", "t2", "t3", "t4")
+    assert made.run("logs", "t3").stdout == "1 here\n"
+    assert int(made.run("logs", "t4").stdout) == len(large)
+    made.run("task", "result", "t1", "--into", "results")
+    assert (made.home / "results" / "copy.txt").read_text() == large
+
+    made.run("cluster", "stop")
+    refused = old.start("-m", "raftd", "run", "--insecure", "--data-dir", str(made.directory / "n1" / "data"))
+    assert "this is raftd 0.2.0" in refused.communicate(timeout=COMMAND_TIMEOUT_S)[1]
