@@ -18,8 +18,6 @@ import hashlib
 import subprocess
 from pathlib import Path
 
-import pytest
-
 TESTS = Path(__file__).parent
 
 NUMBERS = "".join(f"{number}\n" for number in range(1, 301))
@@ -33,10 +31,8 @@ def unpack_old_cluster(home: Path) -> Path:
 
 
 def source_of(commit: str, directory: Path) -> Path:
-    """Write the source code of a commit to a directory, and return that. Skip the test if the commit is unknown."""
-    archive = subprocess.run(["git", "archive", commit], cwd=TESTS.parent, capture_output=True, check=False)
-    if archive.returncode:
-        pytest.skip(f"this copy of the repository does not contain the commit {commit}")
+    """Write the source code of a commit to a directory, and return that."""
+    archive = subprocess.run(["git", "archive", commit], cwd=TESTS.parent, capture_output=True, check=True)
     directory.mkdir()
     subprocess.run(["tar", "-xf", "-", "-C", directory], input=archive.stdout, check=True)
     return directory
