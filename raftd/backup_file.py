@@ -4,7 +4,8 @@
 
     about.json          what is in the backup (``About``)
     state/N             the tasks, jobs and settings: a snapshot (``raftd.codec.snapshot``), cut into parts
-    surroundings/NAME   on a local cluster, the environments of tasks that have not ended (``raftd.tasks.surroundings``)
+    one-machine         an empty member, if a local cluster has made the backup
+    surroundings/NAME   instead of that, in backups of version 0.2.0: environments (``raftd.old_environments``)
     blobs/DIGEST        the inputs and results of tasks
     missing             the digests of the blobs that no node could send, one on each line
     sha256              the SHA-256 of all bytes before this member, in hex
@@ -32,6 +33,7 @@ FORMAT = 1
 
 ABOUT = "about.json"
 STATE = "state"
+ONE_MACHINE = "one-machine"
 SURROUNDINGS = "surroundings"
 BLOBS = "blobs"
 MISSING = "missing"
@@ -78,7 +80,7 @@ class Checked:
     Attributes:
         blob_count: how many inputs and results it contains.
         missing_count: how many inputs and results no node could send when the backup was made.
-        environment_count: how many files with environments of tasks it contains. Only local clusters have these files.
+        one_machine: whether a local cluster has made it. Then its programs need the directories of that machine.
         checksum: the checksum in the file. Two files with the same checksum contain the same.
     """
 
@@ -86,7 +88,7 @@ class Checked:
     size_bytes: int
     blob_count: int
     missing_count: int
-    environment_count: int
+    one_machine: bool
     checksum: str
 
 
@@ -224,16 +226,17 @@ def check_backup(path: Path) -> Checked:
     """Read a whole backup, and return what is in it. Raises the errors of ``read_backup``."""
     parts = read_backup(path)
     about = decode_about(path, next(parts))
-    blob_count = missing_count = environment_count = 0
+    blob_count = missing_count = 0
+    one_machine = False
     for part in parts:
         if part.folder == BLOBS:
             blob_count += 1
         elif part.folder == MISSING:
             missing_count = part.data().count(b"\n")
-        elif part.folder == SURROUNDINGS:
-            environment_count += 1
+        elif part.folder in (ONE_MACHINE, SURROUNDINGS):
+            one_machine = True
     size_bytes = path.stat().st_size
-    return Checked(about, size_bytes, blob_count, missing_count, environment_count, checksum_of(path))
+    return Checked(about, size_bytes, blob_count, missing_count, one_machine, checksum_of(path))
 
 
 def check_replaceable(path: Path, cluster_id: str, try_: str) -> None:
@@ -297,7 +300,7 @@ class Restoration:
             clusters that were made from one file differ.
         checksum: the checksum of the backup, in hex.
         path: the backup.
-        is_local: whether all members are on this machine. Then they share the files with the environments of tasks.
+        is_local: whether all members are on this machine.
     """
 
     epoch: int

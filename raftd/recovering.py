@@ -7,6 +7,7 @@ backup like that of a running cluster (``raftd.node.backup``). A new cluster can
 from __future__ import annotations
 
 import asyncio
+import secrets
 from collections.abc import Container, Mapping, Sequence
 from contextlib import ExitStack, aclosing, suppress
 from dataclasses import asdict, dataclass
@@ -23,8 +24,8 @@ from raftd.codec.snapshot import decode_snapshot
 from raftd.errors import ConfigError, StorageError, WrongIdentity
 from raftd.filesystem import DamagedFileSystem
 from raftd.node.backup import Backups
-from raftd.node.environments import surroundings_of
 from raftd.node.snapshots import InitialState, committed_state
+from raftd.old_environments import as_blobs, files_beside
 from raftd.raft.quorum import has_quorum
 from raftd.raft.types import Configuration
 from raftd.scheduler import queries
@@ -177,8 +178,9 @@ def _recover(
             _check_loss(stores, chosen)
         other_logs = _other_logs(fs, stores, chosen, commit_index)
         state = committed_state(committed, chosen.entries, chosen.last.index).state
-        blobs = _Blobs(fs, directories)
-        backup = asyncio.run(_write(state, blobs, directories, into))
+        state, converted = as_blobs(state, files_beside(directories), secrets.token_bytes())
+        blobs = _Blobs(fs, directories, converted)
+        backup = asyncio.run(_write(state, blobs, into))
     given = {store.identity.store_id for store in stores}
     lost = [one.name for one in committed.members if one.store_id not in given]
     lost += [one.name for one in state.members if one.store_id not in given and one.name not in lost]
@@ -323,11 +325,17 @@ def _apply(
 class _Blobs:
     """Reads inputs and results from the data directories (``raftd.node.backup.BlobSource``).
 
+    Args:
+        converted: further blobs by digest (``raftd.old_environments``).
+
     Attributes:
         missing: the keys of the blobs that none of the directories has.
     """
 
-    def __init__(self, fs: DamagedFileSystem, directories: Sequence[Path]) -> None:
+    def __init__(
+        self, fs: DamagedFileSystem, directories: Sequence[Path], converted: Mapping[str, bytes]
+    ) -> None:
+        self._converted = converted
         self._directories = [directory / BLOBS_DIRECTORY for directory in directories]
         self._packs: list[Packs] = []
         for directory in self._directories:
@@ -348,6 +356,8 @@ class _Blobs:
 
     async def open_large(self, record: BlobRecord) -> Frames | None:
         """See ``BlobSource``."""
+        if (data := self._converted.get(record.ref.digest)) is not None:
+            return Frames(data)
         for directory in self._directories:
             if (download := open_left(directory, record.ref.digest)) is not None:
                 return Frames(download.read(), download)
@@ -355,13 +365,9 @@ class _Blobs:
         return None
 
 
-async def _write(
-    state: State, blobs: _Blobs, directories: Sequence[Path], into: Path | None
-) -> Checked | None:
+async def _write(state: State, blobs: _Blobs, into: Path | None) -> Checked | None:
     """Write the backup and return what is in it; or only read everything for it, to find what is missing."""
-    surroundings = [surroundings_of(directory) for directory in directories]
-    existing = next((path for path in surroundings if path.is_dir()), surroundings[0])
-    backups = Backups(lambda: state, _nothing, lambda: blobs, existing)
+    backups = Backups(lambda: state, _nothing, lambda: blobs, one_machine=False)
     async with aclosing(backups.make(allow_missing=True)) as pieces:
         if into is None:
             async for _ in pieces:

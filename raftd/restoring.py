@@ -14,22 +14,20 @@ from itertools import chain, groupby
 from pathlib import Path
 
 from raftd import backup_file
-from raftd.backup_file import Part, Restoration
+from raftd.backup_file import Restoration
 from raftd.blobs.disk import DiskBlobs
 from raftd.blobs.packs import SMALL_BYTES, Packs
 from raftd.blobs.ref import check_content, ref_of
 from raftd.blobs.small import GROUP_BYTES
 from raftd.codec.snapshot import decode_snapshot, encode_snapshot
-from raftd.filesystem import FileSystem, sync_fd
-from raftd.node.environments import surroundings_of
+from raftd.filesystem import FileSystem
+from raftd.old_environments import as_blobs
 from raftd.raft.types import Configuration
 from raftd.scheduler.machine import StateMachine
 from raftd.scheduler.members import Genesis
-from raftd.scheduler.restoring import move_surroundings
 from raftd.scheduler.state import FrozenState, State
 from raftd.storage.directory import SNAPSHOT_DIRECTORY
 from raftd.storage.snapshots import open_snapshots
-from raftd.tasks.surroundings import write_encoded
 from raftd.wiring.parts import BLOBS_DIRECTORY
 
 
@@ -56,60 +54,55 @@ def fill_from_backup(
             shutil.rmtree(data_dir / name)
     parts = source.parts()
     about = backup_file.decode_about(source.path, next(parts))
-    surroundings = surroundings_of(data_dir)
     state: State | None = None
+    old_files: list[bytes] = []
     stored: set[str] = set()
     for folder, members in groupby(parts, lambda part: part.folder):
         if folder == backup_file.STATE:
             state = decode_snapshot(chain.from_iterable(part.pieces() for part in members))
-        elif folder == backup_file.SURROUNDINGS and source.is_local:
-            _store_surroundings(fs, surroundings, members)
+        elif folder == backup_file.SURROUNDINGS:
+            old_files = [part.data() for part in members]
         elif folder == backup_file.BLOBS:
-            stored = _store_blobs(fs, data_dir / BLOBS_DIRECTORY, members)
+            blobs = ((part.name, part.size_bytes, part.pieces()) for part in members)
+            stored = _store_blobs(fs, data_dir, blobs)
     if state is None:
         raise backup_file.damaged(source.path, "the tasks are missing")
+    # Only those who have the backup or the join file of a member know the checksum, and they can read everything.
+    state, converted = as_blobs(state, old_files, source.checksum.encode())
+    stored |= _store_blobs(fs, data_dir, ((digest, len(data), [data]) for digest, data in converted.items()))
     epoch = max(source.epoch, about.epoch + 1)
     new = Genesis(genesis.cluster_id, epoch, genesis.members)
     StateMachine(state).apply_restoration(state.applied_index + 1, new, stored)
-    # On several machines, keep the paths: all members must begin with the same state. The files that they name were on
-    # the machine of a local cluster, like the directories that these tasks need.
-    frozen = move_surroundings(state, str(surroundings)) if source.is_local else state.freeze()
-    _write_snapshot(fs, data_dir, frozen, new, term)
+    _write_snapshot(fs, data_dir, state.freeze(), new, term)
 
 
-def _store_surroundings(fs: FileSystem, directory: Path, parts: Iterable[Part]) -> None:
-    """Store the environments of tasks. All members of a local cluster write the same files."""
-    for part in parts:
-        # Sync the file: unlike after a submission, no client would write it again after a loss of power.
-        with write_encoded(part.data(), directory).open("rb") as file:
-            sync_fd(file.fileno())
-    fs.fsync_dir(str(directory))
-
-
-def _store_blobs(fs: FileSystem, directory: Path, parts: Iterable[Part]) -> set[str]:
-    """Store blobs on this node. Return their digests."""
+def _store_blobs(
+    fs: FileSystem, data_dir: Path, blobs: Iterable[tuple[str, int, Iterable[bytes]]]
+) -> set[str]:
+    """Store blobs on this node, each given by its digest, its size and its pieces. Return their digests."""
+    directory = data_dir / BLOBS_DIRECTORY
     disk, packs = DiskBlobs(directory), Packs(fs, str(directory / "packs"))
     stored: set[str] = set()
     group: dict[str, bytes] = {}
-    size_bytes = 0
-    for part in parts:
-        stored.add(part.name)
-        if part.size_bytes > SMALL_BYTES:
-            upload = disk.begin(digest=part.name, size_bytes=part.size_bytes)
+    group_bytes = 0
+    for digest, size_bytes, pieces in blobs:
+        stored.add(digest)
+        if size_bytes > SMALL_BYTES:
+            upload = disk.begin(digest=digest, size_bytes=size_bytes)
             try:
-                for piece in part.pieces():
+                for piece in pieces:
                     upload.write(piece)
                 upload.commit(pinned=True)
             finally:
                 upload.abort()
             continue
-        data = part.data()
-        check_content(ref_of(data), part.name, part.size_bytes)
-        group[part.name] = data
-        size_bytes += len(data)
-        if size_bytes >= GROUP_BYTES:
+        data = b"".join(pieces)
+        check_content(ref_of(data), digest, size_bytes)
+        group[digest] = data
+        group_bytes += len(data)
+        if group_bytes >= GROUP_BYTES:
             packs.put(group)
-            group, size_bytes = {}, 0
+            group, group_bytes = {}, 0
     packs.put(group)
     packs.close()
     return stored

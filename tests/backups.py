@@ -30,7 +30,6 @@ class Source:
         self.world = World(NODES)
         self.network = FakeNetwork(path / "source", NODES)
         self.late: list[RecordBlob] = []
-        self.surroundings = path / "source" / "surroundings"
         directory, network = FakeDirectory(NODES), self.network
         self.backups = Backups(
             lambda: self.world.state,
@@ -40,7 +39,7 @@ class Source:
                 lambda one: SmallBlobs("n1", network.nodes["n1"], network.peers("n1"), one),
                 lambda one: Fetcher("n1", network.nodes["n1"], network.peers("n1"), one),
             ),
-            self.surroundings,
+            one_machine=True,
         )
 
     async def _refresh(self) -> None:

@@ -8,27 +8,28 @@ from pathlib import Path
 import pytest
 
 from raftd import founding
-from raftd.backup_file import Restoration, checksum_of
+from raftd.backup_file import Restoration, checksum_of, encode_about, encode_end, encode_member
 from raftd.blobs.packs import SMALL_BYTES
-from raftd.blobs.ref import ContentMismatch
+from raftd.blobs.ref import ContentMismatch, ref_of
 from raftd.codec.snapshot import encode_snapshot
 from raftd.errors import ConfigError, StorageError
 from raftd.node.snapshots import InitialState, load_initial_state
-from raftd.scheduler.files import SURROUNDINGS_VARIABLE
-from raftd.scheduler.model import TaskSpec, TaskState
+from raftd.scheduler.files import NOT_IN_BACKUP, SURROUNDINGS, SURROUNDINGS_VARIABLE
+from raftd.scheduler.model import ArraySpec, TaskSpec, TaskState
 from raftd.storage.directory import DataDirectory
 from raftd.storage.errors import NotInitialised
-from raftd.tasks.surroundings import write_encoded
+from raftd.tasks.surroundings import Surroundings, encode
 from raftd.wiring.parts import BLOBS_DIRECTORY
 from tests.backups import Source
 from tests.blobs.fakes import local_blobs
 from tests.kills import in_new_process, kill_before_each_change
-from tests.scheduler.world import submission
+from tests.raftctl.fake_server import decoded
+from tests.scheduler.world import World, submission
+from tests.test_backup_file import ABOUT
 
 SEGMENT_BYTES = 256 * 1024
 MEMBERS = ("n1=b1@127.0.0.1:7001", "n2=b2@127.0.0.1:7002")
 EPOCH = 1_800_000_000_000
-ENVIRONMENT = b"PASSWORD=tiger"
 BLOBS = (b"small", b"large" * SMALL_BYTES)
 
 
@@ -38,9 +39,7 @@ def backup(tmp_path: Path) -> Path:
 
     async def make() -> None:
         source = Source(tmp_path)
-        path = write_encoded(ENVIRONMENT, source.surroundings)
-        spec = TaskSpec("noop", env=((SURROUNDINGS_VARIABLE, str(path)),))
-        source.world.occupy(source.world.accept(submission("task", spec)).first_task_id)
+        source.world.occupy(source.world.submit())
         for data in BLOBS:
             await source.store(data, ("n1", "n2"))
         await source.write(tmp_path / "a.backup")
@@ -49,10 +48,10 @@ def backup(tmp_path: Path) -> Path:
     return tmp_path / "a.backup"
 
 
-def found(backup: Path, name: str, *, epoch: int = EPOCH, checksum: str = "", is_local: bool = True) -> Path:
+def found(backup: Path, name: str, *, epoch: int = EPOCH, checksum: str = "") -> Path:
     """Create the store of a member from a backup, and return its directory."""
     data = backup.parent / "new" / name / "data"
-    source = Restoration(epoch, checksum or checksum_of(backup), backup, is_local)
+    source = Restoration(epoch, checksum or checksum_of(backup), backup)
     founding.create_founder_dir(data, name, "c2", MEMBERS, SEGMENT_BYTES, source)
     return data
 
@@ -89,20 +88,41 @@ def test_all_members_begin_with_the_same_state_and_have_all_blobs(backup: Path) 
 
     for data in directories:
         assert blobs_in(data, first) == sorted(BLOBS)
-    [file] = (backup.parent / "new" / "surroundings").iterdir()
-    assert (file.read_bytes(), file.stat().st_mode & 0o777) == (ENVIRONMENT, 0o600)
 
 
-def test_members_on_several_machines_begin_with_the_same_state_in_any_directory(backup: Path) -> None:
-    states = []
-    for machine, name in (("m1", "n1"), ("m2", "n2")):
-        copy = backup.parent / machine / backup.name
-        copy.parent.mkdir()
-        copy.write_bytes(backup.read_bytes())
-        states.append(start(found(copy, name, is_local=False)).state)
-        assert not list(copy.parent.rglob("surroundings")), "only nodes on one machine share environments"
-    first, second = (b"".join(encode_snapshot(state.freeze())) for state in states)
-    assert first == second
+def test_environments_in_files_of_version_0_2_become_the_same_encrypted_blobs_on_all_members(
+    tmp_path: Path,
+) -> None:
+    content = encode(Surroundings(env={b"PASSWORD": b"tiger"}, further_env=({}, {b"SEED": b"7"})))
+    name, world = ref_of(content).digest, World(["n1"])
+    for request_id, value, array in (
+        ("array", name, ArraySpec(0, 1)),
+        ("second of its file", f"{name}:1", None),
+        ("without its file", "ab" * 32, None),
+    ):
+        spec = TaskSpec("noop", env=((SURROUNDINGS_VARIABLE, f"/old/surroundings/{value}"),))
+        world.accept(submission(request_id, spec, array))
+    members = (
+        encode_about(ABOUT)
+        + encode_member("state/0", b"".join(encode_snapshot(world.state.freeze())))
+        + encode_member(f"surroundings/{name}", content)
+    )
+    backup = tmp_path / "old.backup"
+    backup.write_bytes(members + encode_end(ref_of(members).digest))
+
+    data = found(backup, "n1")
+    first, second = start(data), start(found(backup, "n2"))
+    assert b"".join(encode_snapshot(first.state.freeze())) == b"".join(encode_snapshot(second.state.freeze()))
+    [blob] = blobs_in(data, first)
+    assert b"tiger" not in blob
+    *kept, lost = (task.spec for task in first.state.tasks.values())
+    assert {spec.files for spec in kept} == {((SURROUNDINGS, ref_of(blob).digest),)}
+    assert [decoded(spec.env[0][1], blob).env for spec in kept] == [
+        {b"PASSWORD": b"tiger"},
+        {b"PASSWORD": b"tiger"},
+        {b"PASSWORD": b"tiger", b"SEED": b"7"},
+    ]
+    assert lost.env == ((SURROUNDINGS_VARIABLE, NOT_IN_BACKUP),)
 
 
 def test_the_epoch_is_higher_than_in_the_backup_even_if_the_clock_is_wrong(backup: Path) -> None:

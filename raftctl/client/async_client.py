@@ -6,7 +6,7 @@ Methods for operators are in `administration`, those for blobs and files in `tra
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncGenerator, Callable, Iterable, Sequence
+from collections.abc import AsyncGenerator, Callable, Iterable, Mapping, Sequence
 from contextlib import aclosing
 from functools import partial
 from types import TracebackType
@@ -150,9 +150,8 @@ class AsyncClient(Caller, Administration, FileTransfers):
             Unavailable: see `submit`.
         """
         found, blobs = submitter.messages_of(submissions, self._surroundings)
-        if blobs:
-            await self._calls.store(blobs)
         messages = [one for one in found if isinstance(one, pb.Submission)]
+        await self._store(blobs)
         try:
             replies = iter(
                 await self._calls.submit(messages, self._timeout_s if timeout_s is None else timeout_s)
@@ -175,11 +174,18 @@ class AsyncClient(Caller, Administration, FileTransfers):
         blobs, failed = self._surroundings.add_to_all(messages, [task.submission for task in graph.tasks])
         for error in failed.values():
             raise error
-        await self._calls.store(blobs)
+        await self._store(blobs)
         answer = await self._call(
             lambda s: s.scheduler.SubmitGraph, request, timeout_s, lambda request: note_age(request.graph)
         )
         return self._note(wire.accepted_or_raise(answer.reply))
+
+    async def _store(self, blobs: Mapping[str, bytes]) -> None:
+        """Store the blobs of submissions. If the cluster is unavailable, the error says why, as for the submissions."""
+        try:
+            await self._calls.store(blobs)
+        except errors.Unavailable as failure:
+            raise await diagnosis.explain(self._router, failure) from failure
 
     async def retry(self, ident: str, *, failed_only: bool = False, request_id: str = "") -> m.Accepted:
         """Run an ended task again, as a new task, or the tasks of an ended array, as a new job.

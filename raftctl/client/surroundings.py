@@ -14,8 +14,8 @@ import os
 import sys
 from collections.abc import Iterable, Mapping, Sequence
 from fnmatch import fnmatchcase
+from hashlib import sha256
 from pathlib import Path
-from time import monotonic
 from typing import TYPE_CHECKING, Any
 
 from msgspec import field
@@ -29,7 +29,7 @@ from raftctl.client.program import PROGRAM
 from raftctl.client.record import Record
 from raftd.scheduler.files import PROJECT, SURROUNDINGS, SURROUNDINGS_VARIABLE
 from raftd.tasks.files import KEPT, inputs_of
-from raftd.tasks.surroundings import SETUP, Surroundings, digest_of, encrypt, write
+from raftd.tasks.surroundings import SETUP, Surroundings, encrypt
 
 if TYPE_CHECKING:
     from raftctl.client.models import Submission
@@ -166,7 +166,7 @@ def _options_of(submission: Submission) -> _Options:
 
 
 def _has_surroundings(submission: Submission) -> bool:
-    """Return whether a task needs a file or blob with a directory or environment variables."""
+    """Return whether a task needs a blob with a directory or environment variables."""
     return submission.kind in PROGRAM_KINDS or bool(
         submission.env or submission.cwd or submission.inherit_env
     )
@@ -275,8 +275,8 @@ class ProgramSurroundings:
     ) -> tuple[Mapping[str, bytes], Mapping[int, InvalidRequest]]:
         """Add the directory and environment of each task to its message.
 
-        Tasks that differ only in `Submission.env` share one file or blob. One for each of thousands of tasks would take
-        much longer.
+        Tasks that differ only in `Submission.env` share one blob. One for each of thousands of tasks would take much
+        longer.
 
         Returns:
             The blobs to store before you send the messages, and the errors of invalid submissions by position.
@@ -332,7 +332,7 @@ class ProgramSurroundings:
         return found
 
     def sent(self) -> SentSurroundings:
-        """Return what a submission must contain now. If nothing has changed, return the same object for up to an hour.
+        """Return what a submission must contain now. If nothing has changed, return the same object.
 
         Raises:
             InvalidRequest: the directory does not exist, an entry of ``inherit_env`` matches no environment variable,
@@ -350,10 +350,9 @@ class ProgramSurroundings:
         # This runs for each call. Copying the private dictionary of os.environ takes 1 microsecond; os.environ.copy()
         # takes 40.
         variables = dict(getattr(os.environ, "_data", os.environb))
-        hour = int(monotonic() // 3600)  # the file must be written again from time to time; see `write`
         limits = process_limits() if self._state is not None and options.kind in PROGRAM_KINDS else None
         main = MAIN.refresh() if is_function else None
-        seen = (PROGRAM.refresh() if is_function else 0, main, cwd, variables, limits, hour)
+        seen = (PROGRAM.refresh() if is_function else 0, main, cwd, variables, limits)
         if seen != self._seen:
             found = self._found()
             found.main = options.setup.add_to(main) if main and options.setup else main
@@ -383,13 +382,10 @@ class ProgramSurroundings:
     def _stored(self, found: Surroundings, modules: bytes) -> SentSurroundings:
         """Return what a submission must contain. ``modules`` is the blob whose digest is in ``found.modules``."""
         names = {name: "" for name, _ in self._options.env}
-        if self._state is not None:
-            path = write(found, self._state / "surroundings")
-            return SentSurroundings({**names, SURROUNDINGS_VARIABLE: str(path)})
         if self._options.kind != "python" and found == Surroundings(with_node_env=True):
             return SentSurroundings()  # there is nothing to send
         key, blob = encrypt(found)
-        files = {SURROUNDINGS: digest_of(blob)}
+        files = {SURROUNDINGS: sha256(blob).hexdigest()}
         blobs = {files[SURROUNDINGS]: blob}
         if modules:
             files[f"blob:{found.modules}"] = found.modules

@@ -64,7 +64,7 @@ def _describe_backup(asked: Invocation, backup: Path) -> str:
     if not backup.name.isascii() or not backup.name.isprintable():
         raise UsageError(f"the name of {backup} may only contain ASCII characters", "rename the file")
     found = check_backup(backup)
-    if found.environment_count and found.about.pending + found.about.running:
+    if found.one_machine and found.about.pending + found.about.running:
         say(
             asked,
             "warning: tasks of a local cluster need files and directories of its machine, and fail on others; "

@@ -80,13 +80,13 @@ class RunRequest(Frame, tag=1):
         """Return the environment variables that the attempt gets in addition to those that its submitter has sent.
 
         Args:
-            submitted: the variables that the submitter has sent as a file or blob. They replace those of this request.
+            submitted: the variables that the submitter has sent as a blob. They replace those of this request.
                 For example, if the submitter has set ``RAFTCTL_TOKEN`` to use another cluster, the attempt does not get
                 a token for this one.
         """
         given = self.credentials | self.env
         env = {name: value for name, value in given.items() if name.encode() not in submitted}
-        env.pop(SURROUNDINGS_VARIABLE, None)  # it may contain a key, and programs may print their environment
+        env.pop(SURROUNDINGS_VARIABLE, None)  # it contains a key, and programs may print their environment
         env["RAFTD_TASK_ID"] = f"t{self.task_id}"
         env["RAFTD_ATTEMPT"] = str(self.attempt)
         env["RAFTD_FENCING_TOKEN"] = self.token

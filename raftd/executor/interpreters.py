@@ -25,7 +25,7 @@ from raftd.executor.launch import Launch
 from raftd.executor.limits import UsageMonitor
 from raftd.executor.programs import Programs, hangup_pipe
 from raftd.executor.supervisor import HASH_SEED
-from raftd.scheduler.files import PROJECT, SURROUNDINGS_VARIABLE
+from raftd.scheduler.files import PROJECT
 
 KEPT_MS = 60_000
 """How long to keep an interpreter after its last attempt, because the next one may come soon, and imports are slow."""
@@ -159,7 +159,7 @@ class Interpreters:
                     pid = self._spawn(command, launch, theirs.fileno(), pipe, own_dir, threads)
             kernel.kill_group_on_hangup(pipe, pid)
             self._children.kept.add(pid)
-            program_fd = _open_program(launch.request)
+            program_fd = _open_program(launch)
             if program_fd >= 0:
                 until.callback(os.close, program_fd)
             channel = Channel(ours.detach())
@@ -340,10 +340,10 @@ def _start_variables(env: Mapping[bytes, bytes]) -> dict[bytes, bytes]:
     return {name: value for name, value in env.items() if name.startswith(_START_VARIABLES)}
 
 
-def _open_program(request: RunRequest) -> int:
+def _open_program(launch: Launch) -> int:
     """Return a descriptor that becomes readable when the submitter's program has ended; -1 if that is unknown."""
-    is_local = SURROUNDINGS_VARIABLE in request.env and not request.surroundings
-    pid = request.program.rpartition(".")[2]
+    is_local = launch.found is not None and launch.found.is_local
+    pid = launch.request.program.rpartition(".")[2]
     if not is_local or not pid.isdecimal() or not hasattr(os, "pidfd_open"):
         return -1
     try:

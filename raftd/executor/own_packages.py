@@ -38,6 +38,7 @@ def import_first(name: str, path: Sequence[str], project_path: Sequence[str], ke
     sys.path[:] = [one for one in theirs if not one.endswith("-packages")] + list(path)
     found = import_module(name)
     import_module("raftd.tasks.pickles")  # it finds cloudpickle
+    import_module("raftd.tasks.cipher")  # it finds cryptography
     sys.path[:] = [*project_path, *theirs, *(path if keep_path else ())]
     if project_path:
         leave_packages()

@@ -13,7 +13,6 @@ from collections.abc import AsyncGenerator, Awaitable, Callable, Iterator, Mappi
 from contextlib import aclosing
 from dataclasses import replace
 from itertools import chain
-from pathlib import Path
 from typing import Protocol
 
 from msgspec.structs import replace as replace_record
@@ -27,7 +26,6 @@ from raftd.blobs.replicate import small_groups
 from raftd.blobs.small import SmallBlobs
 from raftd.codec.snapshot import encode_snapshot
 from raftd.errors import BlobNotFound, DiskFull, Unavailable
-from raftd.node.environments import surroundings_in
 from raftd.scheduler import queries
 from raftd.scheduler.indexes import results_of
 from raftd.scheduler.model import BlobRecord
@@ -122,7 +120,7 @@ class Backups:
         state: returns the applied state.
         refresh: waits until this node has applied all entries that are committed now. Raises ``RaftdError``.
         blobs: returns what reads the inputs and results for one backup.
-        surroundings: the directory with the environments of submitters. It exists only on a local cluster.
+        one_machine: whether this is a local cluster.
     """
 
     def __init__(
@@ -130,12 +128,12 @@ class Backups:
         state: Callable[[], State],
         refresh: Callable[[], Awaitable[None]],
         blobs: Callable[[], BlobSource],
-        surroundings: Path,
+        one_machine: bool,
     ) -> None:
         self._state = state
         self._refresh = refresh
         self._source = blobs
-        self._surroundings = surroundings
+        self._one_machine = one_machine
 
     async def make(
         self, *, allow_missing: bool = False, without_results: bool = False
@@ -159,10 +157,10 @@ class Backups:
         about, frozen = _about(state, without_results=without_results), _without_tokens(state.freeze())
         if without_results:
             frozen = await _without_results(state, frozen)
-        frozen, environments = await asyncio.to_thread(without_ended_environments, frozen)
+        frozen = await asyncio.to_thread(without_ended_environments, frozen)
         hashed = hashlib.sha256()
         held = bytearray()
-        async with aclosing(self._members(about, frozen, environments, allow_missing)) as members:
+        async with aclosing(self._members(about, frozen, allow_missing)) as members:
             async for piece in members:
                 held += piece
                 if len(held) >= backup_file.PIECE_BYTES:
@@ -173,7 +171,7 @@ class Backups:
         yield bytes(held) + backup_file.encode_end(hashed.hexdigest())
 
     async def _members(
-        self, about: About, frozen: FrozenState, environments: set[str], allow_missing: bool
+        self, about: About, frozen: FrozenState, allow_missing: bool
     ) -> AsyncGenerator[bytes, None]:
         yield backup_file.encode_about(about)
         async with aclosing(_parts(encode_snapshot(frozen))) as parts:
@@ -181,12 +179,8 @@ class Backups:
             async for part in parts:
                 yield backup_file.encode_member(f"{backup_file.STATE}/{number:08}", part)
                 number += 1
-        for path in surroundings_in(self._surroundings, environments):
-            try:
-                data = await asyncio.to_thread(path.read_bytes)
-            except FileNotFoundError:
-                continue  # its tasks have ended, and the leader has just deleted it (``EnvironmentCleanup``)
-            yield backup_file.encode_member(f"{backup_file.SURROUNDINGS}/{path.name}", data)
+        if self._one_machine:
+            yield backup_file.encode_member(backup_file.ONE_MACHINE, b"")
         missing: list[str] = []
         async with aclosing(self._blobs(frozen, missing)) as blobs:
             async for piece in blobs:

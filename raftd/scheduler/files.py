@@ -29,8 +29,8 @@ This blob is kept as long as the record of the task. So a failed task can be sub
 SURROUNDINGS_VARIABLE = "RAFTD_SURROUNDINGS"
 """The variable in ``TaskSpec.env`` that a node needs to read the environment of the submitter.
 
-It contains the key of the blob ``SURROUNDINGS``. If the task has no such blob, it contains the path of a local file. If
-several tasks share the blob or file, a colon and the position of this task follow.
+It contains the key of the blob ``SURROUNDINGS``. If several tasks share the blob, a colon and the position of this task
+follow.
 """
 
 SHELL_VARIABLE = "RAFTD_SHELL"
@@ -40,7 +40,7 @@ The node decides whether this shell replaces ``sh``, because only the node knows
 """
 
 NOT_IN_BACKUP = "not-in-backup"
-"""The value of ``SURROUNDINGS_VARIABLE`` in an ended task whose environment was left out of a backup."""
+"""The value of ``SURROUNDINGS_VARIABLE`` in a task whose environment was left out of a backup."""
 
 _OWN = "//"
 
@@ -50,10 +50,9 @@ _ESCAPED = "\0([\x80-\xff])"
 
 
 def split_surroundings(value: str) -> tuple[str, str]:
-    """Split the value of ``SURROUNDINGS_VARIABLE`` into the key or path, and the position, which may be empty."""
-    place, _, position = value.rpartition(":")
-    # A colon in a path is followed by a slash.
-    return (place, position) if position.isdecimal() else (value, "")
+    """Split the value of ``SURROUNDINGS_VARIABLE`` into the key and the position, which may be empty."""
+    key, _, position = value.rpartition(":")
+    return (key, position) if position.isdecimal() else (value, "")
 
 
 def name_for_index(index: int, name: str) -> str:

@@ -18,7 +18,7 @@ from raftd.scheduler.members import Genesis
 from raftd.scheduler.membership import add_founding_members
 from raftd.scheduler.model import Node, StopReason, Task, TaskSpec
 from raftd.scheduler.nodes import node_lost
-from raftd.scheduler.state import ApplyContext, FrozenState, State
+from raftd.scheduler.state import ApplyContext, FrozenState
 from raftd.scheduler.tables import PackedTask, SharingTask, as_task, pack
 
 SKIPPED_IDS = 1_000_000
@@ -70,21 +70,8 @@ def _forget(ctx: ApplyContext, node: Node) -> None:
         state.forget_node(state.nodes[node.name])
 
 
-def move_surroundings(state: State, directory: str) -> FrozenState:
-    """Return the state with other paths of the files that contain the environments of submitters.
-
-    Args:
-        directory: the directory with these files on the new cluster.
-    """
-    return _with_specs(state.freeze(), lambda spec: _moved(spec, directory))
-
-
-def without_ended_environments(frozen: FrozenState) -> tuple[FrozenState, set[str]]:
-    """Remove the environments that only ended tasks have: their keys, paths and values, and the records of their blobs.
-
-    Returns:
-        The state, and the paths or keys of the environments that are left.
-    """
+def without_ended_environments(frozen: FrozenState) -> FrozenState:
+    """Remove the environments that only ended tasks have: their keys and values, and the records of their blobs."""
     tasks = (as_task(record) for chunk in frozen.tasks for record in chunk.values())
     unfinished_jobs = {job.id for chunk in frozen.jobs for job in chunk.values() if not job.finished_at_ms}
     needed = {_environment_of(task.spec) for task in tasks if not task.state.terminal}
@@ -99,20 +86,20 @@ def without_ended_environments(frozen: FrozenState) -> tuple[FrozenState, set[st
         env = dict.fromkeys(dict(spec.env), "") | {SURROUNDINGS_VARIABLE: NOT_IN_BACKUP}
         return replace(spec, env=tuple(sorted(env.items())), files=tuple(files.items()))
 
-    changed = _with_specs(frozen, without_environment)
+    changed = with_specs(frozen, without_environment)
     blobs = tuple(
         {key: one for key, one in chunk.items() if one.ref.digest not in digests} for chunk in frozen.blobs
     )
-    return dataclasses.replace(changed, blobs=blobs), needed
+    return dataclasses.replace(changed, blobs=blobs)
 
 
 def _environment_of(spec: TaskSpec) -> str:
-    """Return a text that is equal for tasks with the same environment: its path or key, or else its values."""
+    """Return a text that is equal for tasks with the same environment: its key, or else its values."""
     # Clients other than the SDK may put the values into the record.
     return split_surroundings(dict(spec.env).get(SURROUNDINGS_VARIABLE, ""))[0] or repr(spec.env)
 
 
-def _with_specs(frozen: FrozenState, change: Callable[[TaskSpec], TaskSpec]) -> FrozenState:
+def with_specs(frozen: FrozenState, change: Callable[[TaskSpec], TaskSpec]) -> FrozenState:
     """Return the state with changed specs of all tasks and arrays."""
     specs: dict[int, tuple[TaskSpec, TaskSpec]] = {}
 
@@ -135,15 +122,3 @@ def _with_specs(frozen: FrozenState, change: Callable[[TaskSpec], TaskSpec]) -> 
         tasks=tuple({key: changed_task(record) for key, record in chunk.items()} for chunk in frozen.tasks),
         arrays=tuple(replace(array, spec=shared(array.spec)) for array in frozen.arrays),
     )
-
-
-def _moved(spec: TaskSpec, directory: str) -> TaskSpec:
-    if any(name == SURROUNDINGS for name, _ in spec.files):
-        return spec  # the environment is a blob, and the variable contains its key
-    if (SURROUNDINGS_VARIABLE, NOT_IN_BACKUP) in spec.env:
-        return spec
-    env = tuple(
-        (name, f"{directory}/{value.rpartition('/')[2]}" if name == SURROUNDINGS_VARIABLE else value)
-        for name, value in spec.env
-    )
-    return replace(spec, env=env)

@@ -1,14 +1,12 @@
 """The surroundings of a task's submitter: working directory, environment variables and Python modules.
 
-The environment can contain secrets, so it must not be in the log or in any answer. On a local cluster, the client
-writes the surroundings to a file that only its user can read. The record of the task contains the path of this file
-(``raftd.scheduler.files.SURROUNDINGS_VARIABLE``). For other machines, the client encrypts the surroundings and stores
-them as a blob. Everybody who has the token of the cluster can read blobs. But the key is only in the record of the
-task, and no answer contains it.
+The environment can contain secrets, so it must not be in the log or in any answer. The client encrypts the surroundings
+and stores them as a blob. Everybody who has a token of the cluster can read blobs. But the key is only in the record of
+the task (``raftd.scheduler.files.SURROUNDINGS_VARIABLE``), and no answer contains it.
 
 The functions of a program need its own modules, as they were when it called the first function. So on a local cluster,
-the file also contains their source code, except that of installed modules. Other machines cannot read the directory of
-the program. They get its modules as a second blob, which each interpreter writes to a directory.
+this blob also contains their source code, except that of installed modules. Other machines cannot read the directory
+of the program. They get its modules as a second blob, which each interpreter writes to a directory.
 """
 
 from __future__ import annotations
@@ -17,14 +15,13 @@ import importlib
 import os
 import site
 import sys
-from _thread import get_native_id
 from collections.abc import Callable, Mapping, Sequence
-from functools import cache, lru_cache
+from functools import cache
 from importlib.machinery import ModuleSpec, PathFinder, SourceFileLoader
 from pathlib import Path
 from types import ModuleType
 
-from msgspec import DecodeError, Struct, ValidationError, msgpack
+from msgspec import Struct, ValidationError, msgpack
 from msgspec.structs import replace
 
 from raftd import __version__
@@ -122,6 +119,11 @@ class Surroundings(Struct):
     limits: dict[str, tuple[int, int]] = {}
     version: str = ""
 
+    @property
+    def is_local(self) -> bool:
+        """Whether the submitter is on the machine of the cluster. Only then does it send its whole environment."""
+        return not self.with_node_env
+
     def directory(self) -> str | None:
         """Return the working directory, or None for a private one.
 
@@ -144,37 +146,6 @@ class Surroundings(Struct):
     def environment(self, of_node: dict[bytes, bytes]) -> dict[bytes, bytes]:
         """Return the environment variables of the task. ``of_node`` are those of its node."""
         return of_node | self.env if self.with_node_env else self.env
-
-
-@lru_cache(maxsize=64)
-def _encrypt(data: bytes) -> tuple[str, bytes]:
-    """Return a new key, and the data encrypted with it.
-
-    If the same data was encrypted recently, return the same key and the same result again. So a client stores only one
-    blob for many tasks with the same environment.
-    """
-    from cryptography.fernet import (
-        Fernet,  # only here and in `_decrypt`, because it takes 8 MB and is rarely needed
-    )
-
-    key = Fernet.generate_key()
-    return key.decode(), Fernet(key).encrypt(data)
-
-
-def _decrypt(data: bytes, key: str) -> bytes:
-    from cryptography.fernet import Fernet, InvalidToken
-
-    if not key:
-        raise ValueError(
-            "the environment of the submitter cannot be decrypted: the task does not have its key"
-        )
-    try:
-        return Fernet(key).decrypt(data)
-    except (InvalidToken, ValueError):
-        # Another version of the client may use keys in another way. So give the task back.
-        raise NotStarted(
-            f"raftd {__version__} on this node cannot decrypt the environment of the submitter"
-        ) from None
 
 
 def encode(surroundings: Surroundings) -> bytes:
@@ -202,49 +173,9 @@ def _decode(data: bytes) -> Surroundings:
 
 def encrypt(surroundings: Surroundings) -> tuple[str, bytes]:
     """Encrypt the surroundings. Return the key for ``read``, and the content of the blob."""
-    return _encrypt(encode(surroundings))
+    from raftd.tasks import cipher  # not at the top: see there
 
-
-def write(surroundings: Surroundings, directory: Path) -> Path:
-    """Write what a task gets from its submitter to a new file in this directory, and return the path of the file.
-
-    Only the user of this process can read the file. If there is already a file with the same content, return its path.
-
-    The leader deletes a file if no task needs it and ``write`` has not returned its path for a day
-    (``raftd.node.environments``). So a program must call this function again before it uses a path from hours ago.
-    """
-    return write_encoded(encode(surroundings), directory)
-
-
-def write_encoded(data: bytes, directory: Path) -> Path:
-    """Write the content of a file that ``write`` has written on another cluster. Otherwise the same as ``write``."""
-    path = directory / digest_of(data)
-    if not _is_kept(path, len(data)):
-        directory.mkdir(mode=0o700, exist_ok=True)
-        # No two threads of this machine have the same native id, so no other thread writes the same partial file.
-        partial = path.with_name(f".{path.name}.{get_native_id()}")
-        try:
-            with open(partial, "wb", opener=lambda name, flags: os.open(name, flags, 0o600)) as file:
-                file.write(data)
-            partial.replace(path)
-        except OSError as error:
-            partial.unlink(missing_ok=True)
-            # An error of `file.write` contains no path, so the user would not know which disk is full.
-            error.filename = str(path)
-            raise
-    return path
-
-
-def _is_kept(path: Path, size_bytes: int) -> bool:
-    """Return whether a file exists with this size, and note that it is still used.
-
-    After a loss of power, the file may be empty, because ``write`` does not wait for the disk.
-    """
-    try:
-        os.utime(path)
-        return path.stat().st_size == size_bytes
-    except FileNotFoundError:
-        return False
+    return cipher.encrypt(encode(surroundings))
 
 
 FindBlob = Callable[[str], Path]
@@ -256,70 +187,40 @@ def read(variables: Mapping[str, str], digest: str, find_blob: FindBlob) -> Surr
 
     Args:
         variables: the environment variables in the record of the task. ``SURROUNDINGS_VARIABLE`` contains the key of
-            the blob. If there is no blob, it contains the path of a local file with the same content. If the task needs
-            an entry of ``Surroundings.further_env``, a colon and the position of this entry follow.
+            the blob. If the task needs an entry of ``Surroundings.further_env``, a colon and its position follow.
         digest: the digest of the blob that the submitter has sent; empty if there is none.
         find_blob: is called if this process has not read the blob before. ``read`` raises its errors.
 
     Returns:
-        None if the submitter has sent neither a blob nor a file.
+        None if the submitter has sent nothing.
 
     Raises:
-        OSError: the file cannot be read.
-        ValueError: the key is missing, or the file is damaged.
+        ValueError: the blob or its key is missing.
         NotStarted: another version of the client has sent the environment, and this version cannot read it.
     """
     value = variables.get(SURROUNDINGS_VARIABLE, "")
     if not digest and not value:
         return None
-    place, position = split_surroundings(value)
+    if not digest:
+        raise ValueError(
+            "the environment of the submitter is not in the backup from which this cluster was made"
+        )
+    key, position = split_surroundings(value)
     # `_recent` is indexed by the digest and the encryption key. With the digest alone, a task that names the blob of
     # another task would get the environment of that task without knowing the key.
-    found = _recent.get((digest, place))
+    found = _recent.get((digest, key))
     if found is None:
-        data = _decrypt(find_blob(digest).read_bytes(), place) if digest else _read_file(place)
-        found = _decode(data)
+        from raftd.tasks import cipher  # not at the top: see there
+
+        found = _decode(cipher.decrypt(find_blob(digest).read_bytes(), key))
         if len(_recent) > 1:
             del _recent[next(iter(_recent))]
-        _recent[digest, place] = found
+        _recent[digest, key] = found
     return replace(found, env=found.env | found.further_env[int(position)]) if position else found
 
 
 _recent: dict[tuple[str, str], Surroundings] = {}
-"""The last two ``Surroundings`` that were read, by the digest of the blob, and its key or the path of the file."""
-
-
-def _read_file(path: str) -> bytes:
-    """Read a file that ``write`` has written. Its name is the digest of its content."""
-    try:
-        data = Path(path).read_bytes()
-    except OSError as error:
-        # The new error has no `filename`. If it had one, the slot would report that the task's program does not exist.
-        raise OSError(f"the environment of the submitter cannot be read: {error.strerror}: {path}") from None
-    if digest_of(data) != os.path.basename(path):
-        raise DecodeError(f"the file with the environment of the submitter is damaged: {path}")
-    return data
-
-
-def digest_of(data: bytes) -> str:
-    """Return the SHA-256 of these bytes in hex. If they are stored as a blob, this is the blob's name."""
-    # `hashlib` needs 4 ms to load OpenSSL. Most commands and slots hash only their environment, which is small. For
-    # them, Python's own SHA-256 is finished sooner.
-    own = _own_sha256() if len(data) <= _SMALL_BYTES else None
-    digest: str = (own or importlib.import_module("hashlib")).sha256(data).hexdigest()
-    return digest
-
-
-_SMALL_BYTES = 32 * 1024  # larger data is hashed with OpenSSL, which is faster once it is loaded
-
-
-@cache
-def _own_sha256() -> ModuleType | None:
-    """Return the module with Python's own SHA-256; None if this Python was built without it."""
-    try:
-        return importlib.import_module("_sha2" if sys.version_info >= (3, 12) else "_sha256")
-    except ImportError:
-        return None
+"""The last two ``Surroundings`` that were read, by the digest of the blob and its key."""
 
 
 @cache

@@ -7,7 +7,6 @@ import logging
 import random
 from contextlib import AsyncExitStack
 from functools import partial
-from pathlib import Path
 
 from msgspec.structs import replace
 
@@ -21,7 +20,6 @@ from raftd.node.applier import Applier
 from raftd.node.backup import Backups, ClusterBlobs
 from raftd.node.clock import ClusterClock, SystemClock
 from raftd.node.comparison import Comparison
-from raftd.node.environments import EnvironmentCleanup, surroundings_of
 from raftd.node.facts import Facts
 from raftd.node.history import AwaitedTasks, History
 from raftd.node.leadership import Leadership
@@ -215,12 +213,6 @@ class Server:
             self._blobs_service.write_barrier,
             lambda: member.node.leads,
         )
-        self._environment_cleanup = EnvironmentCleanup(
-            surroundings_of(Path(self._directory.path)),
-            lambda: member.state,
-            directory.refresh,
-            lambda: member.node.leads,
-        )
         return ResultBlobs(parts.blobs, small, replicator, fetcher, directory, self._blobs_service)
 
     def _backups(self, member: Member) -> Backups:
@@ -233,7 +225,7 @@ class Server:
                 lambda directory: parts.small_blobs(peers, directory),
                 lambda directory: parts.fetcher(peers, directory),
             ),
-            surroundings_of(Path(self._directory.path)),
+            self._config.one_machine,
         )
 
     def _subscribe(self) -> None:
@@ -298,7 +290,6 @@ class Server:
                 member.membership.run(),
                 self._upkeep.run(),
                 self._cleanup.run(),
-                self._environment_cleanup.run(),
                 member.comparison.run(),
                 member.comparison.propose(),
                 finding,

@@ -322,4 +322,4 @@ with Pool() as pool:
 def test_objects_of_the_program_and_of_its_managers_arrive(run: Run, kind: str, single: Cluster) -> None:
     key = token_hex(10)
     run(CLASSES, "my program.py", key[::-1], kind=kind)
-    assert {path.parent.name for path in files_that_contain(key, single.directory)} <= {"surroundings"}
+    assert not files_that_contain(key, single.directory)

@@ -280,9 +280,7 @@ def test_the_environment_is_in_no_log_snapshot_blob_or_answer(
     assert secret not in shown
     written = {path.suffix for path in files_that_contain(VISIBLE, pair.directory)}
     assert {".wal", ".snapshot"} <= written, "this test finds what the nodes have written"
-    found = files_that_contain(secret, pair.directory)
-    assert bool(found) is is_local
-    assert {(path.parent.name, path.stat().st_mode & 0o777) for path in found} <= {("surroundings", 0o600)}
+    assert not files_that_contain(secret, pair.directory)
 
 
 def test_a_project_can_need_an_old_cloudpickle(

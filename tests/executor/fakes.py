@@ -208,9 +208,13 @@ class FakeStore:
         self.puts += 1
         if self.refusals:
             raise self.refusals.pop(0)
+        return BlobRef(self.add(data), len(data))
+
+    def add(self, data: bytes) -> str:
+        """Keep a blob that a client has stored, and return its digest."""
         digest = hashlib.sha256(data).hexdigest()
         self.kept[digest] = data
-        return BlobRef(digest, len(data))
+        return digest
 
     async def put_file(self, path: Path, task_id: int) -> BlobRef:
         return await self.put(await asyncio.to_thread(path.read_bytes), task_id)

@@ -22,13 +22,12 @@ from raftd.executor import kernel, launch
 from raftd.executor.frames import RunRequest
 from raftd.executor.launch import Launch, Machine
 from raftd.scheduler.attach import Assignment
-from raftd.scheduler.files import SURROUNDINGS_VARIABLE
 from raftd.scheduler.model import AttemptOutcome
-from raftd.tasks import surroundings
 from raftd.tasks.surroundings import MainProgram, Surroundings
 from tests.executor.fakes import WAIT_S, Rig, assignment
 from tests.executor.test_python import call, rig
 from tests.executor.test_slots import interpreters, slot_pid
+from tests.executor.test_surroundings import sent
 from tests.support import eventually
 
 
@@ -38,12 +37,6 @@ async def result(one: Rig, task: Assignment, program: str = "program") -> Any:
     assert end.outcome is AttemptOutcome.SUCCEEDED, end.reason
     assert isinstance(end.result, bytes)
     return cloudpickle.loads(end.result)
-
-
-def sent(directory: Path, found: Surroundings, task: Assignment) -> Assignment:
-    """Return the task with what its submitter sends on a local cluster."""
-    file = surroundings.write(found, directory / "surroundings")
-    return replace(task, env={SURROUNDINGS_VARIABLE: str(file)})
 
 
 def disturbs() -> int:
@@ -129,7 +122,7 @@ async def test_functions_import_the_packages_of_their_program(tmp_path: Path) ->
     packages.joinpath("msgspec", "__init__.py").write_text("__version__ = 'of the program'")
     found = Surroundings(env=dict(os.environb), path=(str(packages), *sys.path))
     async with rig(tmp_path) as one:
-        results = [await result(one, sent(tmp_path, found, call(counter, version))) for counter in (1, 2)]
+        results = [await result(one, sent(one, call(counter, version), found)) for counter in (1, 2)]
         assert results == [("of the program", results[0][1])] * 2
 
 
@@ -150,7 +143,7 @@ async def test_interpreter_ends_soon_after_its_program(
     tmp_path: Path, program: subprocess.Popen[bytes]
 ) -> None:
     async with rig(tmp_path) as one:
-        task = sent(tmp_path, Surroundings(env=dict(os.environb)), call(1, os.getpid))
+        task = sent(one, call(1, os.getpid), Surroundings(env=dict(os.environb)))
         pid = await result(one, task, f"name.{program.pid}")
         assert interpreters(one) == {pid}
         program.kill()
@@ -189,7 +182,7 @@ async def test_functions_see_the_hash_seed_and_the_options_of_their_program(
         env[b"PYTHONHASHSEED"] = seed.encode()
     main = MainProgram(options=options, hash_seed=seed)
     async with rig(tmp_path, slots=2) as one:
-        task = sent(tmp_path, Surroundings(env=env, main=main), call(1, words))
+        task = sent(one, call(1, words), Surroundings(env=env, main=main))
         first = await result(one, task)
         second = await result(one, replace(task, task_id=2, token=replace(task.token, counter=2), slot=1))
     assert first == second
@@ -205,7 +198,7 @@ async def test_functions_start_programs_with_the_interpreter_of_their_program(tm
     own.symlink_to(sys.executable)
     async with rig(tmp_path) as one:
         main = MainProgram(executable=str(own), options=("-B",))
-        task = sent(tmp_path, Surroundings(env=dict(os.environb), main=main), call(1, looks))
+        task = sent(one, call(1, looks), Surroundings(env=dict(os.environb), main=main))
         assert await result(one, task) == (str(own), True)
 
 
@@ -234,7 +227,7 @@ async def test_functions_run_in_the_python_of_their_program(tmp_path: Path) -> N
         main=MainProgram(executable=python),
     )
     async with rig(tmp_path) as one:
-        seen = await result(one, sent(tmp_path, found, call(1, looks)))
+        seen = await result(one, sent(one, call(1, looks), found))
     assert seen == (str(prefix), list(found.path), False, True, "of the program")
 
 
@@ -249,12 +242,12 @@ async def test_task_gets_the_umask_and_the_resource_limits_of_its_submitter(
     found = Surroundings(env=dict(os.environb), umask=0o027, limits=limits)
     async with Rig(tmp_path, kinds=("python", "shell"), task_env=dict(os.environ)) as one:
         if kind == "python":
-            assert await result(one, sent(tmp_path, found, call(1, looks))) == "0027 321"
+            assert await result(one, sent(one, call(1, looks), found)) == "0027 321"
             usual = Surroundings(env=dict(os.environb), umask=0o022)
-            assert (await result(one, sent(tmp_path, usual, call(2, looks)))).startswith("0022")
+            assert (await result(one, sent(one, call(2, looks), usual))).startswith("0022")
         else:
             program = assignment(1, "shell", "sh", "-c", "echo $(umask) $(ulimit -n)")
-            end = await one.run(sent(tmp_path, found, program))
+            end = await one.run(sent(one, program, found))
             assert end.result == b"0027 321\n", end.reason
 
 
@@ -320,9 +313,7 @@ async def test_all_processes_of_a_node_use_the_same_clock(
     for options in ((), ("-O",)):  # with an option, the interpreter is started anew
         async with rig(tmp_path / str(len(options))) as one:
             main = MainProgram(options=options)
-            task = sent(
-                tmp_path, Surroundings(env=dict(os.environb), main=main), call(1, kernel.counts_sleep)
-            )
+            task = sent(one, call(1, kernel.counts_sleep), Surroundings(env=dict(os.environb), main=main))
             assert await result(one, task) is False
 
 
@@ -337,7 +328,7 @@ async def test_libraries_with_threads_work_in_two_programs_at_the_same_time(tmp_
     async with rig(tmp_path, slots=2) as one:
         results: list[Any] = []
         for start in (1, 3, 5):
-            calls = [sent(tmp_path, found, call(start + slot, multiplies)) for slot in (0, 1)]
+            calls = [sent(one, call(start + slot, multiplies), found) for slot in (0, 1)]
             calls = [replace(task, slot=slot) for slot, task in enumerate(calls)]
             results += await asyncio.gather(
                 result(one, calls[0], "first"), result(one, calls[1], f"second {start}")
@@ -354,7 +345,7 @@ async def test_functions_have_the_time_zone_of_their_program(tmp_path: Path) -> 
     async with rig(tmp_path) as one:
         for counter, (zone, wanted) in enumerate(((b"ABC-5", 5), (b"DEF-7", 7)), 1):
             found = Surroundings(env=dict(os.environb) | {b"TZ": zone})
-            assert await result(one, sent(tmp_path, found, call(counter, hour))) == wanted
+            assert await result(one, sent(one, call(counter, hour), found)) == wanted
 
 
 async def test_a_program_that_leaves_its_output_unblocking_does_not_shorten_that_of_the_next(

@@ -21,9 +21,10 @@ from raftd.tasks.context import current_context
 from raftd.tasks.surroundings import Surroundings
 from tests.executor.fakes import WAIT_S, Rig, assignment, token
 from tests.executor.leftovers import leaves, uses_shared_memory
-from tests.executor.test_interpreters import program, result, sent
+from tests.executor.test_interpreters import program, result
 from tests.executor.test_python import call, rig
 from tests.executor.test_slots import running_on_slot, slot_pid
+from tests.executor.test_surroundings import sent
 from tests.support import eventually, wait_until
 
 __all__ = ["program"]  # a fixture
@@ -41,7 +42,7 @@ async def test_threads_and_children_stay_until_their_program_ends(
 ) -> None:
     async with Rig(tmp_path, kinds=("python", "shell"), task_env=dict(os.environ)) as one:
         name, found = f"name.{program.pid}", Surroundings(env=dict(os.environb))
-        pids = await result(one, sent(tmp_path, found, call(1, leaves)), name)
+        pids = await result(one, sent(one, call(1, leaves), found), name)
         failed = await one.run(replace(call(2, int, "no number"), program=name))
         assert failed.outcome is AttemptOutcome.FAILED
         await result(one, call(3, os.getpid), "another")
@@ -146,7 +147,7 @@ async def test_a_thread_stays_in_the_directory_of_its_call_but_sends_no_progress
     async with rig(tmp_path) as one:
         heard: list[bool] = []
         one.executor._pool._on_progress = lambda: heard.append(True)
-        await result(one, sent(tmp_path, Surroundings(str(tmp_path), env=dict(os.environb)), call(1, starts)))
+        await result(one, sent(one, call(1, starts), Surroundings(str(tmp_path), env=dict(os.environb))))
         (tmp_path / "go").touch()
         await eventually((tmp_path / "done").exists, WAIT_S, "the thread to write its file")
         await result(one, call(2, os.getpid))

@@ -18,9 +18,7 @@ from raftd.errors import Unavailable
 from raftd.executor.cleanup import WorkDir, remove_tree
 from raftd.executor.kernel import descendants, find_marked, process_table, send_signal
 from raftd.executor.supervisor_client import mark_of
-from raftd.scheduler.files import SURROUNDINGS_VARIABLE
 from raftd.scheduler.model import AttemptOutcome, StopReason
-from raftd.tasks import surroundings
 from raftd.tasks.builtin import PYTHON_VERSION
 from raftd.tasks.context import current_context
 from raftd.tasks.surroundings import Surroundings
@@ -36,6 +34,7 @@ from tests.executor.test_slots import (
     slot_pid,
     with_test_kinds,
 )
+from tests.executor.test_surroundings import sent
 from tests.support import eventually, wait_until
 
 HEADLESS = """import ctypes, os, pathlib, select, sys, threading
@@ -278,19 +277,11 @@ async def test_function_has_the_environment_and_directory_of_its_submitter(tmp_p
     found = Surroundings(
         str(directory), directory.stat().st_ino, env={b"BOTH": b"client", b"CLIENT": b"yes", b"OPTION": b"no"}
     )
-    variable = str(surroundings.write(found, tmp_path / "surroundings"))
     env = {**os.environ, "BOTH": "node", "NODE": "yes"}
     async with Rig(tmp_path / "node", kinds=("python",), task_env=env) as one:
         payload = cloudpickle.dumps((looks, (), {}))
-        end = await one.run(
-            assignment(
-                1,
-                "python",
-                PYTHON_VERSION,
-                payload=payload,
-                env={SURROUNDINGS_VARIABLE: variable, "OPTION": "--env"},
-            )
-        )
+        task = assignment(1, "python", PYTHON_VERSION, payload=payload, env={"OPTION": "--env"})
+        end = await one.run(sent(one, task, found))
         assert isinstance(end.result, bytes)
         assert cloudpickle.loads(end.result) == ["client", None, "yes", "no", "t1", str(directory)]
         end = await one.run(call(2, looks))

@@ -6,12 +6,12 @@ import cloudpickle
 from msgspec.structs import replace
 
 from raftd.scheduler.attach import Assignment
-from raftd.scheduler.files import SURROUNDINGS_VARIABLE
 from raftd.scheduler.model import AttemptOutcome, BlobRef
 from raftd.tasks.builtin import PYTHON_VERSION
 from raftd.tasks.context import current_context
-from raftd.tasks.surroundings import Surroundings, write
+from raftd.tasks.surroundings import Surroundings
 from tests.executor.fakes import Rig, assignment
+from tests.executor.test_surroundings import sent
 
 
 def sh(counter: int, script: str, files: dict[str, str], *outputs: str, **more: object) -> Assignment:
@@ -51,15 +51,12 @@ async def test_a_task_with_files_does_not_run_in_the_directory_of_its_submitter(
     theirs = tmp_path / "theirs"
     theirs.mkdir()
     (theirs / "data").write_text("unchanged")
-    path = write(
-        Surroundings(str(theirs), theirs.stat().st_ino, True, {b"PATH": b"/usr/bin:/bin"}), tmp_path / "env"
-    )
-    env = {SURROUNDINGS_VARIABLE: str(path)}
+    found = Surroundings(str(theirs), theirs.stat().st_ino, True, {b"PATH": b"/usr/bin:/bin"})
     async with Rig(tmp_path, kinds=("shell", "python")) as rig:
         digest = (await rig.store.put(b"input")).digest
-        end = await rig.run(sh(1, "cat data; echo changed > data", {"data": digest}, env=env))
+        end = await rig.run(sent(rig, sh(1, "cat data; echo changed > data", {"data": digest}), found))
         assert (end.result, end.output_files) == (b"input", ())
-        assert (await rig.run(sh(2, "cat data", {}, env=env))).result == b"unchanged"
+        assert (await rig.run(sent(rig, sh(2, "cat data", {}), found))).result == b"unchanged"
 
         def work() -> str:
             """Return one file under two names, and read an input file."""
@@ -69,8 +66,8 @@ async def test_a_task_with_files_does_not_run_in_the_directory_of_its_submitter(
             return files["input"].read_text()
 
         call = cloudpickle.dumps((work, (), {}))
-        task = assignment(3, "python", PYTHON_VERSION, payload=call, env=env)
-        end = await rig.run(replace(task, files={"input": digest}, outputs=("da*",)))
+        task = assignment(3, "python", PYTHON_VERSION, payload=call)
+        end = await rig.run(sent(rig, replace(task, files={"input": digest}, outputs=("da*",)), found))
         assert (end.outcome, cloudpickle.loads(end.result)) == (AttemptOutcome.SUCCEEDED, "input")
         assert [(name, rig.store.kept[ref.digest]) for name, ref in end.output_files] == [
             ("added", b"written"),

@@ -16,10 +16,8 @@ from raftd.errors import BlobNotFound, DiskFull
 from raftd.scheduler.commands import ForgetBlobs, NameBlob, RecordBlob
 from raftd.scheduler.files import SURROUNDINGS, SURROUNDINGS_VARIABLE
 from raftd.scheduler.model import ArraySpec, Invitation, TaskSpec
-from raftd.scheduler.restoring import move_surroundings
 from raftd.scheduler.state import State
 from raftd.scheduler.submission import refuse_new
-from raftd.tasks.surroundings import write_encoded
 from tests.backups import Source
 from tests.scheduler.world import job_resubmission, resubmission, submission
 
@@ -144,7 +142,7 @@ def test_without_results_it_still_has_what_other_tasks_and_names_need(tmp_path: 
     asyncio.run(scenario())
 
 
-@pytest.mark.parametrize("form", ["file", "blob", "record"])
+@pytest.mark.parametrize("form", ["blob", "record"])
 def test_it_contains_only_the_environments_of_tasks_that_have_not_ended(tmp_path: Path, form: str) -> None:
     async def scenario() -> None:
         source, path = Source(tmp_path), tmp_path / "a.backup"
@@ -153,13 +151,9 @@ def test_it_contains_only_the_environments_of_tasks_that_have_not_ended(tmp_path
         async def spec_with(secret: str) -> TaskSpec:
             if form == "record":
                 return TaskSpec("noop", env=(("PASSWORD", secret),))
-            if form == "file":
-                file = write_encoded(secret.encode(), source.surroundings)
-                return TaskSpec("noop", env=((SURROUNDINGS_VARIABLE, f"{file}:1"),))
             files = ((SURROUNDINGS, await source.store(secret.encode(), ("n1",))),)
             return TaskSpec("noop", env=((SURROUNDINGS_VARIABLE, f"key-of-{secret}"),), files=files)
 
-        write_encoded(b"old-purged", source.surroundings)
         ended = world.accept(submission("ended", await spec_with("old-task"))).first_task_id
         sharing = world.accept(submission("sharing", await spec_with("needed"))).first_task_id
         world.accept(submission("waiting", await spec_with("needed")))
@@ -176,8 +170,8 @@ def test_it_contains_only_the_environments_of_tasks_that_have_not_ended(tmp_path
         assert b"old-" not in path.read_bytes()
         assert b"needed" in path.read_bytes()
         found = check_backup(path)
-        assert (found.environment_count, found.blob_count) == (form == "file", form == "blob")
-        restored = State.thaw(move_surroundings(state_in(path), "/new"))
+        assert (found.one_machine, found.blob_count) == (True, form == "blob")
+        restored = state_in(path)
         assert refuse_new(restored, resubmission("again", sharing)) is None
         for retry in retries:
             assert refuse_new(world.state, retry) is None

@@ -29,7 +29,7 @@ from raftd.pb import admin_pb2, blobs_pb2, scheduler_pb2
 from raftd.scheduler.files import SURROUNDINGS, SURROUNDINGS_VARIABLE
 from raftd.scheduler.model import Task, TaskSpec, TaskState, Value
 from raftd.scheduler.values import task_args, task_title
-from raftd.tasks.surroundings import Surroundings, digest_of, read
+from raftd.tasks.surroundings import Surroundings, read
 from tests.raftctl.fake_members import FakeMembership, MemberHandlers
 from tests.raftctl.fake_runs import serve_run
 
@@ -92,10 +92,12 @@ class FakeNode:
 
 
 def decoded(variable: str, blob: bytes) -> Surroundings:
-    """Decrypt what a client on another machine has sent for a task, as a slot does it."""
+    """Decrypt what a client has sent for a task, as a slot does it."""
     with NamedTemporaryFile() as file:
         Path(file.name).write_bytes(blob)
-        found = read({SURROUNDINGS_VARIABLE: variable}, digest_of(blob), lambda _: Path(file.name))
+        found = read(
+            {SURROUNDINGS_VARIABLE: variable}, hashlib.sha256(blob).hexdigest(), lambda _: Path(file.name)
+        )
     assert found is not None
     return found
 

@@ -2,16 +2,12 @@
 
 from __future__ import annotations
 
-import pytest
-
 from raftd.codec.snapshot import decode_snapshot, encode_snapshot
 from raftd.formats import FIRST_FORMAT, FORMAT
 from raftd.scheduler.blobs import is_not_in_backup
 from raftd.scheduler.commands import Invite, NameBlob, RecordBlob, SetSettings
-from raftd.scheduler.files import SURROUNDINGS, SURROUNDINGS_VARIABLE
 from raftd.scheduler.members import Genesis, Member
 from raftd.scheduler.model import (
-    ArraySpec,
     AttemptOutcome,
     BlobRef,
     Eligibility,
@@ -21,7 +17,7 @@ from raftd.scheduler.model import (
     TaskState,
 )
 from raftd.scheduler.replies import Refused
-from raftd.scheduler.restoring import SKIPPED_IDS, move_surroundings
+from raftd.scheduler.restoring import SKIPPED_IDS
 from tests.scheduler.world import World, submission
 
 NEW = Genesis(0xC2, 7, (Member("n1", 1, "h:1"), Member("n2", 2, "h:2")))
@@ -96,27 +92,6 @@ def test_nodes_begin_cordoned_until_an_operator_starts_the_work() -> None:
     world.do(SetSettings((("cordon_new_nodes", 0),)))
     world.register("n7")
     assert world.state.nodes["n7"].eligibility is Eligibility.READY
-
-
-@pytest.mark.parametrize("sent", [False, True])
-def test_the_environments_of_tasks_are_found_in_the_new_cluster(sent: bool) -> None:
-    world = World(["n1"])
-    value = "key" if sent else "/old/surroundings/ab:3"
-    spec = TaskSpec(
-        "noop",
-        env=(("A", ""), (SURROUNDINGS_VARIABLE, value)),
-        files=((SURROUNDINGS, "ab" * 32),) if sent else (),
-    )
-    world.do(RecordBlob(BlobRef("ab" * 32, 5), ("n1",)))
-    world.accept(submission("single", spec))
-    world.accept(submission("array", spec, ArraySpec(0, 2)))
-    state = decode_snapshot(encode_snapshot(move_surroundings(world.state, "/new/surroundings")))
-    wanted = value if sent else "/new/surroundings/ab:3"
-    found = [dict(task.spec.env)[SURROUNDINGS_VARIABLE] for task in state.tasks.values()]
-    assert found == [wanted] * 4
-    assert len({id(task.spec) for task in state.tasks.values() if task.job_id}) == 1, (
-        "the array shares its spec"
-    )
 
 
 def test_a_blob_that_is_not_in_the_backup_can_be_stored_again() -> None:

@@ -73,21 +73,6 @@ def test_only_harmless_variables_are_sent_and_those_that_the_user_names(
             sent(inherit_env=[name])
 
 
-def test_a_program_that_runs_for_days_keeps_its_file(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Nodes delete a file that no task needs a day after it was last written."""
-    now_s = 0.0
-    monkeypatch.setattr(surroundings_module, "monotonic", lambda: now_s)
-    options = surroundings_module._options_of(Submission("shell", ("true",)))
-    surroundings = ProgramSurroundings(tmp_path, "c", options)
-    first = surroundings.sent()
-    file = Path(first.env[SURROUNDINGS_VARIABLE])
-    file.unlink()
-    assert surroundings.sent() is first, "nothing is written for each call"
-    now_s = 3600.0
-    assert surroundings.sent() == first
-    assert file.exists()
-
-
 def test_on_a_local_cluster_tasks_need_the_directory_of_their_submitter(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -98,8 +83,9 @@ def test_on_a_local_cluster_tasks_need_the_directory_of_their_submitter(
         directory.mkdir(parents=True)
         monkeypatch.chdir(directory)
         surroundings = ProgramSurroundings(state, "c", options)
-        file = Path(surroundings.sent().env[SURROUNDINGS_VARIABLE])
-        found = msgpack.decode(file.read_bytes(), type=Surroundings)
+        stored = surroundings.sent()
+        found = decoded(stored.env[SURROUNDINGS_VARIABLE], stored.blobs[stored.files[SURROUNDINGS]])
+        assert found.is_local
         assert (found.cwd, found.cwd_inode) == (str(directory), directory.stat().st_ino)
         assert found.cwd_required is is_required
         directory.rmdir()
@@ -120,12 +106,7 @@ def test_tasks_of_other_kinds_get_only_the_variables_that_the_user_sets(
         assert [field.name for field, _ in message.ListFields()] == ["program"]
     blobs = add_to(surroundings, message, Submission("own", env={"SECRET": "tiger"}))
     assert message.env["SECRET"] == "", "the record of the task contains only the name"
-    value = message.env[SURROUNDINGS_VARIABLE]
-    if is_local:
-        found = msgpack.decode(Path(value).read_bytes(), type=Surroundings)
-        assert Path(value).stat().st_mode & 0o777 == 0o600
-    else:
-        found = decoded(value, blobs[message.files[SURROUNDINGS]])
+    found = decoded(message.env[SURROUNDINGS_VARIABLE], blobs[message.files[SURROUNDINGS]])
     assert found == Surroundings(env={b"SECRET": b"tiger"}, with_node_env=True, version=__version__)
     for option in ({"cwd": "/"}, {"inherit_env": ("HOME",)}):
         with pytest.raises(InvalidRequest, match="own tasks do not get the directory or the environment"):
