@@ -125,7 +125,7 @@ def test_a_cut_separates_a_worker_from_the_leader(tmp_path: Path) -> None:
         member = founded(tmp_path, 1, cuts_file=at_member)
         config = worker_config(tmp_path, member.listen, cuts_file=at_worker)
         async with running(member) as (_, stub), working(config) as worker:
-            await eventually(lambda: worker.executor.attached_to == "n1", 30, "it is attached")
+            await eventually(lambda: worker.executor.attach.attached_to == "n1", 30, "it is attached")
 
             async def registered() -> bool:
                 status = await stub.Status(pb.StatusRequest(), timeout=20)
@@ -135,10 +135,10 @@ def test_a_cut_separates_a_worker_from_the_leader(tmp_path: Path) -> None:
             # It must be enough that one of the two nodes knows that the connection is cut.
             for file in (at_member, at_worker):
                 file.write_text('[["w1", "n1"]]')
-                await eventually(lambda: not worker.executor.attached_to, 30, "it is cut off")
+                await eventually(lambda: not worker.executor.attach.attached_to, 30, "it is cut off")
                 file.unlink()
                 await eventually(
-                    lambda: worker.executor.attached_to == "n1", 30, "the worker is attached again"
+                    lambda: worker.executor.attach.attached_to == "n1", 30, "the worker is attached again"
                 )
 
     run(scenario())
@@ -203,7 +203,7 @@ def test_a_second_worker_with_the_same_name_ends(tmp_path: Path) -> None:
                 ended.set_result(error)
 
         async with running(member) as (_, stub), working(first) as worker:
-            await eventually(lambda: worker.executor.attached_to == "n1", 30, "it is attached")
+            await eventually(lambda: worker.executor.attach.attached_to == "n1", 30, "it is attached")
 
             async def registered() -> bool:
                 status = await stub.Status(pb.StatusRequest(), timeout=20)
@@ -212,7 +212,9 @@ def test_a_second_worker_with_the_same_name_ends(tmp_path: Path) -> None:
             await until(registered, "it is registered")
             async with working(second, end):
                 assert isinstance(await asyncio.wait_for(ended, 30), NameTaken)
-            await eventually(lambda: worker.executor.attached_to == "n1", 30, "the first is still attached")
+            await eventually(
+                lambda: worker.executor.attach.attached_to == "n1", 30, "the first is still attached"
+            )
 
     run(scenario())
 

@@ -1,7 +1,7 @@
 """The Attach loop: the stream to the leader, the lease that heartbeats renew, and which attempts to start or kill.
 
-docs/attach.md describes the messages. ``slots.SlotPool`` runs the attempts. The supervisor kills them when their lease
-ends, so it gets every new deadline before anything relies on that deadline. This module does nothing when the lease has
+docs/attach.md describes the messages. ``SlotCore`` has the attempts. The supervisor kills them when their lease ends,
+so it gets every new deadline before anything relies on that deadline. This module does nothing when the lease has
 ended: it keeps looking for a leader, which says what happens to the attempts.
 """
 
@@ -12,9 +12,9 @@ import logging
 import os
 import random
 from collections import OrderedDict
-from collections.abc import Callable, Collection, Coroutine, Mapping, Sequence
+from collections.abc import Callable, Collection, Coroutine, Sequence
 from dataclasses import dataclass
-from typing import Any, Protocol
+from typing import Any
 
 from raftd import __version__
 from raftd.errors import (
@@ -28,7 +28,6 @@ from raftd.errors import (
     Unavailable,
     VersionTooOld,
 )
-from raftd.executor.attempts import RunningAttempt
 from raftd.executor.config import (
     AttachStream,
     AttachTransport,
@@ -38,6 +37,7 @@ from raftd.executor.config import (
     LeaderWatch,
     NextIncarnation,
 )
+from raftd.executor.slot_core import SlotCore
 from raftd.formats import FORMAT
 from raftd.pauses import GrowingPause, until_next_multiple_s
 from raftd.scheduler.attach import (
@@ -68,44 +68,6 @@ _COLLECT_S = 0.01
 """If the report of an ended attempt can wait, collect reports for this long and send them together."""
 
 
-class Attempts(Protocol):
-    """The operations on attempts that the Attach loop uses; ``slots.SlotPool`` implements them."""
-
-    def running(self) -> tuple[RunningAttempt, ...]:
-        """Return every attempt that has not ended."""
-        ...
-
-    def tokens(self) -> frozenset[FencingToken]:
-        """Return the tokens of all attempts that have not ended."""
-        ...
-
-    def waiting(self) -> tuple[FencingToken, ...]:
-        """Return the attempts that wait for other tasks."""
-        ...
-
-    def is_stale(self, assignment: Assignment) -> bool:
-        """Return whether the slot has already accepted the token of this assignment or a higher one."""
-        ...
-
-    def set_deadline(self, deadline_ms: int, attempts: Mapping[FencingToken, int]) -> None:
-        """Allow attempts to run until this time, and some of them until a later time (``Clock.boottime_ms``)."""
-
-    def start(self, assignment: Assignment) -> None:
-        """Accept an attempt."""
-
-    def stop(self, token: FencingToken, reason: StopReason) -> None:
-        """Send SIGTERM to an attempt, and SIGKILL after the grace period."""
-
-    def discard(self, token: FencingToken) -> None:
-        """Kill an attempt, and do not report its end to the leader."""
-
-    def discard_all(self) -> None:
-        """Kill all attempts, and do not report their ends to the leader."""
-
-    async def wait_discarded(self) -> None:
-        """Wait until no process of a discarded attempt is left."""
-
-
 class AttachLoop:
     """Keeps one stream to the leader open, and carries out the leader's requests.
 
@@ -132,7 +94,7 @@ class AttachLoop:
         next_incarnation: NextIncarnation,
         leaders: LeaderWatch,
         transport: AttachTransport,
-        attempts: Attempts,
+        attempts: SlotCore,
         clock: Clock,
         set_lease: Callable[[int], None],
         out_of_memory: Callable[[], bool] = lambda: False,
@@ -155,10 +117,8 @@ class AttachLoop:
         self._report_due = False  # whether the next message must report ended attempts
         self._report_timer: asyncio.TimerHandle | None = None
         self._progressed = False
-        self._leaving = False
         self._wake = asyncio.Event()
-        self._all_recorded = asyncio.Event()
-        self._all_recorded.set()
+        self._changed = asyncio.Event()  # set when an attempt has ended, or the leader has recorded its end
 
     @property
     def lease_valid(self) -> bool:
@@ -167,15 +127,18 @@ class AttachLoop:
 
     # --- called by the slots and the executor -----------------------------------------------------------------------
 
-    def on_ended(self, ended: AttemptEnded, can_wait: bool = False) -> None:
+    def on_ended(self, ended: AttemptEnded | None, can_wait: bool = False) -> None:
         """Report the end of an attempt to the leader, again and again until it is recorded.
 
         Args:
+            ended: None if the attempt was discarded, so that there is nothing to report.
             can_wait: whether the slot has enough other work. If so, the ends of several attempts are collected for a
                 few milliseconds and sent together: a log entry for each of them would cost all nodes much more.
         """
+        self._changed.set()
+        if ended is None:
+            return
         self._unrecorded[ended.token] = ended
-        self._all_recorded.clear()
         if not can_wait:
             self._report()
         elif self._report_timer is None and not self._report_due:
@@ -198,14 +161,23 @@ class AttachLoop:
         """Tell the leader which attempts wait for other tasks. Called when an attempt begins or stops waiting."""
         self._wake.set()
 
-    def leave(self) -> None:
-        """Tell this leader and every later one that this node shuts down and takes no more tasks."""
-        self._leaving = True
-        self._wake.set()
+    async def leave(self, grace_ms: int) -> None:
+        """Stop all attempts because this node shuts down, and wait until the leader has recorded their ends.
 
-    async def all_recorded(self) -> None:
-        """Wait until the leader has recorded the ends of all attempts."""
-        await self._all_recorded.wait()
+        Every leader learns that this node takes no more tasks before it gets one of these ends. Otherwise it would
+        assign the stopped tasks to this node again.
+
+        Args:
+            grace_ms: the time between SIGTERM and SIGKILL.
+        """
+        self._attempts.shut_down(f"node {self._config.name} is shutting down", grace_ms)
+        self._wake.set()
+        await self._wait_until(lambda: self._attempts.is_empty and not self._unrecorded)
+
+    async def _wait_until(self, condition: Callable[[], bool]) -> None:
+        while not condition():
+            self._changed.clear()
+            await self._changed.wait()
 
     # --- the loop ---------------------------------------------------------------------------------------------------
 
@@ -246,8 +218,8 @@ class AttachLoop:
         )
         self._lease.drop()
         self._attempts.set_deadline(0, {})
-        self._attempts.discard_all()
-        await self._attempts.wait_discarded()
+        self._attempts.discard(self._attempts.tokens())
+        await self._wait_until(lambda: not self._attempts.has_discarded)
         self.incarnation = await self._raise_incarnation()
 
     async def _raise_incarnation(self) -> int:
@@ -379,7 +351,7 @@ class AttachLoop:
                 heartbeat = Heartbeat(self._lease.next_heartbeat(), self._progress(), self._out_of_memory())
                 last_beat, beat_at = now, now + until_next_multiple_s(self._heartbeat_ms / 1000)
             ended = self._unsent() if self._report_due or heartbeat is not None else ()
-            leaving, waits = self._leaving, self._attempts.waiting()
+            leaving, waits = self._attempts.is_closed, self._attempts.waiting()
             if heartbeat is not None or ended or leaving != leaving_sent or waits != waiting_sent:
                 clock_ms = self._clock.boottime_ms() if ended else 0
                 waiting = Waiting(waits) if waits != waiting_sent else None
@@ -449,14 +421,13 @@ class AttachLoop:
                 attempts = {one.token: sent_ms + one.lease_ms for one in message.renewal.attempts}
                 self._attempts.set_deadline(self._lease.deadline_ms, attempts)
         for assignment in message.start:
-            self._attempts.start(assignment)
+            self._attempts.assign(assignment)
         for stop in message.stop:
             self._attempts.stop(stop.token, stop.reason)
         for token in message.recorded:
             self._unrecorded.pop(token, None)
             self._sent_at_ms.pop(token, None)
-        if not self._unrecorded:
-            self._all_recorded.set()
+            self._changed.set()
 
     def _on_welcome(self, welcome: Welcome) -> None:
         self._lease.lease_ms = welcome.lease_ms
@@ -466,11 +437,11 @@ class AttachLoop:
         )
         for token in plan.kill:
             log.info("killing attempt %s: the leader does not list it for this node", token)
-            self._attempts.discard(token)
+        self._attempts.discard(plan.kill)
         for token, reason in plan.stop:
             self._attempts.stop(token, reason)
         for assignment in plan.start:
-            self._attempts.start(assignment)
+            self._attempts.assign(assignment)
 
 
 async def _until_first_ends(*works: Coroutine[Any, Any, Any]) -> None:

@@ -8,7 +8,7 @@ from dataclasses import dataclass
 from enum import Enum
 from typing import Literal, Protocol
 
-from msgspec import Struct
+from msgspec import Struct, field
 
 from raftd.scheduler.attach import Assignment, AttemptEnded
 from raftd.scheduler.model import AttemptOutcome, BlobRef, FencingToken, StopReason
@@ -20,7 +20,6 @@ STOPPED_AS = {
     StopReason.DRAINED: AttemptOutcome.CANCELLED,
     StopReason.WITHDRAWN: AttemptOutcome.WITHDRAWN,
 }
-
 """The outcome of an attempt that was stopped for this reason."""
 
 REPORTED_AS = {
@@ -33,7 +32,7 @@ REPORTED_AS = {
 
 
 class Phase(Enum):
-    """The state of an attempt."""
+    """The state of an attempt. The docstring of ``slot_core`` has a table of the transitions."""
 
     UNSENT = "unsent"
     """raftd has not sent it to the process of its slot, or has taken it back. It has not begun."""
@@ -99,7 +98,7 @@ class Attempt(Struct, eq=False):
         discarded: whether the cluster ignores the attempt from now on, for example because the lease has expired. Then
             its end is not reported.
         report: the report of its end, which is handled later.
-        has_timer: whether a timer runs for it. What happens when the timer fires depends on ``phase``.
+        cancel_timer: cancels its timer; None if it has none.
     """
 
     assignment: Assignment
@@ -113,7 +112,7 @@ class Attempt(Struct, eq=False):
     fraction: float = -1.0
     message: str = ""
     report: Report | None = None
-    has_timer: bool = False
+    cancel_timer: Callable[[], None] | None = None
 
     @property
     def slot_count(self) -> int:
@@ -173,7 +172,7 @@ class SlotProcess(Enum):
     """It was told to end. Another one may take its place when all its processes are gone."""
 
 
-class Slot:
+class Slot(Struct, eq=False):
     """The state of one slot.
 
     Attributes:
@@ -186,31 +185,18 @@ class Slot:
         resend_at: if at most this many attempts are left in ``sent``, send more. It is low if the queue was full.
         has_lease: whether its process may run longer than the lease of the node. This is because of the attempt that
             it runs, so it gets no other attempt.
-        decisions: what to call when ``TakeBack`` is answered; None if there is no such action.
+        cancel_timer: cancels the timer after which the process of an idle added slot ends.
     """
 
-    __slots__ = (
-        "decisions",
-        "has_lease",
-        "index",
-        "newest",
-        "process",
-        "refill_at",
-        "resend_at",
-        "sent",
-        "unsent",
-    )
-
-    def __init__(self, index: int) -> None:
-        self.index = index
-        self.process = SlotProcess.ABSENT
-        self.unsent: deque[Attempt] = deque()
-        self.sent: deque[Attempt] = deque()
-        self.newest: FencingToken | None = None
-        self.refill_at = 0
-        self.resend_at = 0
-        self.has_lease = False
-        self.decisions: list[Callable[[], None]] | None = None
+    index: int
+    process: SlotProcess = SlotProcess.ABSENT
+    unsent: deque[Attempt] = field(default_factory=deque)
+    sent: deque[Attempt] = field(default_factory=deque)
+    newest: FencingToken | None = None
+    refill_at: int = 0
+    resend_at: int = 0
+    has_lease: bool = False
+    cancel_timer: Callable[[], None] | None = None
 
     @property
     def current(self) -> Attempt | None:

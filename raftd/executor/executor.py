@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import Callable
-from contextlib import AbstractContextManager
 from signal import Signals
 
 from raftd.errors import (
@@ -13,14 +12,12 @@ from raftd.errors import (
     NameTaken,
     NotRunning,
     OldCopy,
-    RaftdError,
     StorageError,
     StoreRemoved,
     StoreTwice,
     VersionTooOld,
 )
 from raftd.executor.attach import AttachLoop
-from raftd.executor.attempts import RunningAttempt
 from raftd.executor.cleanup import remove_trees
 from raftd.executor.config import (
     AttachTransport,
@@ -32,13 +29,11 @@ from raftd.executor.config import (
     ResultStore,
 )
 from raftd.executor.kernel import SystemClock
-from raftd.executor.logs import STDERR, STDOUT, LogStore
+from raftd.executor.logs import LogStore
 from raftd.executor.memory import OomMonitor
 from raftd.executor.slot_link import Results
 from raftd.executor.slots import SlotPool
 from raftd.executor.supervisor_client import SupervisorClient
-from raftd.scheduler.attach import AttemptEnded
-from raftd.scheduler.model import FencingToken
 
 log = logging.getLogger(__name__)
 
@@ -66,6 +61,9 @@ class Executor:
 
     Attributes:
         logs: the output of the attempts that run or ran on this node.
+        slots: the attempts that have not ended.
+        attach: the connection to the leader.
+        supervisor: starts and kills the processes of the slots.
     """
 
     def __init__(
@@ -89,31 +87,21 @@ class Executor:
             config.node.output_limit_bytes,
             unread_limit_bytes=config.node.unread_output_bytes,
         )
-        self._memory = OomMonitor(clock)
-        self._slots_changed = asyncio.Event()
-        self._pool = SlotPool(
-            config,
-            clock,
-            Results(results, blobs, config.fetch_timeout_ms),
-            self.logs,
-            self._memory,
-            on_ended=self._on_ended,
-            on_progress=self._on_progress,
-            on_slots=self._slots_changed.set,
-            on_waiting=self._on_waiting,
-        )
-        self._supervisor = SupervisorClient(config, self._pool)
-        self._pool.control = self._supervisor
-        self._attach = AttachLoop(
+        memory = OomMonitor(clock)
+        transfers = Results(results, blobs, config.fetch_timeout_ms)
+        self._pool = SlotPool(config, clock, transfers, self.logs, memory)
+        self.slots = self._pool.core
+        self.supervisor = self._pool.control = SupervisorClient(config, self._pool)
+        self.attach = self._pool.attach = AttachLoop(
             config,
             incarnation,
             next_incarnation,
             leaders,
             transport,
-            self._pool,
+            self.slots,
             clock,
-            self._supervisor.set_lease,
-            self._memory.killed_recently,
+            self.supervisor.set_lease,
+            memory.killed_recently,
         )
         self._attaching: asyncio.Task[None] | None = None
         self._watching: asyncio.Task[None] | None = None
@@ -129,9 +117,9 @@ class Executor:
         self.logs.load()
         work = self._config.node.data_dir / "work"
         old = list(work.iterdir()) if work.exists() else []
-        await self._supervisor.start()
+        await self.supervisor.start()
         await asyncio.to_thread(remove_trees, old)  # the processes that used these directories are dead now
-        self._attaching = asyncio.create_task(self._attach.run(), name="attach")
+        self._attaching = asyncio.create_task(self.attach.run(), name="attach")
         self._attaching.add_done_callback(self._on_end)
         self._watching = asyncio.create_task(self._pool.stalls.run(), name="stalls")
 
@@ -142,19 +130,15 @@ class Executor:
         """
         try:
             async with asyncio.timeout(grace_ms / 1000):
-                # Do this first. Otherwise the leader would assign the stopped tasks to this node again.
-                self._attach.leave()
                 kill_after_ms = min(self._config.node.stop_grace_ms, max(0, grace_ms - _END_RESERVE_MS))
-                self._pool.stop_all(f"node {self._config.name} is shutting down", kill_after_ms)
-                await self._pool.wait_empty()
-                await self._attach.all_recorded()
+                await self.attach.leave(kill_after_ms)
         except TimeoutError:
             log.warning("node %s stops before it could report the ends of all attempts", self._config.name)
         for task in (self._attaching, self._watching):
             if task is not None:
                 task.cancel()
                 await asyncio.gather(task, return_exceptions=True)
-        await self._supervisor.stop(_END_RESERVE_MS / 1000)
+        await self.supervisor.stop(_END_RESERVE_MS / 1000)
         self._pool.close()
 
     def _on_end(self, attaching: asyncio.Task[None]) -> None:
@@ -165,51 +149,6 @@ class Executor:
             self._fatal(error)
         else:
             log.critical("the executor has failed and runs no more tasks: %s", error, exc_info=error)
-
-    # --- status -----------------------------------------------------------------------------------------------------
-
-    @property
-    def slots_ready(self) -> int:
-        """The number of slots whose process is ready, idle or busy."""
-        return self._pool.slots_ready
-
-    async def wait_slots_ready(self) -> None:
-        """Wait until the processes of all slots are ready."""
-        while self.slots_ready < self._config.node.slots:
-            self._slots_changed.clear()
-            await self._slots_changed.wait()
-
-    @property
-    def attached_to(self) -> str:
-        """The name of the leader that has accepted this executor; empty if there is none."""
-        return self._attach.attached_to
-
-    @property
-    def last_error(self) -> RaftdError | None:
-        """Why this node could not attach to the leader the last time; None after a success."""
-        return self._attach.last_error
-
-    @property
-    def incarnation(self) -> int:
-        """The number with which this node registers. It rises at each start and after each lost lease."""
-        return self._attach.incarnation
-
-    @property
-    def supervisor_pid(self) -> int:
-        """The process id of the supervisor."""
-        return self._supervisor.pid
-
-    def running(self) -> tuple[RunningAttempt, ...]:
-        """Return every attempt that has not ended, with its progress."""
-        return self._pool.running()
-
-    def is_running(self, token: FencingToken) -> bool:
-        """Return whether the attempt with this token is here and has not ended."""
-        return token in self._pool.tokens()
-
-    def declare_waiting(self, token: FencingToken) -> AbstractContextManager[None]:
-        """See ``slots.SlotPool.declare_waiting``."""
-        return self._pool.declare_waiting(token)
 
     def signal(self, task_id: int, name: str) -> None:
         """Send a signal to the program of a task, as a terminal does: also to the processes that it has started.
@@ -223,32 +162,11 @@ class Executor:
         """
         if name not in SIGNALS:
             raise InvalidRequest(f"{name[:20]!r} is not one of the signals {', '.join(SIGNALS)}")
-        running = next((attempt for attempt in self.running() if attempt.task_id == task_id), None)
+        running = next((attempt for attempt in self.slots.running() if attempt.task_id == task_id), None)
         if running is not None and running.kind != "shell":
             raise InvalidRequest(
                 f"t{task_id} is a task of kind {running.kind}, and only shell tasks get signals",
                 try_=f"raftctl cancel t{task_id}",
             )
-        if running is None or not self._pool.signal(running.token, Signals[f"SIG{name}"]):
+        if running is None or not self.slots.signal(running.token, Signals[f"SIG{name}"]):
             raise NotRunning(f"t{task_id} does not run at the moment", try_=f"raftctl task info t{task_id}")
-
-    def confirm_output(self, task_id: int, attempt: int, stdout_bytes: int, stderr_bytes: int) -> None:
-        """See ``logs.LogStore.confirm``."""
-        self.logs.confirm(task_id, attempt, {STDOUT: stdout_bytes, STDERR: stderr_bytes})
-
-    def release_output(self, task_id: int, attempt: int) -> None:
-        """See ``logs.LogStore.release``."""
-        self.logs.release(task_id, attempt)
-
-    def find_running(self, token: FencingToken) -> RunningAttempt | None:
-        """Return the running attempt with this token, or None."""
-        return next((attempt for attempt in self.running() if attempt.token == token), None)
-
-    def _on_ended(self, ended: AttemptEnded, can_wait: bool) -> None:
-        self._attach.on_ended(ended, can_wait)
-
-    def _on_progress(self) -> None:
-        self._attach.on_progress()
-
-    def _on_waiting(self) -> None:
-        self._attach.on_waiting()

@@ -241,7 +241,7 @@ class AttemptOutput:
         self._failed = False
         self._woken: asyncio.Event | None = None
         self._room = 0  # how many more bytes may be written before _on_over is called
-        self._on_over: Callable[[], None] | None = None
+        self._on_over: Callable[[], object] | None = None
 
     @property
     def kept(self) -> Kept:
@@ -272,7 +272,7 @@ class AttemptOutput:
     def confirm(self, positions: Mapping[str, int]) -> None:
         """Record up to which position of each stream the client of ``CompleteOutput`` has the output."""
 
-    def call_when_over(self, limit_bytes: int, callback: Callable[[], None]) -> None:
+    def call_when_over(self, limit_bytes: int, callback: Callable[[], object]) -> None:
         """Call ``callback`` once, as soon as both streams together are longer than ``limit_bytes``."""
         self._room, self._on_over = limit_bytes, callback
 
@@ -646,14 +646,14 @@ class LogStore:
             raise LogsGone(f"this node has no output of t{task_id}, attempt {attempt}")
         return AttemptLogs(key, kept, lambda stream, start: (self.path(key, stream, start), 0), running)
 
-    def confirm(self, task_id: int, attempt: int, positions: Mapping[str, int]) -> None:
+    def confirm(self, task_id: int, attempt: int, stdout_bytes: int, stderr_bytes: int) -> None:
         """Record up to which position of each stream a client has the complete output of an attempt.
 
         If the output is not complete any more, there is nothing to do.
         """
         output = self._running.get((task_id, attempt))
         if output is not None:
-            output.confirm(positions)
+            output.confirm({STDOUT: stdout_bytes, STDERR: stderr_bytes})
 
     def release(self, task_id: int, attempt: int) -> None:
         """Record that the client of a complete output reads no more; see ``CompleteOutput.release``."""

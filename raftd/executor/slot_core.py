@@ -1,22 +1,47 @@
 """The slots of a node as a pure core: it decides which attempts are sent, stopped, killed and reported.
 
-``SlotCore`` gets events, and returns the actions that the node must carry out, in this order. It does no input or
-output, so tests can try every order of events. ``slots.SlotPool`` connects it to the processes of the slots.
+``SlotCore`` gets events as calls of its methods, and acts by calling its ``SlotPort``. It does no input or output
+itself, so tests can try every order of events. ``slots.SlotPool`` is the port that leads to real processes.
+
+An attempt is in one of these phases (``attempts.Phase``). It begins in UNSENT, and the core forgets it in ENDED.
+
+    phase        event                                                     next phase
+    -----------  --------------------------------------------------------  -----------
+    UNSENT       its process can take it, and the lease is valid           SENT
+                 it is stopped or discarded, or the one before it waits    ENDED
+    SENT         it is taken back from the queue                           UNSENT
+                 it is stopped, or times out: SIGTERM, and later a kill    SENT
+                 it is discarded: a kill                                   SENT
+                 report: a SIGTERM that raftd has not sent has ended it    INTERRUPTED
+                 report: its result is in a file, and is still needed      STORING
+                 any other report, or its process ends                     ENDED
+    INTERRUPTED  SIGTERM_WAIT_MS have passed: the report counts now        STORING or ENDED
+                 it is stopped or discarded                                ENDED
+    STORING      the result is stored, or can never be stored              ENDED
+                 it is stopped or discarded, or its grace period ends      ENDED
+
+The process of a slot (``attempts.SlotProcess``) begins in ABSENT, and gets attempts only in READY.
+
+    state        event                                                     next state
+    -----------  --------------------------------------------------------  -----------
+    ABSENT       a new process says that it is ready                       READY
+    READY        the core kills it, or removes an idle added slot          DYING
+    any          the process and everything below it has ended             ABSENT
 
 raftd sends several attempts to the process of a slot. They wait in a queue in the kernel, and the process takes the
-next one without asking. So raftd does not know which of them have begun. If a decision depends on that, the core
-returns ``TakeBack`` and decides when it gets the answer. The attempts that were still in the queue have not begun. Of
-the others, the last one runs or has just ended, and the reports of those before it are on their way. No other event may
-come between this action and its answer.
+next one without asking. So SENT does not say whether an attempt has begun. If a decision depends on that, the core
+first takes the queue back. Example: 4, 5 and 6 are SENT, and 5 must be stopped. If the queue still has 5 and 6, then 5
+has not begun and ends at once. If it has only 6, then 5 runs or has just ended, and the report of 4 is on its way.
 
-All times are readings of ``Clock.boottime_ms``.
+All times are readings of ``SlotPort.now_ms``.
 """
 
 from __future__ import annotations
 
 from collections import Counter, deque
-from collections.abc import Callable, Collection, Mapping, Sequence
-from functools import partial
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
+from contextlib import contextmanager
+from typing import Protocol
 
 from raftd.errors import StaleToken, TooManyWaiting
 from raftd.executor.attempts import (
@@ -29,28 +54,7 @@ from raftd.executor.attempts import (
     Slot,
     SlotProcess,
 )
-from raftd.executor.slot_actions import (
-    Action,
-    AddSlot,
-    BeginOutput,
-    ContinueSlot,
-    EndAttempt,
-    KillSlot,
-    LogError,
-    RemoveResult,
-    RemoveSlot,
-    ReportWaiting,
-    Send,
-    SetSlotLease,
-    SignalAttempt,
-    StartTimer,
-    StopAttempt,
-    StopTimer,
-    StoreResult,
-    TakeBack,
-    TimerKey,
-)
-from raftd.scheduler.attach import MAX_WAITING, Assignment
+from raftd.scheduler.attach import MAX_WAITING, Assignment, AttemptEnded
 from raftd.scheduler.model import AttemptOutcome, BlobRef, FencingToken, StopReason
 
 IDLE_MS = 10_000
@@ -69,10 +73,64 @@ TERM_MARGIN_MS = 250
 KILLED = "killed after the grace period"
 
 
+class SlotPort(Protocol):
+    """What the core can do. No method may call the core before it returns: the core is in the middle of an event."""
+
+    def now_ms(self) -> int:
+        """Return the time on the clock of leases."""
+
+    def call_later(self, delay_ms: int, callback: Callable[[], None]) -> Callable[[], None]:
+        """Start a timer, and return a function that cancels it."""
+
+    def send(self, attempt: Attempt, deadline_ms: int) -> bool:
+        """Put an attempt into the queue of its slot; return False if that is full. It must begin before this time."""
+
+    def take_back(self, slot: int) -> Collection[str]:
+        """Remove all attempts from the queue of a slot, and return their ``token_text``."""
+
+    def stop(self, attempt: Attempt) -> None:
+        """Ask the slot's process to stop this attempt, with SIGTERM. If another attempt runs, this does nothing."""
+
+    def signal(self, attempt: Attempt, number: int) -> None:
+        """Send a signal to the program of this attempt, which runs."""
+
+    def kill(self, slot: int) -> None:
+        """Kill the slot's process and everything below it. The supervisor starts another one."""
+
+    def set_slot_lease(self, slot: int, deadline_ms: int) -> None:
+        """Let the slot's process run until this time, even if the lease of the node ends before; 0: no longer."""
+
+    def continue_slot(self, slot: int) -> None:
+        """Tell the slot's process, which waits for this, that it may take the next attempt."""
+
+    def set_added(self, slot: int, wanted: bool) -> None:
+        """Keep a process running for an added slot, or end that process."""
+
+    def begin_output(self, attempt: Attempt) -> None:
+        """From now on, the output of the slot belongs to this attempt. This can happen twice, if it was taken back."""
+
+    def store_result(self, attempt: Attempt, path: bytes) -> None:
+        """Begin to store the result of an attempt whose output is complete. Call ``SlotCore.on_stored`` later."""
+
+    def remove_result(self, path: bytes) -> None:
+        """Remove the file of a result that is not needed."""
+
+    def end_attempt(self, attempt: Attempt, ended: AttemptEnded | None, can_wait: bool) -> None:
+        """Forget an attempt of which nothing runs any more, stop storing its result, and report its end.
+
+        Args:
+            ended: what to report to the leader; None if the attempt was discarded.
+            can_wait: whether the slot still has enough attempts, so that the report can wait for a moment.
+        """
+
+    def report_waiting(self) -> None:
+        """Tell the leader which attempts wait for other tasks."""
+
+
 class SlotCore:
     """Decides what happens in the slots of a node.
 
-    An attempt can say that it waits for other tasks (``begin_waiting``). It still occupies its slot. Meanwhile the
+    An attempt can say that it waits for other tasks (``declare_waiting``). It still occupies its slot. Meanwhile the
     leader may use an *added slot*, so that the node runs as many tasks as before. The process of an added slot starts
     with its first attempt, and ends when it has had no attempt for some time.
 
@@ -83,7 +141,10 @@ class SlotCore:
         stop_grace_ms: the time between SIGTERM and SIGKILL.
     """
 
-    def __init__(self, name: str, slot_count: int, kinds: Collection[str], stop_grace_ms: int) -> None:
+    def __init__(
+        self, port: SlotPort, name: str, slot_count: int, kinds: Collection[str], stop_grace_ms: int
+    ) -> None:
+        self._port = port
         self._name = name
         self._own_count = slot_count
         self._kinds = frozenset(kinds)
@@ -95,8 +156,6 @@ class SlotCore:
         self._waits: Counter[FencingToken] = Counter()  # how often each attempt has said that it waits
         self._deadline_ms = 0
         self._closed = False
-        self._now_ms = 0  # the time of the event that is being handled
-        self._actions: list[Action] = []
 
     # --- questions --------------------------------------------------------------------------------------------------
 
@@ -109,6 +168,11 @@ class SlotCore:
     def slots_ready(self) -> int:
         """How many of the node's own slots have a process that accepts attempts. Added slots do not count."""
         return sum(slot.process is SlotProcess.READY for slot in self._slots[: self._own_count])
+
+    @property
+    def is_closed(self) -> bool:
+        """Whether the node shuts down."""
+        return self._closed
 
     @property
     def is_empty(self) -> bool:
@@ -127,6 +191,10 @@ class SlotCore:
     def tokens(self) -> frozenset[FencingToken]:
         """Return the tokens of all attempts that have not ended."""
         return frozenset(token for token, attempt in self._attempts.items() if not attempt.discarded)
+
+    def is_running(self, token: FencingToken) -> bool:
+        """Return whether the attempt with this token is here and has not ended."""
+        return token in self._attempts and not self._attempts[token].discarded
 
     def waiting(self) -> tuple[FencingToken, ...]:
         """Return the attempts that wait for other tasks, in ascending order."""
@@ -149,93 +217,88 @@ class SlotCore:
 
     # --- events from the leader -------------------------------------------------------------------------------------
 
-    def set_deadline(
-        self, deadline_ms: int, attempts: Mapping[FencingToken, int], now_ms: int
-    ) -> list[Action]:
+    def set_deadline(self, deadline_ms: int, attempts: Mapping[FencingToken, int]) -> None:
         """Set when the lease ends. If it is valid, unsent attempts can begin.
 
         Args:
             attempts: the attempts whose own lease ends later, and when.
         """
-        self._now_ms, self._deadline_ms = now_ms, deadline_ms
+        self._deadline_ms = deadline_ms
         for slot in self._slots:
             if len(slot.sent) > 1:
                 # The requests in the queue contain the old deadline. They are sent again when the current attempt ends.
                 self._take_back(slot)
-            elif not slot.sent:
-                self._send(slot)
-            elif slot.sent[0].assignment.token in attempts:
+            elif slot.sent and slot.sent[0].assignment.token in attempts:
                 # The supervisor knows only processes, not attempts. So the process can have the lease of its attempt
                 # only while it has no other one. It does not matter if the attempt has just ended.
                 slot.has_lease = True
-                self._do(SetSlotLease(slot.index, attempts[slot.sent[0].assignment.token]))
-        return self._take_actions()
+                self._port.set_slot_lease(slot.index, attempts[slot.sent[0].assignment.token])
+            if not slot.sent:
+                self._send(slot)
 
-    def assign(self, assignment: Assignment, now_ms: int) -> list[Action]:
+    def assign(self, assignment: Assignment) -> None:
         """Accept an attempt. It begins when its slot is free and the lease is valid.
 
         A stale or repeated assignment is ignored. An attempt that this node cannot run ends as ``not_started``.
         """
-        self._now_ms = now_ms
         if self.is_stale(assignment):
-            return []
-        refusal = self._refusal(assignment)
-        if refusal:
-            ended = Attempt(assignment, "").end(AttemptOutcome.NOT_STARTED, refusal, None, now_ms)
-            return [EndAttempt(None, ended, False)]
+            return
+        attempt = Attempt(assignment, str(assignment.token))
+        if refusal := self._refusal(assignment):
+            ended = attempt.end(AttemptOutcome.NOT_STARTED, refusal, None, self._port.now_ms())
+            self._port.end_attempt(attempt, ended, False)
+            return
         slot = self._use_slot(assignment.slot)
         slot.newest = assignment.token
-        attempt = self._attempts[assignment.token] = Attempt(assignment, str(assignment.token))
+        self._attempts[assignment.token] = attempt
         slot.unsent.append(attempt)
         slot.refill_at = slot.attempt_count // 2
         if assignment.stop is not None:
-            self._stop(assignment.stop, attempt)
+            self._stop(attempt, assignment.stop)
         elif not slot.sent:
             self._send(slot)
         elif slot.sent[-1].assignment.token in self._waits:
-            self._decide(slot.sent[-1], self._return_unsent)
-        return self._take_actions()
+            self._withdraw_after(slot.sent[-1])
 
-    def stop(self, token: FencingToken, reason: StopReason, now_ms: int) -> list[Action]:
+    def stop(self, token: FencingToken, reason: StopReason) -> None:
         """Stop an attempt: SIGTERM, then SIGKILL after the grace period. Ignore unknown tokens and repeated stops.
 
         ``StopReason.WITHDRAWN`` stops only an attempt that has not begun.
         """
-        self._now_ms = now_ms
         attempt = self._attempts.get(token)
         if attempt is not None:
-            self._decide(attempt, partial(self._stop, reason))
-        return self._take_actions()
+            with self._queues_taken_back([attempt]):
+                self._stop(attempt, reason)
 
-    def discard(self, tokens: Collection[FencingToken], now_ms: int) -> list[Action]:
+    def discard(self, tokens: Iterable[FencingToken]) -> None:
         """Kill attempts at once and do not report their ends, because they do not count for the cluster any more."""
-        self._now_ms = now_ms
-        for token in tokens:
-            attempt = self._attempts.get(token)
-            if attempt is not None and not attempt.discarded:
+        attempts = [self._attempts[token] for token in tokens if self.is_running(token)]
+        with self._queues_taken_back(attempts):
+            for attempt in attempts:
                 attempt.discarded = True
-                self._decide(attempt, self._drop)
-        return self._take_actions()
+                if attempt.phase is Phase.SENT:
+                    self._kill(attempt)
+                else:
+                    self._finish(attempt, AttemptOutcome.LOST)
 
-    def shut_down(self, why: str, grace_ms: int, now_ms: int) -> list[Action]:
+    def shut_down(self, why: str, grace_ms: int) -> None:
         """Stop all attempts and accept no more, because this node shuts down."""
-        self._now_ms, self._closed = now_ms, True
-        for attempt in list(self._attempts.values()):
-            # If no user has cancelled the task, the scheduler treats this outcome as a returned attempt, and starts the
-            # task elsewhere without using up one of its retries.
-            self._decide(attempt, partial(self._begin_stop, AttemptOutcome.CANCELLED, why, grace_ms))
-        return self._take_actions()
+        self._closed = True
+        attempts = list(self._attempts.values())
+        with self._queues_taken_back(attempts):
+            for attempt in attempts:
+                # If no user has cancelled the task, the scheduler treats this outcome as a returned attempt, and starts
+                # the task elsewhere without using up one of its retries.
+                self._begin_stop(attempt, AttemptOutcome.CANCELLED, why, grace_ms)
 
     # --- events from the slots --------------------------------------------------------------------------------------
 
-    def on_slot_ready(self, index: int, now_ms: int) -> list[Action]:
+    def on_slot_ready(self, index: int) -> None:
         """Use the process of a slot, which accepts attempts now."""
-        self._now_ms = now_ms
         slot = self._slots[index]
         if slot.process is SlotProcess.ABSENT:
             slot.process = SlotProcess.READY
             self._send(slot)
-        return self._take_actions()
 
     def on_progress(self, index: int, token_text: str, fraction: float, message: str) -> None:
         """Store the progress of the attempt that runs in a slot."""
@@ -243,136 +306,84 @@ class SlotCore:
         if attempt is not None and attempt.token_text == token_text:
             attempt.fraction, attempt.message = fraction, message
 
-    def on_report(self, index: int, report: Report, now_ms: int) -> list[Action]:
-        """Handle the end of an attempt. Nothing of it runs any more, and raftd has read all its output."""
-        self._now_ms = now_ms
+    def on_report(self, index: int, report: Report) -> bool:
+        """Handle the end of an attempt. Nothing of it runs any more, and raftd has read all its output.
+
+        Returns:
+            False if the report was ignored, because the slot does not run this attempt.
+        """
         slot = self._slots[index]
         attempt = slot.current
         if attempt is None or attempt.token_text != report.token:
-            return [LogError(f"slot {index} reports the end of {report.token}, which it does not run")]
+            return False
         if report.has_output:
-            self._do(ContinueSlot(index))
+            self._port.continue_slot(index)
         attempt.report = report
         if report.sigterm and attempt.stop_outcome is None:
             # For example, systemd stops a node by sending SIGTERM to all its processes. The program may then end before
             # raftd knows that the node shuts down. If raftd learns it soon, the attempt does not count as failed.
             self._leave_slot(attempt, Phase.INTERRUPTED)
-            self._start_timer(attempt, SIGTERM_WAIT_MS)
+            self._start_timer(attempt, SIGTERM_WAIT_MS, lambda: self._end(attempt, report))
         else:
             self._end(attempt, report)
         if slot.unsent and len(slot.sent) <= slot.resend_at:
             self._send(slot)
-        return self._take_actions()
+        return True
 
-    def on_crash(self, index: int, outcome: AttemptOutcome, reason: str, now_ms: int) -> list[Action]:
+    def on_crash(self, index: int, outcome: AttemptOutcome, reason: str) -> None:
         """Handle the end of the process that takes the attempts of a slot from the queue. The slot's own process lives.
 
         If an attempt ran, it gets this outcome. raftd has read all its output.
         """
-        self._now_ms = now_ms
-        slot = self._slots[index]
-        crash = partial(self._crash, slot, outcome, reason)
-        self._take_back(slot, crash, partial(self._do, ContinueSlot(index)))
-        return self._take_actions()
+        self._crash(self._slots[index], outcome, reason)
+        self._port.continue_slot(index)
 
-    def on_slot_ended(self, index: int, outcome: AttemptOutcome, reason: str, now_ms: int) -> list[Action]:
+    def on_slot_ended(self, index: int, outcome: AttemptOutcome, reason: str) -> None:
         """Handle the end of a slot's process and of everything below it. Another process will take its place.
 
         If an attempt ran, it gets this outcome. raftd has read all reports and all output.
         """
-        self._now_ms = now_ms
         slot = self._slots[index]
         slot.process, slot.has_lease = SlotProcess.ABSENT, False
-        self._take_back(slot, partial(self._crash, slot, outcome, reason))
-        return self._take_actions()
+        self._crash(slot, outcome, reason)
 
-    # --- answers to actions -----------------------------------------------------------------------------------------
+    # --- events in the node -----------------------------------------------------------------------------------------
 
-    def on_taken_back(self, index: int, token_texts: Collection[str], now_ms: int) -> list[Action]:
-        """Handle the answer to ``TakeBack``: these attempts were in the queue, and are not any more."""
-        self._now_ms = now_ms
-        slot = self._slots[index]
-        before = slot.current
-        back = [attempt for attempt in slot.sent if attempt.token_text in token_texts]
-        slot.sent = deque(attempt for attempt in slot.sent if attempt.token_text not in token_texts)
-        self._return_to_unsent(slot, back)
-        if slot.current is not before:
-            self._begin_next(slot)  # the process has already begun this one
-        decisions, slot.decisions = slot.decisions or (), None
-        for decide in decisions:
-            decide()
-        if not slot.sent:
-            self._send(slot)
-        return self._take_actions()
-
-    def on_queue_full(self, index: int, first: Attempt, now_ms: int) -> list[Action]:
-        """Handle an incomplete ``Send``: the queue had no room for this attempt and those after it."""
-        self._now_ms = now_ms
-        slot = self._slots[index]
-        back = [slot.sent.pop()]
-        while back[-1] is not first:
-            back.append(slot.sent.pop())
-        self._return_to_unsent(slot, back[::-1])
-        slot.resend_at = len(slot.sent) // 2
-        return self._take_actions()
-
-    def on_stored(self, token: FencingToken, stored: BlobRef | str, now_ms: int) -> list[Action]:
-        """Handle the answer to ``StoreResult``: the blob, or why it can never be stored."""
-        self._now_ms = now_ms
-        attempt = self._attempts[token]
+    def on_stored(self, attempt: Attempt, stored: BlobRef | str) -> None:
+        """Handle the end of ``SlotPort.store_result``: the blob, or why it can never be stored."""
         report = attempt.report
         assert report is not None
         if isinstance(stored, str):
             self._finish(attempt, AttemptOutcome.FAILED, report.reason or stored)
         else:
             self._finish(attempt, REPORTED_AS[report.outcome], report.reason, stored)
-        return self._take_actions()
 
-    def on_timer(self, key: TimerKey, now_ms: int) -> list[Action]:
-        """Handle a timer that has fired."""
-        self._now_ms = now_ms
-        if isinstance(key, int):
-            self._remove_idle(self._slots[key])
-            return self._take_actions()
-        attempt = self._attempts[key]
-        attempt.has_timer = False
-        if attempt.phase is Phase.INTERRUPTED:
-            assert attempt.report is not None
-            self._end(attempt, attempt.report)
-        elif attempt.stop_outcome is None:
-            self._decide(attempt, self._time_out)
-        elif attempt.phase is Phase.STORING:
-            self._finish(attempt, attempt.stop_outcome, attempt.stop_reason)
-        else:
-            self._decide(attempt, self._kill)
-        return self._take_actions()
+    def fail(self, attempt: Attempt, why: str) -> bool:
+        """Stop an attempt that runs, and let it fail for this reason. Return False if it has ended or is stopping."""
+        if attempt.phase is not Phase.SENT or attempt.stop_outcome is not None:
+            return False
+        self._begin_stop(attempt, AttemptOutcome.FAILED, why, self._grace_ms)
+        return True
 
-    # --- events in the node -----------------------------------------------------------------------------------------
-
-    def fail(self, token: FencingToken, why: str, now_ms: int) -> list[Action]:
-        """Stop an attempt that runs, and let it fail for this reason. Ignore it if it is being stopped already."""
-        self._now_ms = now_ms
+    def signal(self, token: FencingToken, number: int) -> bool:
+        """Send a signal to the program of an attempt; return False if it does not run."""
         attempt = self._attempts.get(token)
-        if attempt is not None and attempt.phase is Phase.SENT:
-            self._begin_stop(AttemptOutcome.FAILED, why, self._grace_ms, attempt)
-        return self._take_actions()
+        if attempt is None:
+            return False
+        with self._queues_taken_back([attempt]):
+            runs = self._is_latest(attempt)
+            if runs:
+                self._port.signal(attempt, number)
+        return runs
 
-    def signal(self, token: FencingToken, number: int, now_ms: int) -> list[Action]:
-        """Send a signal to the program of an attempt. Do nothing if it does not run."""
-        self._now_ms = now_ms
-        attempt = self._attempts.get(token)
-        if attempt is not None:
-            self._decide(attempt, partial(self._signal, number))
-        return self._take_actions()
-
-    def begin_waiting(self, token: FencingToken, now_ms: int) -> list[Action]:
-        """Let an attempt wait for other tasks, until ``end_waiting`` was called as often as this method.
+    @contextmanager
+    def declare_waiting(self, token: FencingToken) -> Iterator[None]:
+        """During the ``with`` block, this attempt waits for other tasks, and other attempts can run in its place.
 
         Raises:
             StaleToken: this node does not run the attempt.
             TooManyWaiting: too many attempts of this node wait.
         """
-        self._now_ms = now_ms
         attempt = self._attempts.get(token)
         if attempt is None:
             raise StaleToken(f"this node does not run the attempt {token}")
@@ -384,45 +395,18 @@ class SlotCore:
                     f"node occupy {occupied} slots, and the limit is {MAX_WAITING}",
                     try_="do not wait for other tasks inside this task, or nest the calls less deeply",
                 )
-            self._decide(attempt, self._return_unsent)
-            self._do(ReportWaiting(0))
+            self._withdraw_after(attempt)
+            self._port.report_waiting()
         self._waits[token] += 1
-        return self._take_actions()
+        try:
+            yield
+        finally:
+            self._waits[token] -= 1
+            if not self._waits[token]:
+                del self._waits[token]
+                self._port.call_later(RESUME_MS, self._port.report_waiting)
 
-    def end_waiting(self, token: FencingToken) -> list[Action]:
-        """See ``begin_waiting``."""
-        self._waits[token] -= 1
-        if self._waits[token]:
-            return []
-        del self._waits[token]
-        return [ReportWaiting(RESUME_MS)]
-
-    # --- decisions --------------------------------------------------------------------------------------------------
-
-    def _do(self, action: Action) -> None:
-        self._actions.append(action)
-
-    def _take_actions(self) -> list[Action]:
-        actions, self._actions = self._actions, []
-        return actions
-
-    def _decide(self, attempt: Attempt, decide: Callable[[Attempt], None]) -> None:
-        """Call ``decide`` when it is known whether the attempt has begun. If its phase is ``SENT`` then, it has."""
-        if attempt.phase is Phase.SENT:
-            self._take_back(self._slots[attempt.assignment.slot], partial(decide, attempt))
-        else:
-            decide(attempt)
-
-    def _take_back(self, slot: Slot, *decisions: Callable[[], None]) -> None:
-        """Take back the queue of a slot's process, then call ``decisions``. If nothing was sent, call them at once."""
-        if slot.sent:
-            if slot.decisions is None:
-                slot.decisions = []
-                self._do(TakeBack(slot.index))
-            slot.decisions += decisions
-        else:
-            for decide in decisions:
-                decide()
+    # --- sending and taking back ------------------------------------------------------------------------------------
 
     def _refusal(self, assignment: Assignment) -> str:
         if self._closed:
@@ -438,14 +422,14 @@ class SlotCore:
         while len(self._slots) <= index:
             self._slots.append(Slot(len(self._slots)))
         if index >= self._own_count:
-            self._do(StopTimer(index))
-            self._do(AddSlot(index))
+            self._stop_timer(self._slots[index])
+            self._port.set_added(index, True)
         return self._slots[index]
 
     def _remove_idle(self, slot: Slot) -> None:
         if slot.process is SlotProcess.READY:
             slot.process = SlotProcess.DYING
-        self._do(RemoveSlot(slot.index))
+        self._port.set_added(slot.index, False)
 
     def _send(self, slot: Slot) -> None:
         """Send the unsent attempts of a slot, if its process accepts them and the lease is valid.
@@ -455,49 +439,67 @@ class SlotCore:
         """
         if not slot.unsent or slot.process is not SlotProcess.READY or self._closed:
             return
-        if self._now_ms >= self._deadline_ms:
+        if self._port.now_ms() >= self._deadline_ms:
             return
         if slot.has_lease:
             slot.has_lease = False
-            self._do(SetSlotLease(slot.index, 0))
-        attempts = tuple(slot.unsent)
-        slot.unsent.clear()
-        for attempt in attempts:
-            attempt.phase = Phase.SENT
+            self._port.set_slot_lease(slot.index, 0)
         is_idle = not slot.sent
-        slot.sent += attempts
-        slot.resend_at = len(slot.sent)
-        self._do(Send(slot.index, attempts, self._deadline_ms))
+        while slot.unsent and self._port.send(slot.unsent[0], self._deadline_ms):
+            slot.unsent[0].phase = Phase.SENT
+            slot.sent.append(slot.unsent.popleft())
+        slot.resend_at = len(slot.sent) // 2 if slot.unsent else len(slot.sent)
         if is_idle:
             self._begin_next(slot)
 
-    def _return_to_unsent(self, slot: Slot, attempts: Sequence[Attempt]) -> None:
-        """Record that the process of a slot does not have these attempts."""
-        for attempt in attempts:
+    def _take_back(self, slot: Slot) -> None:
+        """Take back the queue of a slot's process. Afterwards, all attempts in ``slot.sent`` have begun."""
+        token_texts = self._port.take_back(slot.index)
+        before = slot.current
+        back = [attempt for attempt in slot.sent if attempt.token_text in token_texts]
+        slot.sent = deque(attempt for attempt in slot.sent if attempt.token_text not in token_texts)
+        for attempt in back:
             attempt.phase = Phase.UNSENT
             attempt.started_at_ms = 0
             self._stop_timer(attempt)
-        slot.unsent.extendleft(reversed(attempts))
+        slot.unsent.extendleft(reversed(back))
+        if slot.current is not before:
+            self._begin_next(slot)  # the process has already begun this one
 
-    def _return_unsent(self, attempt: Attempt) -> None:
-        """Return the attempts behind this one to the leader, because this one may wait for them."""
-        slot = self._slots[attempt.assignment.slot]
-        if slot.sent and slot.sent[-1] is attempt:
-            for unsent in list(slot.unsent):
-                self._finish(unsent, AttemptOutcome.WITHDRAWN)
+    @contextmanager
+    def _queues_taken_back(self, attempts: Iterable[Attempt]) -> Iterator[None]:
+        """In the ``with`` block, each of these attempts has begun if its phase is ``SENT``.
+
+        After the block, a process that has nothing left to run gets the unsent attempts of its slot again.
+        """
+        indexes = {attempt.assignment.slot for attempt in attempts if attempt.phase is Phase.SENT}
+        slots = [self._slots[index] for index in sorted(indexes)]
+        for slot in slots:
+            self._take_back(slot)
+        yield
+        for slot in slots:
+            if not slot.sent:
+                self._send(slot)
+
+    def _withdraw_after(self, attempt: Attempt) -> None:
+        """Return the later attempts of its slot to the leader, because this attempt may wait for them."""
+        with self._queues_taken_back([attempt]):
+            if self._is_latest(attempt):
+                for unsent in list(self._slots[attempt.assignment.slot].unsent):
+                    self._finish(unsent, AttemptOutcome.WITHDRAWN)
 
     def _begin_next(self, slot: Slot) -> None:
         """Record that the process of a slot begins the first of its attempts now. It may do so a little later."""
         if slot.sent:
             attempt = slot.sent[0]
-            attempt.started_at_ms = self._now_ms
-            self._do(BeginOutput(attempt))
+            attempt.started_at_ms = self._port.now_ms()
+            self._port.begin_output(attempt)
             if attempt.assignment.run_timeout_ms:
-                self._start_timer(attempt, attempt.assignment.run_timeout_ms)
+                self._start_timer(attempt, attempt.assignment.run_timeout_ms, lambda: self._time_out(attempt))
 
     # --- stopping ---------------------------------------------------------------------------------------------------
 
-    def _stop(self, reason: StopReason, attempt: Attempt) -> None:
+    def _stop(self, attempt: Attempt, reason: StopReason) -> None:
         if attempt.stop_outcome is not None:
             return
         if reason is StopReason.WITHDRAWN and attempt.phase is not Phase.UNSENT:
@@ -506,28 +508,28 @@ class SlotCore:
         why = ""
         if reason is StopReason.TIMED_OUT:
             why = f"ran longer than its timeout of {attempt.assignment.run_timeout_ms / 1000:g} s"
-        self._begin_stop(STOPPED_AS[reason], why, self._grace_ms, attempt)
+        self._begin_stop(attempt, STOPPED_AS[reason], why, self._grace_ms)
 
     def _time_out(self, attempt: Attempt) -> None:
-        if (
-            attempt.phase is Phase.SENT
-        ):  # otherwise the process was busy for the whole time and has not begun it
-            self._stop(StopReason.TIMED_OUT, attempt)
+        with self._queues_taken_back([attempt]):
+            # If it was still in the queue, the process was busy for the whole time and has not begun it.
+            if attempt.phase is Phase.SENT:
+                self._stop(attempt, StopReason.TIMED_OUT)
 
-    def _begin_stop(self, outcome: AttemptOutcome, why: str, grace_ms: int, attempt: Attempt) -> None:
+    def _begin_stop(self, attempt: Attempt, outcome: AttemptOutcome, why: str, grace_ms: int) -> None:
         """Stop an attempt if it runs, and end it at once if it does not. Do nothing if it is being stopped already."""
         if attempt.stop_outcome is not None:
             return
         attempt.stop_outcome, attempt.stop_reason = outcome, why
         if attempt.phase is Phase.SENT:
-            self._do(StopAttempt(attempt))
-            self._start_timer(attempt, grace_ms + TERM_MARGIN_MS)
+            self._port.stop(attempt)
+            self._start_timer(attempt, grace_ms + TERM_MARGIN_MS, lambda: self._end_grace(attempt))
         else:
             self._finish(attempt, outcome, why)
 
-    def _signal(self, number: int, attempt: Attempt) -> None:
-        if self._is_latest(attempt):
-            self._do(SignalAttempt(attempt, number))
+    def _end_grace(self, attempt: Attempt) -> None:
+        with self._queues_taken_back([attempt]):
+            self._kill(attempt)
 
     def _is_latest(self, attempt: Attempt) -> bool:
         """Return whether the slot runs this attempt. If not, it has not begun, or it has ended and another one runs."""
@@ -541,22 +543,16 @@ class SlotCore:
             # Set the reason now: the slot may still report that its program was killed, before it is killed itself.
             attempt.stop_reason = attempt.stop_reason or KILLED
             slot.process = SlotProcess.DYING
-            self._do(KillSlot(slot.index))
-
-    def _drop(self, attempt: Attempt) -> None:
-        """End a discarded attempt."""
-        if attempt.phase is Phase.SENT:
-            self._kill(attempt)
-        else:
-            self._finish(attempt, AttemptOutcome.LOST)
+            self._port.kill(slot.index)
 
     def _crash(self, slot: Slot, outcome: AttemptOutcome, reason: str) -> None:
         """End the attempt that had begun in a process which has ended."""
-        for attempt in list(slot.sent):
-            if attempt.stop_outcome is None or outcome is AttemptOutcome.LOST:
-                self._finish(attempt, outcome, reason)
-            else:
-                self._finish(attempt, attempt.stop_outcome, attempt.stop_reason or reason)
+        with self._queues_taken_back(slot.sent):
+            for attempt in list(slot.sent):
+                if attempt.stop_outcome is None or outcome is AttemptOutcome.LOST:
+                    self._finish(attempt, outcome, reason)
+                else:
+                    self._finish(attempt, attempt.stop_outcome, attempt.stop_reason or reason)
 
     # --- the end of an attempt --------------------------------------------------------------------------------------
 
@@ -569,16 +565,17 @@ class SlotCore:
         )
         has_file = report.result == "file"
         if has_file and (is_stopped or attempt.discarded):
-            self._do(RemoveResult(report.path))
+            self._port.remove_result(report.path)
         if stop is not None and is_stopped:
             self._finish(attempt, stop, attempt.stop_reason or report.reason)
         elif has_file and not attempt.discarded:
             self._leave_slot(attempt, Phase.STORING)
-            self._do(StoreResult(attempt, report.path))
-            if (
-                stop is not None
-            ):  # it has ended by itself after a stop was requested: do not store for longer than this
-                self._start_timer(attempt, self._grace_ms)
+            self._port.store_result(attempt, report.path)
+            if stop is not None:
+                # It has ended by itself after a stop was requested. The stop must still be over after the grace period.
+                self._start_timer(
+                    attempt, self._grace_ms, lambda: self._finish(attempt, stop, attempt.stop_reason)
+                )
         else:
             result = report.data if report.result == "inline" else None
             self._finish(attempt, REPORTED_AS[report.outcome], report.reason, result)
@@ -593,9 +590,9 @@ class SlotCore:
         """Report the end of an attempt, unless it was discarded. Call this only if nothing of it runs any more."""
         del self._attempts[attempt.assignment.token]
         self._leave_slot(attempt, Phase.ENDED)
-        ended = None if attempt.discarded else attempt.end(outcome, reason, result, self._now_ms)
+        ended = None if attempt.discarded else attempt.end(outcome, reason, result, self._port.now_ms())
         slot = self._slots[attempt.assignment.slot]
-        self._do(EndAttempt(attempt, ended, slot.attempt_count > slot.refill_at))
+        self._port.end_attempt(attempt, ended, slot.attempt_count > slot.refill_at)
 
     def _leave_slot(self, attempt: Attempt, phase: Phase) -> None:
         """Move an attempt that does not run out of its slot, so that the next one can begin."""
@@ -610,13 +607,19 @@ class SlotCore:
         else:
             return
         if slot.index >= self._own_count and not slot.attempt_count:
-            self._do(StartTimer(slot.index, IDLE_MS))
+            self._start_timer(slot, IDLE_MS, lambda: self._remove_idle(slot))
 
-    def _start_timer(self, attempt: Attempt, delay_ms: int) -> None:
-        attempt.has_timer = True
-        self._do(StartTimer(attempt.assignment.token, delay_ms))
+    def _start_timer(self, owner: Attempt | Slot, delay_ms: int, callback: Callable[[], None]) -> None:
+        """Start the timer of an attempt or a slot. Each has at most one."""
 
-    def _stop_timer(self, attempt: Attempt) -> None:
-        if attempt.has_timer:
-            attempt.has_timer = False
-            self._do(StopTimer(attempt.assignment.token))
+        def fire() -> None:
+            owner.cancel_timer = None
+            callback()
+
+        self._stop_timer(owner)
+        owner.cancel_timer = self._port.call_later(delay_ms, fire)
+
+    def _stop_timer(self, owner: Attempt | Slot) -> None:
+        if owner.cancel_timer is not None:
+            owner.cancel_timer()
+            owner.cancel_timer = None

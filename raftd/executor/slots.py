@@ -1,6 +1,6 @@
 """The slot pool: it connects ``slot_core.SlotCore``, which decides, to the processes of the slots.
 
-The pool tells the core what has happened, and carries out the actions that the core returns, in their order.
+The pool tells the core what has happened in these processes, and it is the port through which the core acts.
 """
 
 from __future__ import annotations
@@ -8,12 +8,12 @@ from __future__ import annotations
 import asyncio
 import logging
 import os
-from collections.abc import Callable, Iterator, Mapping
-from contextlib import contextmanager
+from collections.abc import Callable, Collection
 from pathlib import Path
-from typing import Any, Protocol
+from typing import Protocol
 
-from raftd.executor.attempts import Attempt, RunningAttempt
+from raftd.executor.attach import AttachLoop
+from raftd.executor.attempts import Attempt
 from raftd.executor.cleanup import remove_slot_files
 from raftd.executor.config import Clock, ExecutorConfig
 from raftd.executor.frames import (
@@ -35,35 +35,14 @@ from raftd.executor.limits import describe_status, limit_error
 from raftd.executor.logs import STDERR, STDOUT, AttemptOutput, LogStore, last_line, last_lines
 from raftd.executor.memory import OomMonitor
 from raftd.executor.shared_memory import remove_left
-from raftd.executor.slot_actions import (
-    Action,
-    AddSlot,
-    BeginOutput,
-    ContinueSlot,
-    EndAttempt,
-    KillSlot,
-    LogError,
-    RemoveResult,
-    RemoveSlot,
-    ReportWaiting,
-    Send,
-    SetSlotLease,
-    SignalAttempt,
-    StartTimer,
-    StopAttempt,
-    StopTimer,
-    StoreResult,
-    TakeBack,
-    TimerKey,
-)
-from raftd.executor.slot_core import SlotCore
+from raftd.executor.slot_core import SlotCore, SlotPort
 from raftd.executor.slot_link import Results, SlotLink
 from raftd.executor.stalls import StallWatch
 from raftd.executor.supervisor import Cause
 from raftd.executor.supervisor_client import SlotPipes
-from raftd.scheduler.attach import Assignment, AttemptEnded
+from raftd.scheduler.attach import AttemptEnded
 from raftd.scheduler.files import SURROUNDINGS
-from raftd.scheduler.model import AttemptOutcome, FencingToken, StopReason
+from raftd.scheduler.model import AttemptOutcome
 
 log = logging.getLogger(__name__)
 
@@ -88,163 +67,36 @@ class SlotControl(Protocol):
     def set_slot_lease(self, serial: int, deadline_ms: int) -> None:
         """Let a slot's process run until this time, even if the lease of the node ends before."""
 
-    def add_slot(self, index: int) -> None:
-        """Start a process for an added slot, unless it has one. If the process ends, start another one."""
-
-    def remove_slot(self, index: int) -> None:
-        """End the process that ``add_slot`` has started."""
+    def set_added(self, index: int, wanted: bool) -> None:
+        """Keep a process running for an added slot, or end that process."""
 
 
-class SlotPool:
+class SlotPool(SlotPort):
     """Runs attempts on the slots of this node.
 
-    Args:
-        config: the executor's settings.
-        clock: measures the lease.
-        results: transfers results and blobs.
-        logs: keeps the output.
-        memory: knows whether the machine has just run out of memory.
-        on_ended: is called with the end of every attempt that was not discarded. The second argument is True if the
-            slot still has enough attempts to run, so that the report to the leader can wait for a moment.
-        on_progress: is called when an attempt has made progress.
-        on_slots: is called when the number of ready slots may have changed.
-        on_waiting: is called when attempts have begun or stopped waiting for other tasks.
-
     Attributes:
+        core: knows the attempts, and decides what happens to them.
         control: the supervisor; must be set before the first attempt.
+        attach: the connection to the leader; must be set before the first attempt.
         stalls: finds stalled attempts while its ``run`` is active.
     """
 
     def __init__(
-        self,
-        config: ExecutorConfig,
-        clock: Clock,
-        results: Results,
-        logs: LogStore,
-        memory: OomMonitor,
-        on_ended: Callable[[AttemptEnded, bool], None],
-        on_progress: Callable[[], None],
-        on_slots: Callable[[], None],
-        on_waiting: Callable[[], None],
+        self, config: ExecutorConfig, clock: Clock, results: Results, logs: LogStore, memory: OomMonitor
     ) -> None:
         self._config = config
         self._clock = clock
         self._results = results
         self._logs = logs
         self._memory = memory
-        self._on_ended = on_ended
-        self._on_progress = on_progress
-        self._on_slots = on_slots
-        self._on_waiting = on_waiting
-        self._core = SlotCore(config.name, config.node.slots, config.kinds, config.node.stop_grace_ms)
         self._links: dict[int, SlotLink] = {}  # the connection to the process of each slot that has one
         self._outputs: dict[Attempt, AttemptOutput] = {}
         self._storing: dict[Attempt, asyncio.Task[None]] = {}
-        self._timers: dict[TimerKey, asyncio.TimerHandle] = {}
-        self._closed = False
         self._work_dir = config.node.data_dir.absolute() / "work"
-        self._changed = asyncio.Event()  # set when an attempt has ended
+        self.core = SlotCore(self, config.name, config.node.slots, config.kinds, config.node.stop_grace_ms)
         self.control: SlotControl
+        self.attach: AttachLoop
         self.stalls = StallWatch(config.stall_timeouts_ms, self._stall_candidates, self._stop_stalled)
-        self._handlers: dict[type[Action], Callable[[Any], list[Action] | None]] = {
-            AddSlot: lambda action: self.control.add_slot(action.slot),
-            BeginOutput: self._begin_output,
-            ContinueSlot: self._continue_slot,
-            EndAttempt: self._end_attempt,
-            KillSlot: self._kill_slot,
-            LogError: self._log_error,
-            RemoveResult: self._remove_result,
-            RemoveSlot: lambda action: self.control.remove_slot(action.slot),
-            ReportWaiting: self._report_waiting,
-            Send: self._send,
-            SetSlotLease: self._set_slot_lease,
-            SignalAttempt: self._signal_attempt,
-            StartTimer: self._start_timer,
-            StopAttempt: self._stop_attempt,
-            StopTimer: self._stop_timer,
-            StoreResult: self._store_result,
-            TakeBack: self._take_back,
-        }
-
-    @property
-    def slots_ready(self) -> int:
-        """How many of the node's own slots have a process that accepts attempts. Added slots do not count."""
-        return self._core.slots_ready
-
-    # --- called by the Attach loop and the executor -----------------------------------------------------------------
-
-    def running(self) -> tuple[RunningAttempt, ...]:
-        """See ``attach.Attempts``."""
-        return self._core.running()
-
-    def tokens(self) -> frozenset[FencingToken]:
-        """See ``attach.Attempts``."""
-        return self._core.tokens()
-
-    def waiting(self) -> tuple[FencingToken, ...]:
-        """See ``attach.Attempts``."""
-        return self._core.waiting()
-
-    def is_stale(self, assignment: Assignment) -> bool:
-        """See ``attach.Attempts``."""
-        return self._core.is_stale(assignment)
-
-    def set_deadline(self, deadline_ms: int, attempts: Mapping[FencingToken, int]) -> None:
-        """See ``attach.Attempts``."""
-        self._carry_out(self._core.set_deadline(deadline_ms, attempts, self._clock.boottime_ms()))
-
-    def start(self, assignment: Assignment) -> None:
-        """See ``attach.Attempts``."""
-        self._carry_out(self._core.assign(assignment, self._clock.boottime_ms()))
-
-    def stop(self, token: FencingToken, reason: StopReason) -> None:
-        """See ``attach.Attempts``."""
-        self._carry_out(self._core.stop(token, reason, self._clock.boottime_ms()))
-
-    def signal(self, token: FencingToken, number: int) -> bool:
-        """Send a signal to the program of an attempt; return False if it does not run."""
-        actions = self._core.signal(token, number, self._clock.boottime_ms())
-        self._carry_out(actions)  # this also appends the actions that follow from the first ones
-        return any(isinstance(action, SignalAttempt) for action in actions)
-
-    def stop_all(self, why: str, grace_ms: int) -> None:
-        """Stop all attempts and accept no more, because this node shuts down."""
-        self._closed = True
-        self._carry_out(self._core.shut_down(why, grace_ms, self._clock.boottime_ms()))
-
-    def discard(self, token: FencingToken) -> None:
-        """See ``attach.Attempts``."""
-        self._carry_out(self._core.discard((token,), self._clock.boottime_ms()))
-
-    def discard_all(self) -> None:
-        """See ``attach.Attempts``."""
-        self._carry_out(self._core.discard(self._core.tokens(), self._clock.boottime_ms()))
-
-    async def wait_empty(self) -> None:
-        """Wait until all attempts have ended, including those that ``discard`` is still killing."""
-        while not self._core.is_empty:
-            self._changed.clear()
-            await self._changed.wait()
-
-    async def wait_discarded(self) -> None:
-        """See ``attach.Attempts``."""
-        while self._core.has_discarded:
-            self._changed.clear()
-            await self._changed.wait()
-
-    @contextmanager
-    def declare_waiting(self, token: FencingToken) -> Iterator[None]:
-        """During the ``with`` block, this attempt waits for other tasks, and other attempts can run in its place.
-
-        Raises:
-            StaleToken: this node does not run the attempt.
-            TooManyWaiting: too many attempts of this node wait.
-        """
-        self._carry_out(self._core.begin_waiting(token, self._clock.boottime_ms()))
-        try:
-            yield
-        finally:
-            self._carry_out(self._core.end_waiting(token))
 
     # --- called by the supervisor's client (SlotListener) -----------------------------------------------------------
 
@@ -263,7 +115,7 @@ class SlotPool:
             return
         link.read_rest()
         if cause is Cause.EXPIRED:
-            if (attempt := self._core.current(slot)) is not None:
+            if (attempt := self.core.current(slot)) is not None:
                 log.warning("killed t%d: the lease expired", attempt.assignment.task_id)
             self._disconnect(link, AttemptOutcome.LOST, "the lease expired")
         else:
@@ -280,18 +132,18 @@ class SlotPool:
 
     def _disconnect(self, link: SlotLink, outcome: AttemptOutcome, reason: str) -> None:
         """End the attempt that ran in a slot process, after the process and everything below it has ended."""
-        crashed = self._core.current(link.slot)
-        self._carry_out(self._core.on_slot_ended(link.slot, outcome, reason, self._clock.boottime_ms()))
+        crashed = self.core.current(link.slot)
+        self.core.on_slot_ended(link.slot, outcome, reason)
         del self._links[link.slot]
         link.close()
         self._results.cancel_transfers(link)
-        self._on_slots()
-        if link.run_dir is not None and not self._closed:  # the next start removes the files after a shutdown
-            token = "" if crashed is None else crashed.token_text
-            loop = asyncio.get_running_loop()
-            loop.run_in_executor(None, remove_slot_files, link.run_dir, token, True)
-        elif link.run_dir is not None:
+        if link.run_dir is None:
+            return
+        if self.core.is_closed:  # the next start removes the files
             remove_left(link.run_dir.glob("python-*"))
+        else:
+            token = "" if crashed is None else crashed.token_text
+            asyncio.get_running_loop().run_in_executor(None, remove_slot_files, link.run_dir, token, True)
 
     def _explain_end(self, link: SlotLink, process: str, status: int | None) -> tuple[AttemptOutcome, str]:
         """Return how an attempt ends whose process has ended with this wait status; None means unknown."""
@@ -305,7 +157,7 @@ class SlotPool:
 
     def output_of(self, link: SlotLink, pipes: OutputPipes | None = None) -> AttemptOutput | None:
         """See ``LinkOwner.output_of``."""
-        attempt = self._core.current(link.slot)
+        attempt = self.core.current(link.slot)
         if attempt is None:
             return None
         is_own = pipes is None or pipes == OutputPipes(attempt.assignment.kind, attempt.assignment.program)
@@ -313,29 +165,29 @@ class SlotPool:
 
     def on_frames(self, link: SlotLink, frames: list[Frame]) -> bool:
         """See ``LinkOwner.on_frames``."""
-        core, slot, now_ms = self._core, link.slot, self._clock.boottime_ms()
         ended_count = 0
         for frame in frames:
             if isinstance(frame, EndReport):
                 ended_count += 1
                 self._complete(link, frame)
-                self._carry_out(core.on_report(slot, frame, now_ms))
+                if not self.core.on_report(link.slot, frame):
+                    log.error("slot %d reports the end of %s, which it does not run", link.slot, frame.token)
             else:
-                self._on_frame(link, frame, now_ms)
-        return ended_count > 1 and core.sent_count(slot) >= _MANY_SENT
+                self._on_frame(link, frame)
+        return ended_count > 1 and self.core.sent_count(link.slot) >= _MANY_SENT
 
-    def _on_frame(self, link: SlotLink, frame: Frame, now_ms: int) -> None:
+    def _on_frame(self, link: SlotLink, frame: Frame) -> None:
         if isinstance(frame, Progress):
-            self._core.on_progress(link.slot, frame.token, frame.fraction, frame.message)
-            self._on_progress()
+            self.core.on_progress(link.slot, frame.token, frame.fraction, frame.message)
+            self.attach.on_progress()
         elif isinstance(frame, FetchRequest):
-            attempt = self._core.current(link.slot)
+            attempt = self.core.current(link.slot)
             if attempt is not None:
-                link.send(self._request_for(attempt, self._core.deadline_ms))
+                link.send(self._request_for(attempt, self.core.deadline_ms))
         elif isinstance(frame, FetchBlob):
             self._results.fetch_blob(link, frame.question, frame.digest)
         elif isinstance(frame, StoreBlob):
-            attempt = self._core.current(link.slot)
+            attempt = self.core.current(link.slot)
             task_id = 0 if attempt is None else attempt.assignment.task_id
             self._results.store_blob(link, frame.question, frame.path, task_id)
         elif isinstance(frame, OutputPipes):
@@ -343,17 +195,14 @@ class SlotPool:
         elif isinstance(frame, ProcessEnded):
             self._results.cancel_transfers(link)
             link.drain_output()
-            self._carry_out(
-                self._core.on_crash(link.slot, *self._explain_end(link, "its process", frame.status), now_ms)
-            )
+            self.core.on_crash(link.slot, *self._explain_end(link, "its process", frame.status))
         elif isinstance(frame, Ready):
             run_dir = Path(os.fsdecode(frame.run_dir))
             # raftd removes this directory when the process has ended. A task can write to the socket, too. So use only
             # the first frame, which the slot has sent before it ran a task, and only a directory for slots.
             if link.run_dir is None and run_dir.parent == self._work_dir:
                 link.run_dir = run_dir
-            self._carry_out(self._core.on_slot_ready(link.slot, now_ms))
-            self._on_slots()
+            self.core.on_slot_ready(link.slot)
 
     def _complete(self, link: SlotLink, report: EndReport) -> None:
         """Read the rest of an attempt's output, and add to the report what only raftd knows."""
@@ -385,11 +234,7 @@ class SlotPool:
         line = "" if output is None else last_line(output.tail(STDERR))
         return f"{reason}: {line}" if line else reason
 
-    # --- too much output, and stalled attempts ----------------------------------------------------------------------
-
-    def _stop_for_output(self, attempt: Attempt) -> None:
-        why = limit_error(self._config.node.task_output_bytes, "bytes of output", "task_output_bytes")
-        self._fail(attempt, why)
+    # --- stalled attempts -------------------------------------------------------------------------------------------
 
     def _stall_candidates(self) -> dict[Attempt, int]:
         """Return the attempts that run, each with the process id of its slot.
@@ -398,7 +243,7 @@ class SlotPool:
         """
         found = {}
         for link in self._links.values():
-            attempt = self._core.current(link.slot)
+            attempt = self.core.current(link.slot)
             if attempt is None or self._results.is_waiting(link):
                 continue
             if (output := self._outputs.get(attempt)) is None or not output.is_full:
@@ -408,23 +253,74 @@ class SlotPool:
     def _stop_stalled(self, attempt: Attempt) -> None:
         timeout_s = self._config.stall_timeouts_ms[attempt.assignment.kind] / 1000
         why = f"stopped because it used no CPU time for {timeout_s:g} s"
-        if self._fail(attempt, why):
+        if self.core.fail(attempt, why):
             self._outputs[attempt].write(STDERR, f"raftd: {why}\n".encode())
 
-    def _fail(self, attempt: Attempt, why: str) -> bool:
-        """Stop an attempt, and let it fail for this reason. Return False if it has ended or is being stopped."""
-        actions = self._core.fail(attempt.assignment.token, why, self._clock.boottime_ms())
-        self._carry_out(actions)
-        return bool(actions)
+    # --- called by the core (slot_core.SlotPort, which describes these methods) -------------------------------------
 
-    # --- actions ----------------------------------------------------------------------------------------------------
+    def now_ms(self) -> int:
+        return self._clock.boottime_ms()
 
-    def _carry_out(self, actions: list[Action]) -> None:
-        """Carry out actions in order. Some have an answer for the core; what it returns then is added at the end."""
-        for action in actions:
-            more = self._handlers[type(action)](action)
-            if more:
-                actions += more
+    def call_later(self, delay_ms: int, callback: Callable[[], None]) -> Callable[[], None]:
+        return asyncio.get_running_loop().call_later(delay_ms / 1000, callback).cancel
+
+    def send(self, attempt: Attempt, deadline_ms: int) -> bool:
+        return self._links[attempt.assignment.slot].queue.put(self._request_for(attempt, deadline_ms))
+
+    def take_back(self, slot: int) -> Collection[str]:
+        return self._links[slot].queue.take_back()
+
+    def stop(self, attempt: Attempt) -> None:
+        link = self._links[attempt.assignment.slot]
+        link.send(StopRequest(attempt.token_text))
+        self.control.term(link.serial)
+
+    def signal(self, attempt: Attempt, number: int) -> None:
+        self._links[attempt.assignment.slot].send(SignalRequest(attempt.token_text, number))
+
+    def kill(self, slot: int) -> None:
+        self.control.kill(self._links[slot].serial)
+
+    def set_slot_lease(self, slot: int, deadline_ms: int) -> None:
+        self.control.set_slot_lease(self._links[slot].serial, deadline_ms)
+
+    def continue_slot(self, slot: int) -> None:
+        self._links[slot].send(Continue())
+
+    def set_added(self, slot: int, wanted: bool) -> None:
+        self.control.set_added(slot, wanted)
+
+    def begin_output(self, attempt: Attempt) -> None:
+        if attempt in self._outputs:
+            return
+        assignment = attempt.assignment
+        output = self._logs.begin(assignment.task_id, assignment.attempt, complete=assignment.complete_output)
+        self._outputs[attempt] = output
+        if limit_bytes := self._config.node.task_output_bytes:
+            why = limit_error(limit_bytes, "bytes of output", "task_output_bytes")
+            output.call_when_over(limit_bytes, lambda: self.core.fail(attempt, why))
+
+    def store_result(self, attempt: Attempt, path: bytes) -> None:
+        self._outputs.pop(attempt).end()
+        self._storing[attempt] = asyncio.create_task(self._store(attempt, path))
+
+    def remove_result(self, path: bytes) -> None:
+        self._results.remove_file(path)
+
+    def end_attempt(self, attempt: Attempt, ended: AttemptEnded | None, can_wait: bool) -> None:
+        if attempt in self._outputs:
+            self._outputs.pop(attempt).end()
+        if attempt in self._storing:
+            self._storing.pop(attempt).cancel()
+        self.attach.on_ended(ended, can_wait)
+
+    def report_waiting(self) -> None:
+        self.attach.on_waiting()
+
+    async def _store(self, attempt: Attempt, path: bytes) -> None:
+        stored = await self._results.store(path, attempt.assignment.task_id)
+        del self._storing[attempt]
+        self.core.on_stored(attempt, stored)
 
     def _request_for(self, attempt: Attempt, deadline_ms: int) -> RunRequest:
         """Return the message that starts an attempt on its slot."""
@@ -460,92 +356,3 @@ class SlotPool:
             is_last=assignment.is_last,
             limits_output=config.node.task_output_bytes > 0,
         )
-
-    def _send(self, action: Send) -> list[Action] | None:
-        queue = self._links[action.slot].queue
-        for attempt in action.attempts:
-            if not queue.put(self._request_for(attempt, action.deadline_ms)):
-                return self._core.on_queue_full(action.slot, attempt, self._clock.boottime_ms())
-        return None
-
-    def _take_back(self, action: TakeBack) -> list[Action]:
-        tokens = self._links[action.slot].queue.take_back()
-        return self._core.on_taken_back(action.slot, tokens, self._clock.boottime_ms())
-
-    def _stop_attempt(self, action: StopAttempt) -> None:
-        link = self._links[action.attempt.assignment.slot]
-        link.send(StopRequest(action.attempt.token_text))
-        self.control.term(link.serial)
-
-    def _signal_attempt(self, action: SignalAttempt) -> None:
-        attempt = action.attempt
-        self._links[attempt.assignment.slot].send(SignalRequest(attempt.token_text, action.number))
-
-    def _kill_slot(self, action: KillSlot) -> None:
-        self.control.kill(self._links[action.slot].serial)
-
-    def _set_slot_lease(self, action: SetSlotLease) -> None:
-        self.control.set_slot_lease(self._links[action.slot].serial, action.deadline_ms)
-
-    def _continue_slot(self, action: ContinueSlot) -> None:
-        self._links[action.slot].send(Continue())
-
-    def _begin_output(self, action: BeginOutput) -> None:
-        attempt = action.attempt
-        if attempt not in self._outputs:
-            assignment = attempt.assignment
-            output = self._logs.begin(
-                assignment.task_id, assignment.attempt, complete=assignment.complete_output
-            )
-            self._outputs[attempt] = output
-            if self._config.node.task_output_bytes:
-                output.call_when_over(
-                    self._config.node.task_output_bytes, lambda: self._stop_for_output(attempt)
-                )
-
-    def _store_result(self, action: StoreResult) -> None:
-        attempt = action.attempt
-        self._outputs.pop(attempt).end()
-        self._storing[attempt] = asyncio.create_task(self._store(attempt, action.path))
-
-    async def _store(self, attempt: Attempt, path: bytes) -> None:
-        stored = await self._results.store(path, attempt.assignment.task_id)
-        del self._storing[attempt]
-        self._carry_out(self._core.on_stored(attempt.assignment.token, stored, self._clock.boottime_ms()))
-
-    def _remove_result(self, action: RemoveResult) -> None:
-        self._results.remove_file(action.path)
-
-    def _end_attempt(self, action: EndAttempt) -> None:
-        attempt = action.attempt
-        if attempt is not None:
-            if attempt in self._outputs:
-                self._outputs.pop(attempt).end()
-            if attempt in self._storing:
-                self._storing.pop(attempt).cancel()
-            self._changed.set()
-        if action.ended is not None:
-            self._on_ended(action.ended, action.can_wait)
-
-    def _start_timer(self, action: StartTimer) -> None:
-        self._stop_timer(action)
-        delay_s = action.delay_ms / 1000
-        self._timers[action.key] = asyncio.get_running_loop().call_later(delay_s, self._on_timer, action.key)
-
-    def _stop_timer(self, action: StartTimer | StopTimer) -> None:
-        timer = self._timers.pop(action.key, None)
-        if timer is not None:
-            timer.cancel()
-
-    def _on_timer(self, key: TimerKey) -> None:
-        del self._timers[key]
-        self._carry_out(self._core.on_timer(key, self._clock.boottime_ms()))
-
-    def _report_waiting(self, action: ReportWaiting) -> None:
-        if action.delay_ms:
-            asyncio.get_running_loop().call_later(action.delay_ms / 1000, self._on_waiting)
-        else:
-            self._on_waiting()
-
-    def _log_error(self, action: LogError) -> None:
-        log.error("%s", action.text)

@@ -161,16 +161,14 @@ class SupervisorClient:
         """See ``slots.SlotControl``."""
         self._send(Record(Op.SLOT_LEASE, serial=serial, value=deadline_ms))
 
-    def add_slot(self, index: int) -> None:
-        """See ``slots.SlotControl``."""
-        if index not in self._added:
+    def set_added(self, index: int, wanted: bool) -> None:
+        """Keep a process running for an added slot, or end that process."""
+        if not wanted:
+            self._added.discard(index)
+            self._send(Record(Op.REMOVE, slot=index))
+        elif index not in self._added:
             self._added.add(index)
             self._send(Record(Op.ADD, slot=index))
-
-    def remove_slot(self, index: int) -> None:
-        """See ``slots.SlotControl``."""
-        self._added.discard(index)
-        self._send(Record(Op.REMOVE, slot=index))
 
     # --- the process ------------------------------------------------------------------------------------------------
 

@@ -31,7 +31,7 @@ class AttemptRouter(MemberService):
 
     async def is_running(self, attempt: AttemptId) -> bool:
         """See ``AttemptCheck``."""
-        if self._member.executor.is_running(attempt.token) or self._is_current(attempt):
+        if self._member.executor.slots.is_running(attempt.token) or self._is_current(attempt):
             return True
         state = self._member.state
         if attempt.token <= FencingToken(state.epoch, state.token_counter):
@@ -109,7 +109,7 @@ class AttemptCalls:
         attempt = proved_caller().attempt
         if attempt is None:
             raise InvalidRequest("only a task can make this call, with the token of its attempt")
-        with self._own.declare_waiting(attempt.token):
+        with self._own.slots.declare_waiting(attempt.token):
             yield pb.DeclareWaitingResponse()
             await asyncio.Event().wait()
 
@@ -130,9 +130,9 @@ class AttemptCalls:
             return pb.ConfirmOutputResponse.FromString(answer)
         task_id = parse_id(request.task_id, "t")
         if request.release:
-            self._own.release_output(task_id, request.attempt)
+            self._own.logs.release(task_id, request.attempt)
         else:
-            self._own.confirm_output(task_id, request.attempt, request.stdout_bytes, request.stderr_bytes)
+            self._own.logs.confirm(task_id, request.attempt, request.stdout_bytes, request.stderr_bytes)
         return pb.ConfirmOutputResponse()
 
 

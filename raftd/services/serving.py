@@ -36,7 +36,7 @@ class ServingNode:
     @property
     def slots_ready(self) -> bool:
         """Whether the executor is connected to a leader and all its slot processes are ready."""
-        return bool(self.executor.attached_to) and self.executor.slots_ready == self.config.slots
+        return bool(self.executor.attach.attached_to) and self.executor.slots.slots_ready == self.config.slots
 
     def node_info(self) -> admin_pb2.NodeInfoResponse:
         """Return the fields of ``NodeInfo`` that members and workers both have."""
@@ -44,7 +44,7 @@ class ServingNode:
             name=self.local.name,
             cluster_id=hex_id(self.local.cluster_id),
             store_id=hex_id(self.local.store_id),
-            incarnation=self.executor.incarnation,
+            incarnation=self.executor.attach.incarnation,
             address=self.config.address,
             pid=os.getpid(),
             version=raftd.__version__,

@@ -79,11 +79,15 @@ def executor_metrics(parts: Parts, executor: Executor) -> Iterator[Metric]:
     info.add_metric((parts.local.name, parts.config.role, __version__), 1)
     yield info
     yield gauge("raftd_slots", "How many tasks this node can run at the same time.", parts.config.slots)
-    yield gauge("raftd_slots_ready", "How many of these slots have a running process.", executor.slots_ready)
     yield gauge(
-        "raftd_executor_attached", "1 if the leader can give tasks to this node.", bool(executor.attached_to)
+        "raftd_slots_ready", "How many of these slots have a running process.", executor.slots.slots_ready
     )
-    running = Counter(one.kind for one in executor.running() if one.started_at_ms)
+    yield gauge(
+        "raftd_executor_attached",
+        "1 if the leader can give tasks to this node.",
+        bool(executor.attach.attached_to),
+    )
+    running = Counter(one.kind for one in executor.slots.running() if one.started_at_ms)
     shown = shown_kinds(sorted(parts.registry.kinds), running)
     yield gauges("raftd_running_tasks", "Tasks that run on this node, by kind.", "kind", shown)
 

@@ -129,7 +129,7 @@ class WorkerServer:
         return tuple(RemoteNode(one.name, one.store_id, one.address) for one in self.members.members())
 
     async def _is_running(self, attempt: AttemptId) -> bool:
-        if not self.executor.is_running(attempt.token):
+        if not self.executor.slots.is_running(attempt.token):
             # The attempt may run on another node. Only members know that, so the error tells the client to ask one.
             raise self._worker.no_member()
         return True

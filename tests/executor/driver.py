@@ -25,7 +25,7 @@ async def main() -> None:
 
     rig.leader.heartbeat_ms = max(20, int(lease_ms) // 3)
     async with rig:
-        say("ready", supervisor=rig.executor.supervisor_pid)
+        say("ready", supervisor=rig.executor.supervisor.pid)
         if argv:
             rig.leader.start(assignment(1, "shell", *argv))
         reporter = asyncio.create_task(report_end())

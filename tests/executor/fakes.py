@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import asyncio
 import hashlib
-from collections.abc import Callable, Mapping
+from collections import Counter
+from collections.abc import Callable, Iterable, Mapping
 from contextlib import AbstractAsyncContextManager
 from pathlib import Path
 from types import TracebackType
@@ -18,6 +19,7 @@ from raftd.executor.attempts import RunningAttempt
 from raftd.executor.config import ExecutorConfig
 from raftd.executor.executor import Executor
 from raftd.executor.limits import NONE, Limits
+from raftd.executor.slot_core import SlotCore
 from raftd.scheduler.attach import (
     Assignment,
     AttachDown,
@@ -245,8 +247,8 @@ class Incarnations:
         return self.value
 
 
-class FakeAttempts:
-    """A slot pool without processes; `asked` has all calls in order."""
+class FakeAttempts(SlotCore):
+    """A core without slots; `asked` has all calls in order. Discarded attempts live on while `are_dying` is set."""
 
     def __init__(self) -> None:
         self.present: dict[FencingToken, Assignment] = {}
@@ -254,17 +256,17 @@ class FakeAttempts:
         self.deadlines: list[int] = []
         self.leases: dict[FencingToken, int] = {}
         self.newest: FencingToken | None = None
-        self.dead = asyncio.Event()
-        self.dead.set()
+        self.are_dying = False
+        self._attempts = {}
+        self._waits = Counter()
+        self._closed = False
 
-    def running(self) -> tuple[RunningAttempt, ...]:
-        return ()
+    @property
+    def has_discarded(self) -> bool:
+        return self.are_dying
 
     def tokens(self) -> frozenset[FencingToken]:
         return frozenset(self.present)
-
-    def waiting(self) -> tuple[FencingToken, ...]:
-        return ()
 
     def is_stale(self, assignment: Assignment) -> bool:
         return self.newest is not None and assignment.token <= self.newest
@@ -273,7 +275,7 @@ class FakeAttempts:
         self.deadlines.append(deadline_ms)
         self.leases = dict(attempts)
 
-    def start(self, assignment: Assignment) -> None:
+    def assign(self, assignment: Assignment) -> None:
         self.asked.append(("start", assignment.token))
         self.present[assignment.token] = assignment
         self.newest = assignment.token
@@ -281,16 +283,10 @@ class FakeAttempts:
     def stop(self, token: FencingToken, reason: StopReason) -> None:
         self.asked.append(("stop", token))
 
-    def discard(self, token: FencingToken) -> None:
-        self.asked.append(("discard", token))
-        self.present.pop(token, None)
-
-    def discard_all(self) -> None:
-        self.asked.append(("discard_all", None))
-        self.present.clear()
-
-    async def wait_discarded(self) -> None:
-        await self.dead.wait()
+    def discard(self, tokens: Iterable[FencingToken]) -> None:
+        for one in tokens:
+            self.asked.append(("discard", one))
+            del self.present[one]
 
 
 def token(counter: int) -> FencingToken:
@@ -358,9 +354,18 @@ class Rig(AbstractAsyncContextManager["Rig"]):
             fatal=self.fatal.append,
         )
 
+    async def slots_ready(self) -> None:
+        """Wait until the processes of all slots are ready."""
+        slots = self.executor.slots
+        await eventually(lambda: slots.slots_ready == self.config.node.slots, 60, "the slots to be ready")
+
+    def find_running(self, token: FencingToken) -> RunningAttempt | None:
+        """Return the attempt with this token, or None if it has ended or has not arrived."""
+        return next((one for one in self.executor.slots.running() if one.token == token), None)
+
     async def __aenter__(self) -> Self:
         await self.executor.start()
-        await self.executor.wait_slots_ready()
+        await self.slots_ready()
         return self
 
     async def __aexit__(

@@ -6,33 +6,14 @@ real pool.
 
 from __future__ import annotations
 
-from collections import deque
-from collections.abc import Callable, Mapping
+from collections import defaultdict, deque
+from collections.abc import Callable, Collection, Mapping
+from contextlib import ExitStack
+from functools import partial
 
 from raftd.executor.attempts import Attempt, Phase, SlotProcess
 from raftd.executor.frames import EndReport, Frame, ProcessEnded, RunRequest
-from raftd.executor.slot_actions import (
-    Action,
-    AddSlot,
-    BeginOutput,
-    ContinueSlot,
-    EndAttempt,
-    KillSlot,
-    LogError,
-    RemoveResult,
-    RemoveSlot,
-    ReportWaiting,
-    Send,
-    SetSlotLease,
-    SignalAttempt,
-    StartTimer,
-    StopAttempt,
-    StopTimer,
-    StoreResult,
-    TakeBack,
-    TimerKey,
-)
-from raftd.executor.slot_core import SlotCore
+from raftd.executor.slot_core import SlotCore, SlotPort
 from raftd.scheduler.attach import Assignment, AttemptEnded
 from raftd.scheduler.model import AttemptOutcome, BlobRef, StopReason
 from tests.executor.fakes import assignment, token
@@ -114,7 +95,7 @@ class FakeProcess:
 def check_agreement(core: SlotCore, processes: Mapping[int, FakeProcess], now_ms: int) -> None:
     """Check that no attempt is forgotten, and that raftd and the slots agree on where each attempt is.
 
-    Call this only when raftd has carried out all actions.
+    Call this only between two events.
     """
     placed: list[Attempt] = []
     for slot in core._slots:
@@ -139,7 +120,9 @@ def check_agreement(core: SlotCore, processes: Mapping[int, FakeProcess], now_ms
     for attempt in core._attempts.values():
         if attempt.stop_outcome is not None or attempt.phase is Phase.INTERRUPTED:
             slot = core._slots[attempt.assignment.slot]
-            will_end = attempt.has_timer or slot.process is SlotProcess.DYING or attempt is not slot.sent[-1]
+            will_end = (
+                attempt.cancel_timer or slot.process is SlotProcess.DYING or attempt is not slot.sent[-1]
+            )
             assert will_end, f"nothing ends the stop of {attempt.token_text}"
 
 
@@ -161,15 +144,15 @@ class SlotWorld:
 
     def __init__(self, slots: int = 1, queue_size: int = 1_000) -> None:
         self.now_ms = START_MS
-        self.core = SlotCore("n1", slots, ("noop",), GRACE_MS)
+        self._port = RecordingPort(self, queue_size)
+        self.core = SlotCore(self._port, "n1", slots, ("noop",), GRACE_MS)
         self.processes: dict[int, FakeProcess] = {}
         self.ended: dict[int, AttemptEnded] = {}
         self.could_wait: list[int] = []
         self.storing: list[int] = []
         self.asked: list[str] = []
         self.meanwhile: Callable[[int], object] = lambda slot: None
-        self._queue_size = queue_size
-        self._timers: dict[TimerKey, int] = {}
+        self._open_waits: defaultdict[int, list[ExitStack]] = defaultdict(list)
         for slot in range(slots):
             self.start_process(slot)
         self.renew()
@@ -183,7 +166,8 @@ class SlotWorld:
     def renew(self, lease_ms: int = LEASE_MS, **attempts_ms: int) -> None:
         """Renew the lease, and give attempts leases of their own: ``t3=20_000``."""
         leases = {token(int(name[1:])): self.now_ms + own_ms for name, own_ms in attempts_ms.items()}
-        self.do(self.core.set_deadline(self.now_ms + lease_ms, leases, self.now_ms))
+        self.core.set_deadline(self.now_ms + lease_ms, leases)
+        self.check()
 
     def assign(self, *counters: int, slot: int = 0, run_timeout_ms: int = 0) -> None:
         """Assign attempts to a slot."""
@@ -192,15 +176,18 @@ class SlotWorld:
 
     def start(self, one: Assignment) -> None:
         """Assign an attempt."""
-        self.do(self.core.assign(one, self.now_ms))
+        self.core.assign(one)
+        self.check()
 
     def stop(self, counter: int, reason: StopReason = StopReason.CANCELLED) -> None:
         """Stop an attempt."""
-        self.do(self.core.stop(token(counter), reason, self.now_ms))
+        self.core.stop(token(counter), reason)
+        self.check()
 
     def discard(self, *counters: int) -> None:
         """Discard attempts."""
-        self.do(self.core.discard([token(counter) for counter in counters], self.now_ms))
+        self.core.discard([token(counter) for counter in counters])
+        self.check()
 
     # --- the slots --------------------------------------------------------------------------------------------------
 
@@ -226,9 +213,10 @@ class SlotWorld:
         while process.frames:
             frame = process.frames.pop(0)
             if isinstance(frame, EndReport):
-                self.do(self.core.on_report(slot, frame, self.now_ms))
+                assert self.core.on_report(slot, frame)
             else:
-                self.do(self.core.on_crash(slot, AttemptOutcome.CRASHED, "crashed", self.now_ms))
+                self.core.on_crash(slot, AttemptOutcome.CRASHED, "crashed")
+            self.check()
 
     def run_one(self, slot: int = 0) -> bool:
         """Let a slot run one attempt to its end, and let raftd read the report; return whether there was one."""
@@ -261,122 +249,136 @@ class SlotWorld:
     def start_process(self, slot: int = 0) -> None:
         """Start a process for a slot."""
         self.processes[slot] = FakeProcess()
-        self.do(self.core.on_slot_ready(slot, self.now_ms))
+        self.core.on_slot_ready(slot)
+        self.check()
 
     def exit(self, slot: int = 0, outcome: AttemptOutcome = AttemptOutcome.CRASHED) -> None:
         """End the process of a slot, and tell raftd."""
         self.processes[slot].die()
         self.read(slot)
-        self._carry_out(self.core.on_slot_ended(slot, outcome, "the process has ended", self.now_ms))
+        self.core.on_slot_ended(slot, outcome, "the process has ended")
         del self.processes[slot]
-        self.do([])
+        self.check()
 
     # --- raftd ------------------------------------------------------------------------------------------------------
 
     def shut_down(self, why: str) -> None:
         """Shut the node down."""
-        self.do(self.core.shut_down(why, GRACE_MS, self.now_ms))
+        self.core.shut_down(why, GRACE_MS)
+        self.check()
 
     def fail(self, counter: int, why: str) -> None:
         """Let an attempt fail, because it has broken a rule of the node."""
-        self.do(self.core.fail(token(counter), why, self.now_ms))
+        self.core.fail(self.core._attempts[token(counter)], why)
+        self.check()
 
     def signal(self, counter: int, number: int) -> None:
         """Send a signal to the program of an attempt."""
-        self.do(self.core.signal(token(counter), number, self.now_ms))
+        self.core.signal(token(counter), number)
+        self.check()
 
     def begin_waiting(self, counter: int) -> None:
         """Let an attempt wait for other tasks."""
-        self.do(self.core.begin_waiting(token(counter), self.now_ms))
+        wait = ExitStack()
+        wait.enter_context(self.core.declare_waiting(token(counter)))
+        self._open_waits[counter].append(wait)
+        self.check()
 
     def end_waiting(self, counter: int) -> None:
         """End a wait of an attempt."""
-        self.do(self.core.end_waiting(token(counter)))
+        self._open_waits[counter].pop().close()
 
     def stored(self, counter: int, stored: BlobRef | str) -> None:
         """End the storing of a result."""
         self.storing.remove(counter)
-        self.do(self.core.on_stored(token(counter), stored, self.now_ms))
+        self.core.on_stored(self.core._attempts[token(counter)], stored)
+        self.check()
 
     def wait(self, for_ms: int) -> None:
         """Let time pass, and let the timers fire."""
-        until_ms = self.now_ms + for_ms
-        while due := [(due_ms, str(key), key) for key, due_ms in self._timers.items() if due_ms <= until_ms]:
-            self.now_ms, _, key = min(due)
-            del self._timers[key]
-            self.do(self.core.on_timer(key, self.now_ms))
+        until_ms, timers = self.now_ms + for_ms, self._port.timers
+        while timers and min(timers.values()) <= until_ms:
+            timer = min(timers, key=timers.__getitem__)
+            self.now_ms = timers.pop(timer)
+            timer()
+            self.check()
         self.now_ms = until_ms
 
-    def do(self, actions: list[Action]) -> None:
-        """Carry out actions as ``slots.SlotPool`` does, and check that raftd and the slots agree."""
-        self._carry_out(actions)
+    def check(self) -> None:
+        """Check that raftd and the slots agree."""
         check_agreement(self.core, self.processes, self.now_ms)
 
-    def _carry_out(self, actions: list[Action]) -> None:
-        for action in actions:
-            actions += self._answer(action)
+    def ask(self, what: str, number: int) -> None:
+        """Record what raftd asks of the supervisor or a slot."""
+        self.asked.append(f"{what} {number}")
 
-    def _answer(self, action: Action) -> list[Action]:
-        match action:
-            case Send(slot, attempts, deadline_ms):
-                assert self.now_ms < deadline_ms, "nothing is sent without a valid lease"
-                queue = self.processes[slot].queue
-                for attempt in attempts:
-                    if len(queue) == self._queue_size:
-                        return self.core.on_queue_full(slot, attempt, self.now_ms)
-                    queue.append(_request_for(attempt, deadline_ms))
-            case TakeBack(slot):
-                tokens = self.processes[slot].take_back(lambda: self.meanwhile(slot))
-                return self.core.on_taken_back(slot, tokens, self.now_ms)
-            case StartTimer(key, delay_ms):
-                self._timers[key] = self.now_ms + delay_ms
-            case StopTimer(key):
-                self._timers.pop(key, None)
-            case ContinueSlot(slot):
-                self.processes[slot].proceed()
-            case StoreResult(attempt):
-                self.storing.append(attempt.assignment.task_id)
-            case EndAttempt(attempt, ended, can_wait):
-                self._end_attempt(attempt, ended, can_wait)
-            case LogError(text):
-                raise AssertionError(text)
-            case BeginOutput():
-                pass
-            case _:
-                self.asked.append(_describe(action))
-        return []
 
-    def _end_attempt(self, attempt: Attempt | None, ended: AttemptEnded | None, can_wait: bool) -> None:
-        if attempt is not None and attempt.assignment.task_id in self.storing:
-            self.storing.remove(attempt.assignment.task_id)
+class RecordingPort(SlotPort):
+    """The port of a ``SlotWorld``: it works on the world's processes, and records what the core asks for."""
+
+    def __init__(self, world: SlotWorld, queue_size: int) -> None:
+        self.timers: dict[Callable[[], None], int] = {}  # when each callback is due
+        self._world = world
+        self._queue_size = queue_size
+
+    def now_ms(self) -> int:
+        return self._world.now_ms
+
+    def call_later(self, delay_ms: int, callback: Callable[[], None]) -> Callable[[], None]:
+        timer = partial(callback)  # another object for each timer
+        self.timers[timer] = self.now_ms() + delay_ms
+        return partial(self.timers.__delitem__, timer)
+
+    def send(self, attempt: Attempt, deadline_ms: int) -> bool:
+        assert self.now_ms() < deadline_ms, "nothing is sent without a valid lease"
+        one = attempt.assignment
+        queue = self._world.processes[one.slot].queue
+        if len(queue) == self._queue_size:
+            return False
+        queue.append(
+            RunRequest(one.task_id, 1, attempt.token_text, one.kind, (), b"", {}, None, deadline_ms, 0, 0)
+        )
+        return True
+
+    def take_back(self, slot: int) -> Collection[str]:
+        return self._world.processes[slot].take_back(lambda: self._world.meanwhile(slot))
+
+    def stop(self, attempt: Attempt) -> None:
+        self._world.ask("stop", attempt.assignment.task_id)
+
+    def signal(self, attempt: Attempt, number: int) -> None:
+        self._world.ask(f"signal {number} for", attempt.assignment.task_id)
+
+    def kill(self, slot: int) -> None:
+        self._world.ask("kill slot", slot)
+
+    def set_slot_lease(self, slot: int, deadline_ms: int) -> None:
+        self._world.ask(f"lease slot {slot} until", max(0, deadline_ms - START_MS))
+
+    def continue_slot(self, slot: int) -> None:
+        self._world.processes[slot].proceed()
+
+    def set_added(self, slot: int, wanted: bool) -> None:
+        self._world.ask("add slot" if wanted else "remove slot", slot)
+
+    def begin_output(self, attempt: Attempt) -> None:
+        """Do nothing: these attempts have no output."""
+
+    def store_result(self, attempt: Attempt, path: bytes) -> None:
+        self._world.storing.append(attempt.assignment.task_id)
+
+    def remove_result(self, path: bytes) -> None:
+        self._world.asked.append(f"remove {path.decode()}")
+
+    def end_attempt(self, attempt: Attempt, ended: AttemptEnded | None, can_wait: bool) -> None:
+        world, counter = self._world, attempt.assignment.task_id
+        if counter in world.storing:
+            world.storing.remove(counter)
         if ended is not None:
-            assert ended.task_id not in self.ended, "an attempt ends once"
-            self.ended[ended.task_id] = ended
+            assert counter not in world.ended, "an attempt ends once"
+            world.ended[counter] = ended
             if can_wait:
-                self.could_wait.append(ended.task_id)
+                world.could_wait.append(counter)
 
-
-def _describe(action: Action) -> str:
-    match action:
-        case StopAttempt(attempt):
-            return f"stop {attempt.assignment.task_id}"
-        case SignalAttempt(attempt, number):
-            return f"signal {number} for {attempt.assignment.task_id}"
-        case KillSlot(slot):
-            return f"kill slot {slot}"
-        case AddSlot(slot):
-            return f"add slot {slot}"
-        case RemoveSlot(slot):
-            return f"remove slot {slot}"
-        case RemoveResult(path):
-            return f"remove {path.decode()}"
-        case SetSlotLease(slot, deadline_ms):
-            return f"lease slot {slot} until {max(0, deadline_ms - START_MS)}"
-        case ReportWaiting(delay_ms):
-            return f"report waiting in {delay_ms} ms"
-    raise AssertionError(f"unknown action {action}")
-
-
-def _request_for(attempt: Attempt, deadline_ms: int) -> RunRequest:
-    one = attempt.assignment
-    return RunRequest(one.task_id, 1, attempt.token_text, one.kind, (), b"", {}, None, deadline_ms, 0, 0)
+    def report_waiting(self) -> None:
+        self._world.asked.append("report waiting")

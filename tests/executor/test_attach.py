@@ -1,4 +1,4 @@
-"""The connection of an executor to the leader (``AttachLoop``), with a fake leader and a fake slot pool."""
+"""The connection of an executor to the leader (``AttachLoop``), with a fake leader and fake slots."""
 
 import asyncio
 from collections.abc import AsyncIterator
@@ -162,7 +162,7 @@ async def test_ends_are_sent_until_they_are_recorded() -> None:
         s.two.desired = {token(1): assignment(1)}
         s.leaders.set(("n2", "nowhere:2"))
         await eventually(lambda: told(s.two) == [token(1)], WAIT_S, "the end to be reported again")
-        await asyncio.wait_for(s.loop.all_recorded(), WAIT_S)
+        await asyncio.wait_for(s.loop.leave(0), WAIT_S)
         assert s.attempts.asked == []
         s.leaders.set(("n1", "nowhere:1"))
         await s.attached("n1")
@@ -176,7 +176,7 @@ async def test_leaving_is_sent_before_the_ends_and_to_every_leader() -> None:
         s.one.recording = False
         s.one.heartbeat_ms = 60_000
         assert not any(message.leaving for message in s.one.heard)
-        s.loop.leave()
+        await s.loop.leave(0)
         s.loop.on_ended(s.end(1))
         await eventually(lambda: s.one.ended, WAIT_S, "the end to be reported")
         [telling] = [message for message in s.one.heard if message.ended]
@@ -191,7 +191,7 @@ async def test_leaving_is_sent_without_running_attempts() -> None:
         s.one.heartbeat_ms = 60_000
         await s.attached()
         await s.leased()
-        s.loop.leave()
+        await s.loop.leave(0)
         await eventually(lambda: s.one.heard[-1].leaving, WAIT_S, "the report to the leader")
 
 
@@ -201,7 +201,7 @@ async def test_all_of_many_ends_are_sent() -> None:
         sent = len(s.one.ended)
         for counter in range(1, 601):
             s.loop.on_ended(s.end(counter))
-        await asyncio.wait_for(s.loop.all_recorded(), WAIT_S)
+        await asyncio.wait_for(s.loop.leave(0), WAIT_S)
         assert len(s.one.ended) - sent == 600
 
 
@@ -211,7 +211,7 @@ async def test_large_results_are_sent_in_several_messages() -> None:
         await s.attached()
         for counter in range(1, 21):
             s.loop.on_ended(replace(s.end(counter), result=bytes(256 * 1024)))
-        await asyncio.wait_for(s.loop.all_recorded(), WAIT_S)
+        await asyncio.wait_for(s.loop.leave(0), WAIT_S)
         counts = [len(message.ended) for message in s.one.heard]
         assert sum(counts) == 20
         assert max(counts) == 4
@@ -256,15 +256,16 @@ async def test_a_lost_incarnation_ends_all_attempts_before_the_next_one() -> Non
         await s.leased()
         s.one.start(assignment(1))
         await eventually(lambda: s.attempts.present, WAIT_S, "the attempt")
-        s.attempts.dead.clear()
+        s.attempts.are_dying = True
         assert s.one.stream is not None
         s.one.stream.say(IncarnationLost("given up"))
         await eventually(
-            lambda: ("discard_all", None) in s.attempts.asked, WAIT_S, "all attempts to be killed"
+            lambda: ("discard", token(1)) in s.attempts.asked, WAIT_S, "all attempts to be killed"
         )
         assert s.incarnations.value == 1
         hellos = len(s.one.hellos)
-        s.attempts.dead.set()
+        s.attempts.are_dying = False
+        s.loop.on_ended(None)
         await eventually(lambda: len(s.one.hellos) > hellos, WAIT_S, "another Hello")
         assert s.one.hellos[-1].incarnation == 2
         assert 0 in s.attempts.deadlines
@@ -314,7 +315,7 @@ async def test_refused_incarnation_kills_all_attempts_and_is_replaced() -> None:
         s.leaders.set(("n2", "nowhere:2"))
         await s.attached("n2")
         assert [hello.incarnation for hello in s.two.hellos] == [1, 2]
-        assert ("discard_all", None) in s.attempts.asked
+        assert ("discard", token(1)) in s.attempts.asked
 
 
 @pytest.mark.parametrize("kind", [OldCopy, StoreTwice, VersionTooOld])
@@ -338,7 +339,7 @@ async def test_incarnation_that_is_lost_during_a_session_is_replaced() -> None:
         assert s.one.stream is not None
         s.one.stream.say(IncarnationLost("given up"))
         await eventually(lambda: s.one.hellos[-1].incarnation == 2, WAIT_S, "another Hello")
-        assert s.attempts.asked == [("start", token(1)), ("discard_all", None)]
+        assert s.attempts.asked == [("start", token(1)), ("discard", token(1))]
 
 
 async def test_executor_reconnects_to_a_silent_leader_and_its_attempts_go_on() -> None:

@@ -66,7 +66,7 @@ def read(logs: AttemptLogs, offset: int = 0) -> tuple[bytes, int]:
 
 
 def confirm(store: LogStore, stdout_bytes: int, task_id: int = 1) -> None:
-    store.confirm(task_id, 1, {"stdout": stdout_bytes, "stderr": 0})
+    store.confirm(task_id, 1, stdout_bytes, 0)
 
 
 async def test_everything_is_kept_until_the_client_has_it(disk: Disk) -> None:
@@ -236,7 +236,7 @@ async def test_unread_output_of_ended_attempts_is_limited(
 async def start(rig: Rig, script: str, ready: Callable[[bytes], bool]) -> None:
     """Run a shell script with complete output, and wait until its stdout is as `ready` wants."""
     rig.leader.start(replace(assignment(1, "shell", "sh", "-c", script), complete_output=True))
-    await eventually(lambda: rig.executor.find_running(token(1)), 30, "the task to run")
+    await eventually(lambda: rig.find_running(token(1)), 30, "the task to run")
     await eventually(lambda: ready(rig.output(1)), 30, "the program to write")
 
 
@@ -249,7 +249,7 @@ async def consume(rig: Rig, task_id: int) -> bytearray:
             has_ended = logs.ended
             while piece := logs.read("stdout", len(data))[1]:
                 data += piece
-            rig.executor.confirm_output(task_id, 1, len(data), 0)
+            rig.executor.logs.confirm(task_id, 1, len(data), 0)
             if has_ended:
                 return data
             await logs.changed()
@@ -284,7 +284,7 @@ async def test_a_signal_reaches_the_program_and_its_children(tmp_path: Path) -> 
 async def test_only_programs_get_signals(tmp_path: Path) -> None:
     async with Rig(tmp_path) as rig:
         rig.leader.start(assignment(1, "sleep", "600"))
-        await eventually(lambda: rig.executor.find_running(token(1)), 30, "the task to run")
+        await eventually(lambda: rig.find_running(token(1)), 30, "the task to run")
         with pytest.raises(InvalidRequest, match="kind sleep"):
             rig.executor.signal(1, "INT")
         with pytest.raises(InvalidRequest, match="'KILL' is not one of the signals INT, TERM"):

@@ -56,21 +56,23 @@ async def test_threads_and_children_stay_until_their_program_ends(
             await running_on_slot(one, 5)
         program.kill()
         await eventually(lambda: not alive(pids), WAIT_S, "the interpreter and the daemon to end")
-        assert bool(one.executor._pool.tokens()) == (meanwhile != "nothing")
+        assert bool(one.executor.slots.tokens()) == (meanwhile != "nothing")
 
 
 @pytest.mark.parametrize("how", ["stopped", "retried"])
-async def test_nothing_is_left_when_a_call_is_reported_that_may_run_again(tmp_path: Path, how: str) -> None:
+async def test_nothing_is_left_when_a_call_is_reported_that_may_run_again(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, how: str
+) -> None:
     async with rig(tmp_path) as one:
         pids = await result(one, call(1, leaves))
-        pool, tell = one.executor._pool, one.executor._pool._on_ended
+        tell = one.executor.attach.on_ended
         left: list[set[int]] = []
 
         def told(end: AttemptEnded, can_wait: bool) -> None:
             left.append(alive(pids))
             tell(end, can_wait)
 
-        pool._on_ended = told
+        monkeypatch.setattr(one.executor.attach, "on_ended", told)
         if how == "stopped":
             one.leader.start(call(2, time.sleep, 1000))
             await running_on_slot(one, 2)
@@ -133,7 +135,9 @@ async def test_output_of_a_child_reaches_no_other_program_and_does_not_block_it(
         assert {one.output(number) for number in range(5, 12, 2)} == {b"own\n"}
 
 
-async def test_a_thread_stays_in_the_directory_of_its_call_but_sends_no_progress(tmp_path: Path) -> None:
+async def test_a_thread_stays_in_the_directory_of_its_call_but_sends_no_progress(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     def starts() -> None:
         context = current_context()
 
@@ -146,7 +150,7 @@ async def test_a_thread_stays_in_the_directory_of_its_call_but_sends_no_progress
 
     async with rig(tmp_path) as one:
         heard: list[bool] = []
-        one.executor._pool._on_progress = lambda: heard.append(True)
+        monkeypatch.setattr(one.executor.attach, "on_progress", lambda: heard.append(True))
         await result(one, sent(one, call(1, starts), Surroundings(str(tmp_path), env=dict(os.environb))))
         (tmp_path / "go").touch()
         await eventually((tmp_path / "done").exists, WAIT_S, "the thread to write its file")

@@ -50,7 +50,7 @@ async def test_an_attempt_does_not_succeed_if_the_wait_for_its_processes_is_cut_
 
         async def outcome_after(counter: int, cut: Callable[[], object]) -> AttemptOutcome:
             rig.leader.start(leaving(counter, "exec sh -c 'echo $$; exec sleep 600'"))
-            await eventually(lambda: rig.executor.find_running(token(counter)), WAIT_S, "the attempt")
+            await eventually(lambda: rig.find_running(token(counter)), WAIT_S, "the attempt")
             pid = int(await eventually(lambda: rig.output(counter), WAIT_S, "the end of the program"))
             cut()
             end = await rig.leader.end_of(token(counter))
@@ -62,7 +62,7 @@ async def test_an_attempt_does_not_succeed_if_the_wait_for_its_processes_is_cut_
         assert await outcome_after(1, lambda: rig.leader.stop(token(1))) is AttemptOutcome.CANCELLED
         outcome = await outcome_after(2, lambda: rig.leader.stop(token(2), StopReason.TIMED_OUT))
         assert outcome is AttemptOutcome.TIMED_OUT
-        outcome = await outcome_after(3, lambda: rig.executor._pool.signal(token(3), signal.SIGINT))
+        outcome = await outcome_after(3, lambda: rig.executor.slots.signal(token(3), signal.SIGINT))
         assert outcome is AttemptOutcome.FAILED
         end = await rig.run(leaving(4, "for n in 1 2 3 4 5 6; do sleep 600 & done"))
         assert (end.outcome, "task_processes" in end.reason) == (AttemptOutcome.FAILED, True)
@@ -118,7 +118,7 @@ async def test_what_a_python_program_prints_can_be_read_while_it_runs(tmp_path: 
     async with Rig(tmp_path) as rig:
         code = "import signal; print('first'); signal.pause()"
         rig.leader.start(assignment(1, "shell", sys.executable, "-S", "-c", code))
-        await eventually(lambda: rig.executor.find_running(token(1)), WAIT_S, "the attempt")
+        await eventually(lambda: rig.find_running(token(1)), WAIT_S, "the attempt")
         await eventually(lambda: rig.output(1) == b"first\n", WAIT_S, "the first line")
 
 

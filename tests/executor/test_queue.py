@@ -38,7 +38,7 @@ async def busy_slot(one: Rig, directory: Path, *behind: Assignment) -> Path:
     os.mkfifo(go_on)
     one.leader.start(assignment(1), call(2, wait_for, go_on), *behind)
     await eventually((directory / "begun").exists, WAIT_S, "attempt 2 to begin")
-    assert one.executor._pool._core.sent_count(0) == 1 + len(behind)
+    assert one.executor.slots.sent_count(0) == 1 + len(behind)
     return go_on
 
 

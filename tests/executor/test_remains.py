@@ -222,7 +222,7 @@ async def test_working_directory_is_removed_if_the_slot_dies(tmp_path: Path) -> 
     work = tmp_path / "work"
     async with rig(tmp_path) as one:
         assert (await one.run(call(1, fills))).outcome is AttemptOutcome.CRASHED
-        await one.executor.wait_slots_ready()
+        await one.slots_ready()
         await eventually(lambda: len(list(work.iterdir())) == 1, WAIT_S, "only the new process's directory")
         assert not list(work.rglob("large"))
 
@@ -358,11 +358,11 @@ async def test_environment_and_working_directory_of_a_task_do_not_reach_the_next
 async def test_attempt_that_is_sent_to_a_dead_slot_runs_in_the_next_process(tmp_path: Path) -> None:
     async with Rig(tmp_path) as one:
         pid = slot_pid(one)
-        os.kill(one.executor.supervisor_pid, signal.SIGSTOP)  # a suspended supervisor reports nothing
+        os.kill(one.executor.supervisor.pid, signal.SIGSTOP)  # a suspended supervisor reports nothing
         os.kill(pid, signal.SIGKILL)
         wait_until(lambda: pid not in process_table(), WAIT_S, "the slot to be dead")
-        one.executor._pool.start(assignment(1))
-        os.kill(one.executor.supervisor_pid, signal.SIGCONT)
+        one.executor.slots.assign(assignment(1))
+        os.kill(one.executor.supervisor.pid, signal.SIGCONT)
         assert (await one.leader.end_of(token(1))).outcome is AttemptOutcome.SUCCEEDED
 
 
@@ -385,7 +385,7 @@ async def test_program_ended_by_the_sigterm_of_a_node_stop_is_returned(tmp_path:
         await eventually(lambda: one.output(1) == one.output(2) == b"up\n", WAIT_S, "the programs to be up")
         slots = {slot_pid(one, 0), slot_pid(one, 1)}
         programs = descendants(slots, process_table())
-        send_signal((one.executor.supervisor_pid, *slots, *programs), signal.SIGTERM)
+        send_signal((one.executor.supervisor.pid, *slots, *programs), signal.SIGTERM)
         await eventually(lambda: not programs & process_table().keys(), WAIT_S, "the programs to end")
     assert [end.outcome for end in one.leader.ended] == [AttemptOutcome.CANCELLED] * 2
 
@@ -410,7 +410,7 @@ async def test_fork_server_works_in_several_attempts(tmp_path: Path) -> None:
             assert cloudpickle.loads(end.result) == [1, 2]
 
 
-async def test_progress_over_1_is_rate_limited(tmp_path: Path) -> None:
+async def test_progress_over_1_is_rate_limited(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     def counts() -> None:
         context = current_context()
         context.progress(0.5)
@@ -419,7 +419,9 @@ async def test_progress_over_1_is_rate_limited(tmp_path: Path) -> None:
 
     async with rig(tmp_path) as one:
         heard: list[float] = []
-        one.executor._pool._on_progress = lambda: heard.append(one.executor.running()[0].fraction)
+        monkeypatch.setattr(
+            one.executor.attach, "on_progress", lambda: heard.append(one.executor.slots.running()[0].fraction)
+        )
         await one.run(call(1, counts))
         assert heard[:2] == [0.5, 1.0]
         assert len(heard) < 200

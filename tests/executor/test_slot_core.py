@@ -483,7 +483,10 @@ def test_nothing_stays_behind_an_attempt_that_waits() -> None:
     world.end_waiting(1)
     world.assign(4)
     assert 4 not in world.ended
-    assert world.asked == ["report waiting in 0 ms", f"report waiting in {RESUME_MS} ms"]
+    world.wait(RESUME_MS - 1)
+    assert world.asked == ["report waiting"]
+    world.wait(1)
+    assert world.asked == ["report waiting", "report waiting"]
 
 
 def test_nothing_stays_behind_a_waiting_attempt_although_raftd_has_not_read_the_end_of_the_one_before() -> (

@@ -10,7 +10,6 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from raftd.executor.attempts import STOPPED_AS
-from raftd.executor.slot_actions import Action, AddSlot, KillSlot, RemoveSlot, StopAttempt
 from raftd.scheduler.model import AttemptOutcome, BlobRef, StopReason
 from tests.executor.slot_world import LEASE_MS, SlotWorld
 from tests.support import EFFORT
@@ -203,21 +202,20 @@ class RandomSlots(SlotWorld):
         if counter not in self._ended:
             self.possible[counter].add(outcome)
 
-    def _answer(self, action: Action) -> list[Action]:
-        match action:
-            case StopAttempt(attempt):
-                self._stopped.add(attempt.assignment.task_id)
-            case KillSlot(slot):
-                running = self.processes[slot].running
+    def ask(self, what: str, number: int) -> None:
+        match what:
+            case "stop":
+                self._stopped.add(number)
+            case "kill slot":
+                running = self.processes[number].running
                 may_die = self._stopped | self.discarded
                 assert running is None or running.task_id in may_die, "another attempt is killed"
-                self._dying.add(slot)
-            case AddSlot(slot):
-                self._wanted.add(slot)
-            case RemoveSlot(slot):
-                self._wanted.discard(slot)
-                self._dying |= {slot} & self.processes.keys()
-        return super()._answer(action)
+                self._dying.add(number)
+            case "add slot":
+                self._wanted.add(number)
+            case "remove slot":
+                self._wanted.discard(number)
+                self._dying |= {number} & self.processes.keys()
 
 
 @given(st.integers(0, 1 << 32), st.integers(1, 60), st.booleans())

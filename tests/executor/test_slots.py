@@ -88,7 +88,7 @@ async def running_on_slot(rig: Rig, counter: int) -> None:
     """Wait until a slot's process has begun an attempt."""
 
     def there() -> bool:
-        attempt = rig.executor.find_running(token(counter))
+        attempt = rig.find_running(token(counter))
         if attempt is None or not attempt.started_at_ms:
             return False
         link = rig.executor._pool._links.get(attempt.slot)

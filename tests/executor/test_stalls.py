@@ -61,11 +61,11 @@ async def test_a_program_that_waits_for_its_reader_is_not_stalled(tmp_path: Path
     async with Rig(tmp_path, stall_timeouts_ms={"shell": 600}, **settings) as rig:
         busy = replace(assignment(1, "shell", "head", "-c", "9000000", "/dev/zero"), complete_output=True)
         rig.leader.start(busy)
-        await eventually(lambda: rig.executor.find_running(token(1)), 30, "the task to run")
+        await eventually(lambda: rig.find_running(token(1)), 30, "the task to run")
         await eventually(lambda: len(rig.output(1)) >= 100_000, 30, "the program to wait for its reader")
         waits = assignment(2, "shell", sys.executable, "-S", "-c", WAITS, slot=1)
         assert (await rig.run(waits)).outcome is AttemptOutcome.FAILED, "it has waited for the same time"
-        assert rig.executor.find_running(token(1))
+        assert rig.find_running(token(1))
 
 
 @pytest.mark.parametrize("outer_pid", [WAITS], indirect=True)

@@ -236,10 +236,10 @@ def test_suspended_supervisor_does_not_block_the_next_one(tmp_path: Path, driver
 async def test_expired_lease_kills_idle_slots(tmp_path: Path) -> None:
     async with Rig(tmp_path, lease_ms=5_000) as rig:
         await rig.run(assignment(1))
-        before = children(rig.executor.supervisor_pid, process_table())
+        before = children(rig.executor.supervisor.pid, process_table())
         rig.leader.renewing = False
         await eventually(
-            lambda: not before & children(rig.executor.supervisor_pid, process_table()),
+            lambda: not before & children(rig.executor.supervisor.pid, process_table()),
             WAIT_S,
             "the supervisor to kill the slots",
         )
@@ -249,7 +249,7 @@ async def test_expired_lease_kills_idle_slots(tmp_path: Path) -> None:
 
 async def test_disk_failure_while_raising_the_incarnation_stops_the_node(tmp_path: Path) -> None:
     async with Rig(tmp_path) as rig:
-        await eventually(lambda: rig.executor.attached_to, WAIT_S, "the welcome")
+        await eventually(lambda: rig.executor.attach.attached_to, WAIT_S, "the welcome")
         rig.incarnations.refusal = failure = StorageError("the disk is broken")
         assert rig.leader.stream is not None
         rig.leader.stream.say(IncarnationLost("given up"))
@@ -260,25 +260,25 @@ async def test_an_attempt_with_a_longer_lease_is_killed_later(tmp_path: Path) ->
     async with Rig(tmp_path, lease_ms=4_000, slots=2) as rig:
         rig.leader.own_leases = (AttemptLease(token(1), 8_000),)
         rig.leader.start(assignment(1, "sleep", "1000"), assignment(2, "sleep", "1000", slot=1))
-        await eventually(lambda: len(rig.executor.running()) == 2, WAIT_S, "both attempts")
+        await eventually(lambda: len(rig.executor.slots.running()) == 2, WAIT_S, "both attempts")
         beats = len(rig.leader.heartbeats)
         await eventually(lambda: len(rig.leader.heartbeats) > beats + 1, WAIT_S, "a renewal for both")
         rig.leader.renewing = False
         assert (await rig.leader.end_of(token(2))).outcome is AttemptOutcome.LOST
-        assert [attempt.token for attempt in rig.executor.running()] == [token(1)]
+        assert [attempt.token for attempt in rig.executor.slots.running()] == [token(1)]
         assert (await rig.leader.end_of(token(1))).outcome is AttemptOutcome.LOST
-        assert rig.executor.incarnation == 1
+        assert rig.executor.attach.incarnation == 1
 
 
 async def test_running_attempts_crash_with_the_supervisor(tmp_path: Path) -> None:
     async with Rig(tmp_path) as rig:
         rig.leader.start(assignment(1, "sleep", "1000"))
         await eventually(
-            lambda: any(attempt.started_at_ms for attempt in rig.executor.running()),
+            lambda: any(attempt.started_at_ms for attempt in rig.executor.slots.running()),
             WAIT_S,
             "the attempt to start",
         )
-        os.kill(rig.executor.supervisor_pid, signal.SIGKILL)
+        os.kill(rig.executor.supervisor.pid, signal.SIGKILL)
         assert (await rig.leader.end_of(token(1))).outcome is AttemptOutcome.CRASHED
         assert (await rig.run(assignment(2))).outcome is AttemptOutcome.SUCCEEDED
 

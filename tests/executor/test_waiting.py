@@ -25,13 +25,13 @@ async def test_another_attempt_runs_while_one_waits(tmp_path: Path, monkeypatch:
     async with Rig(tmp_path) as rig:
         rig.leader.start(assignment(1, "sleep", "1000"), assignment(2))
         await running_on_slot(rig, 1)
-        with rig.executor.declare_waiting(token(1)):
+        with rig.executor.slots.declare_waiting(token(1)):
             assert (await rig.leader.end_of(token(2))).outcome is AttemptOutcome.WITHDRAWN
             await eventually(lambda: said(rig)[-1] == [1], WAIT_S, "the leader knows that 1 waits")
             assert (await rig.run(assignment(3))).outcome is AttemptOutcome.WITHDRAWN, "it would wait for 1"
             rig.leader.start(assignment(4, "sleep", "1000", slot=1))
             await running_on_slot(rig, 4)
-            assert rig.executor.slots_ready == 1, "added slots do not count"
+            assert rig.executor.slots.slots_ready == 1, "added slots do not count"
             pid = slot_pid(rig, 1)
             rig.leader.stop(token(4))
             await rig.leader.end_of(token(4))
@@ -45,10 +45,10 @@ async def test_a_waiting_attempt_that_ends_does_not_wait_any_more(tmp_path: Path
     async with Rig(tmp_path) as rig:
         rig.leader.start(assignment(1, "sleep", "1000"))
         await running_on_slot(rig, 1)
-        with rig.executor.declare_waiting(token(1)):
+        with rig.executor.slots.declare_waiting(token(1)):
             await eventually(lambda: said(rig)[-1] == [1], WAIT_S, "the leader knows that 1 waits")
             rig.leader.stop(token(1))
             await rig.leader.end_of(token(1))
             await eventually(lambda: said(rig)[-1] == [], WAIT_S, "the leader knows that 1 has ended")
-        with pytest.raises(StaleToken), rig.executor.declare_waiting(token(1)):
+        with pytest.raises(StaleToken), rig.executor.slots.declare_waiting(token(1)):
             pass

@@ -179,7 +179,7 @@ MUTANTS = (
         (
             Edit(
                 "raftd/executor/slot_core.py",
-                "            self._do(SetSlotLease(slot.index, 0))\n",
+                "            self._port.set_slot_lease(slot.index, 0)\n",
                 "",
             ),
         ),
@@ -204,7 +204,7 @@ MUTANTS = (
     Mutant(
         "send attempts to the slots without a lease",
         "nothing starts on a node that has no valid lease",
-        (Edit(SLOTS, "        if self._now_ms >= self._deadline_ms:\n            return\n", ""),),
+        (Edit(SLOTS, "        if self._port.now_ms() >= self._deadline_ms:\n            return\n", ""),),
         checks=WHERE,
         tests=SLOT_TESTS,
         focus="isolated leaders",
@@ -215,8 +215,8 @@ MUTANTS = (
         (
             Edit(
                 SLOTS,
-                "        self._take_back(slot, partial(self._crash, slot, outcome, reason))\n",
-                "        self._crash(slot, outcome, reason)\n",
+                "with self._queues_taken_back(slot.sent):",
+                "with self._queues_taken_back([]):",
             ),
         ),
         checks=WHERE,

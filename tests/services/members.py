@@ -48,6 +48,20 @@ from tests.transport.cuts import OwnFaults
 STARTED_AT_MS = 1_700_000_000_000
 
 
+class RecordedLogs(LogStore):
+    """The output of a node. What clients confirm and release is only appended to ``calls``."""
+
+    def __init__(self, path: Path, calls: list[tuple[object, ...]]) -> None:
+        super().__init__(path, 2048)
+        self._calls = calls
+
+    def confirm(self, task_id: int, attempt: int, stdout_bytes: int, stderr_bytes: int) -> None:
+        self._calls.append((task_id, attempt, stdout_bytes, stderr_bytes))
+
+    def release(self, task_id: int, attempt: int) -> None:
+        self._calls.append((task_id, attempt))
+
+
 class RecordedAttempts:
     """The attempts of a node without an executor. ``calls`` has what it was asked to do."""
 
@@ -57,7 +71,8 @@ class RecordedAttempts:
 
     def __init__(self, path: Path) -> None:
         self.calls: list[tuple[object, ...]] = []
-        self.logs = LogStore(path, 2048)
+        self.logs = RecordedLogs(path, self.calls)
+        self.slots = self.attach = self
 
     def is_running(self, token: FencingToken) -> bool:
         return False
@@ -67,12 +82,6 @@ class RecordedAttempts:
 
     def signal(self, task_id: int, name: str) -> None:
         self.calls.append((task_id, name))
-
-    def confirm_output(self, task_id: int, attempt: int, stdout_bytes: int, stderr_bytes: int) -> None:
-        self.calls.append((task_id, attempt, stdout_bytes, stderr_bytes))
-
-    def release_output(self, task_id: int, attempt: int) -> None:
-        self.calls.append((task_id, attempt))
 
 
 class ScriptedBackups:

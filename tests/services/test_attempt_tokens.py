@@ -131,7 +131,7 @@ def test_a_node_with_an_old_log_waits_for_the_start_of_an_attempt(tmp_path: Path
         host = make_host(tmp_path)
         host.node.follow(1, leads=True)
         host.node.confirm_read = confirm_read
-        executor = SimpleNamespace(is_running=lambda _: False)
+        executor = SimpleNamespace(slots=SimpleNamespace(is_running=lambda _: False))
         member = SimpleNamespace(state=world.state, forwarder=host.forwarder, executor=executor)
         attempts = AttemptRouter(cast("Any", member))
         counter = world.state.token_counter

@@ -303,17 +303,17 @@ class Supervisor:
         if process is not None:
             self.later(self.random.random() * 0.03 + self.late_s, self._end, process, Cause.KILLED)
 
-    def add_slot(self, index: int) -> None:
-        if self._is_connected() and index not in self._wanted:
-            self._wanted.add(index)
-            if index not in self._slots:
-                self._spawn(index)
-
-    def remove_slot(self, index: int) -> None:
-        if self._is_connected():
+    def set_added(self, index: int, wanted: bool) -> None:
+        if not self._is_connected():
+            return
+        if not wanted:
             self._wanted.discard(index)
             if index in self._slots:
                 self._end(self._slots[index], Cause.KILLED)
+        elif index not in self._wanted:
+            self._wanted.add(index)
+            if index not in self._slots:
+                self._spawn(index)
 
     def _is_connected(self) -> bool:
         """Return whether the caller is alive: the cleanup code of a dead ``raftd`` has no effect."""

@@ -334,7 +334,7 @@ class SimulatedNode:
             self._next_incarnation,
             MemberLeaderWatch(self.member),
             self,
-            self.pool,
+            self.pool.core,
             machine.clock,
             machine.supervisor.set_lease,
         )
@@ -388,10 +388,7 @@ class SimulatedNode:
         """End all attempts and report that, as ``raftd.executor.executor.Executor.stop`` does."""
         try:
             async with asyncio.timeout(STOP_S):
-                self.attach.leave()
-                self.pool.stop_all("the node is shutting down", GRACE_MS)
-                await self.pool.wait_empty()
-                await self.attach.all_recorded()
+                await self.attach.leave(GRACE_MS)
         except TimeoutError:
             self.world.trace.count("stopped before all ends were recorded")
         self.machine.supervisor.disconnect(self.pool)

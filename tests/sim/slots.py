@@ -5,19 +5,19 @@ After each event, ``SimulatedPool`` checks that the node has forgotten no attemp
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager
 from pathlib import Path
 from random import Random
-from typing import cast
+from typing import ParamSpec, TypeVar, cast
 
 from raftd.errors import StaleToken, TooManyWaiting
-from raftd.executor.attach import AttachLoop
+from raftd.executor.attempts import Attempt
 from raftd.executor.config import ExecutorConfig
 from raftd.executor.frames import Frame, RunRequest
 from raftd.executor.logs import LogStore
 from raftd.executor.memory import OomMonitor
-from raftd.executor.slot_actions import Action
+from raftd.executor.slot_core import SlotCore
 from raftd.executor.slot_link import Results, SlotLink
 from raftd.executor.slots import SlotPool
 from raftd.scheduler.attach import Assignment, AttemptEnded
@@ -26,6 +26,12 @@ from tests.executor.slot_world import check_agreement
 from tests.sim.blobs import NodeBlobs, content_of
 from tests.sim.executor import SlotProcess, Supervisor
 from tests.sim.loop import Process, sleep
+
+P = ParamSpec("P")
+T = TypeVar("T")
+
+EVENTS = ("set_deadline", "assign", "stop", "discard", "shut_down", "on_stored")
+"""The events of the core that come neither from a slot process nor from a timer."""
 
 PAUSE_S = 0.002
 WAITS_EVERY = 8
@@ -123,6 +129,24 @@ class EnoughMemory(OomMonitor):
         return reason
 
 
+class AcceptingCore(SlotCore):
+    """The real core. It adds each new attempt to ``accepted``, and removes those that it must discard."""
+
+    def __init__(self, pool: SlotPool, config: ExecutorConfig, accepted: set[FencingToken]) -> None:
+        super().__init__(pool, config.name, config.node.slots, config.kinds, config.node.stop_grace_ms)
+        self._accepted = accepted
+
+    def assign(self, assignment: Assignment) -> None:
+        if not self.is_stale(assignment):
+            self._accepted.add(assignment.token)
+        super().assign(assignment)
+
+    def discard(self, tokens: Iterable[FencingToken]) -> None:
+        tokens = list(tokens)
+        self._accepted.difference_update(tokens)
+        super().discard(tokens)
+
+
 class SimulatedPool(SlotPool):
     """The slots as one process of a node sees them.
 
@@ -132,9 +156,6 @@ class SimulatedPool(SlotPool):
         supervisor: the machine's supervisor.
         blobs: stores results and output files.
         on_violation: called with a broken invariant and a description.
-
-    Attributes:
-        attach: the connection to the leader; must be set before the first attempt.
     """
 
     def __init__(
@@ -151,22 +172,16 @@ class SimulatedPool(SlotPool):
             SimulatedResults(blobs, supervisor.random),
             LogStore(config.node.data_dir, 0),
             EnoughMemory(),
-            on_ended=self._check_end,
-            on_progress=lambda: None,
-            on_slots=lambda: None,
-            on_waiting=self._tell_waiting,
         )
         self.process = process
         self.control = supervisor
-        self.attach: AttachLoop
         self._on_violation = on_violation
-        self._accepted: set[FencingToken] = set()  # without those that have ended or were discarded
+        self._accepted: set[FencingToken] = set()
+        self.core = AcceptingCore(self, config, self._accepted)
+        for event in EVENTS:
+            setattr(self.core, event, self._check_after(getattr(self.core, event)))
         self._begun: set[FencingToken] = set()
         self._is_busy = False
-
-    def now_ms(self) -> int:
-        """Return the time on the clock of leases."""
-        return self._clock.boottime_ms()
 
     def on_started(self, process: SlotProcess) -> None:
         """Connect to a new slot process, as ``on_spawned`` does."""
@@ -182,13 +197,11 @@ class SimulatedPool(SlotPool):
     async def _wait(self, token: FencingToken, for_s: float) -> None:
         """Let an attempt wait for other tasks, which can run in its place."""
         try:
-            with self.declare_waiting(token):
+            with self.core.declare_waiting(token):
+                self._check()
                 await sleep(for_s)
         except (StaleToken, TooManyWaiting):  # it has ended, or too many attempts wait
             return
-
-    def _tell_waiting(self) -> None:
-        self.attach.on_waiting()
 
     # Checks.
 
@@ -197,18 +210,15 @@ class SimulatedPool(SlotPool):
         if not holds and not self.process.fenced:
             self._on_violation(invariant, f"{self._config.name}: {otherwise}")
 
-    def start(self, assignment: Assignment) -> None:
-        if not self.is_stale(assignment):
-            self._accepted.add(assignment.token)
-        super().start(assignment)
+    def _check_after(self, event: Callable[P, T]) -> Callable[P, T]:
+        def checked(*args: P.args, **kwargs: P.kwargs) -> T:
+            with self._busy():
+                return event(*args, **kwargs)
 
-    def discard(self, token: FencingToken) -> None:
-        self._accepted.discard(token)
-        super().discard(token)
+        return checked
 
-    def discard_all(self) -> None:
-        self._accepted.clear()
-        super().discard_all()
+    def call_later(self, delay_ms: int, callback: Callable[[], None]) -> Callable[[], None]:
+        return super().call_later(delay_ms, self._check_after(callback))
 
     def on_frames(self, link: SlotLink, frames: list[Frame]) -> bool:
         with self._busy():
@@ -218,20 +228,21 @@ class SimulatedPool(SlotPool):
         with self._busy():
             super()._disconnect(link, outcome, reason)
 
-    def _carry_out(self, actions: list[Action]) -> None:
-        super()._carry_out(actions)
-        if not self._is_busy:
-            self._check()
-
     @contextmanager
     def _busy(self) -> Iterator[None]:
-        """Check only after this block, because the pool handles several events in it."""
-        self._is_busy = True
+        """Check after this block, but not inside it: the pool may handle several events in it."""
+        was_busy, self._is_busy = self._is_busy, True
         yield
-        self._is_busy = False
-        self._check()
+        self._is_busy = was_busy
+        if not was_busy:
+            self._check()
 
-    def _check_end(self, ended: AttemptEnded, can_wait: bool) -> None:
+    def end_attempt(self, attempt: Attempt, ended: AttemptEnded | None, can_wait: bool) -> None:
+        if ended is not None:
+            self._check_end(ended)
+        super().end_attempt(attempt, ended, can_wait)
+
+    def _check_end(self, ended: AttemptEnded) -> None:
         self.require("EndsOnce", ended.token in self._accepted, f"{ended.token} ends again, or was discarded")
         self._accepted.discard(ended.token)
         has_begun = ended.token in self._begun
@@ -239,12 +250,11 @@ class SimulatedPool(SlotPool):
         self.require(
             "EndsAsItWas", is_right, f"{ended.token} had {'' if has_begun else 'not '}begun: {ended}"
         )
-        self.attach.on_ended(ended, can_wait)
 
     def _check(self) -> None:
         processes = {index: cast(SimulatedLink, link).process for index, link in self._links.items()}
         try:
-            assert self.tokens() == self._accepted, "an attempt is neither here nor reported"
-            check_agreement(self._core, processes, self.now_ms())
+            assert self.core.tokens() == self._accepted, "an attempt is neither here nor reported"
+            check_agreement(self.core, processes, self.now_ms())
         except AssertionError as error:
             self.require("NoneForgotten", False, str(error))
