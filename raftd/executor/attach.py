@@ -243,7 +243,7 @@ class AttachLoop:
             leader = self._leaders.leader() or await self._leaders.changed(None)
             if leader is None:
                 continue
-            began_ms = self._clock.boottime_ms()
+            began_ms = self._clock()
             try:
                 await _until_first_ends(self._session(leader), self._leaders.changed(leader))
                 self.last_error = None
@@ -259,7 +259,7 @@ class AttachLoop:
             if self._leaders.leader() != leader:
                 pause.reset()
                 continue
-            if self._clock.boottime_ms() - began_ms > 10 * self._config.reconnect_max_ms:
+            if self._clock() - began_ms > 10 * self._config.reconnect_max_ms:
                 pause.reset()
             jittered_ms = pause.take() * random.uniform(0.5, 1.0)
             await _until_first_ends(asyncio.sleep(jittered_ms / 1000), self._leaders.changed(leader))
@@ -353,7 +353,7 @@ class AttachLoop:
             ended = self._unsent() if self._report_due or heartbeat is not None else ()
             leaving, waits = self._attempts.is_closed, self._attempts.waiting()
             if heartbeat is not None or ended or leaving != leaving_sent or waits != waiting_sent:
-                clock_ms = self._clock.boottime_ms() if ended else 0
+                clock_ms = self._clock() if ended else 0
                 waiting = Waiting(waits) if waits != waiting_sent else None
                 await stream.send(AttachUp(None, heartbeat, ended, leaving, clock_ms, waiting))
                 leaving_sent, waiting_sent = leaving, waits
@@ -380,7 +380,7 @@ class AttachLoop:
         self._report_due = False
         if not self._unrecorded:
             return ()
-        now_ms = self._clock.boottime_ms()
+        now_ms = self._clock()
         ended = []
         size_bytes = 0
         for token, end in self._unrecorded.items():
@@ -400,7 +400,7 @@ class AttachLoop:
             pause_s = until_next_multiple_s(self._answer_timeout_ms / 1000)
             oldest_ms = self._lease.oldest_unanswered_ms()
             if oldest_ms is not None:
-                waited_ms = self._clock.boottime_ms() - oldest_ms
+                waited_ms = self._clock() - oldest_ms
                 left_ms = self._answer_timeout_ms - waited_ms
                 if left_ms <= _SENT_LATE_MS:
                     raise Unavailable(f"{leader[0]} at {leader[1]} has not answered for {waited_ms} ms")
@@ -466,7 +466,7 @@ class Lease:
 
     Attributes:
         lease_ms: how long a renewal is valid.
-        deadline_ms: when the lease expires (``Clock.boottime_ms``); 0 without a lease.
+        deadline_ms: when the lease expires (``kernel.boottime_ms``); 0 without a lease.
     """
 
     def __init__(self, clock: Clock, lease_ms: int) -> None:
@@ -479,12 +479,12 @@ class Lease:
     @property
     def valid(self) -> bool:
         """Whether attempts may run now."""
-        return self._clock.boottime_ms() < self.deadline_ms
+        return self._clock() < self.deadline_ms
 
     def next_heartbeat(self) -> int:
         """Record that a heartbeat is sent now; return its sequence number."""
         self._sequence += 1
-        self._sent[self._sequence] = self._clock.boottime_ms()
+        self._sent[self._sequence] = self._clock()
         while len(self._sent) > _REMEMBERED_COUNT:
             self._sent.popitem(last=False)
         return self._sequence
@@ -496,7 +496,7 @@ class Lease:
         until it has told this node which ones it still has.
 
         Returns:
-            When the heartbeat was sent (``Clock.boottime_ms``); None if the lease stays the same.
+            When the heartbeat was sent (``kernel.boottime_ms``); None if the lease stays the same.
         """
         sent_ms = self._sent.get(sequence)
         if sent_ms is None:
@@ -504,13 +504,13 @@ class Lease:
         for older in [number for number in self._sent if number <= sequence]:
             del self._sent[older]
         deadline_ms = sent_ms + self.lease_ms
-        if deadline_ms <= max(self.deadline_ms, self._clock.boottime_ms()):
+        if deadline_ms <= max(self.deadline_ms, self._clock()):
             return None
         self.deadline_ms = deadline_ms
         return sent_ms
 
     def oldest_unanswered_ms(self) -> int | None:
-        """Return when the oldest unanswered heartbeat was sent (``Clock.boottime_ms``); None if all are answered."""
+        """Return when the oldest unanswered heartbeat was sent (``kernel.boottime_ms``); None if all are answered."""
         return next(iter(self._sent.values()), None)
 
     def forget_sent(self) -> None:

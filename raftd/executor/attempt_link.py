@@ -7,7 +7,6 @@ reads the socket to raftd at a time: the one that runs an attempt.
 from __future__ import annotations
 
 import _signal  # type: ignore[import-not-found]  # the standard library has no types for it
-import importlib
 import os
 import signal
 import socket
@@ -16,9 +15,7 @@ from _thread import allocate_lock, get_ident
 from collections.abc import Callable
 from contextlib import AbstractContextManager, nullcontext
 from pathlib import Path
-from typing import Any
 
-from raftd.executor.cleanup import WorkDir
 from raftd.executor.frames import (
     BlobAnswer,
     Channel,
@@ -31,6 +28,8 @@ from raftd.executor.frames import (
     StoreBlob,
     shorten,
 )
+from raftd.executor.work_dirs import WorkDir
+from raftd.tasks.context import BlobUnavailable, LimitExceeded, TaskCancelled, TaskContext
 
 _PROGRESS_EVERY_S = 0.1
 
@@ -57,10 +56,8 @@ class AttemptLink:
         self.stopped = False
         self.limit_error = ""
         self.without_file_limit: Callable[[], AbstractContextManager[None]] = nullcontext
-        # ``raftd.executor`` must not contain import statements for ``raftd.tasks``.
-        self.tasks: Any = importlib.import_module("raftd.tasks.context")
         self._token = ""
-        self._context: Any = None
+        self._context: TaskContext | None = None
         self._workdir = workdir or WorkDir(run_dir)
         self._interruptible = False
         self._term_pending = False
@@ -70,13 +67,13 @@ class AttemptLink:
         self._blocked_by_task: set[int] = set()  # threads that fork, and had blocked SIGTERM before
         self._blob_requests = 0  # the number of requests for blobs so far
 
-    def begin(self, request: RunRequest) -> Any:
-        """Forget the previous attempt, and return the context of this one (``raftd.tasks.context.TaskContext``)."""
+    def begin(self, request: RunRequest) -> TaskContext:
+        """Forget the previous attempt, and return the context of this one."""
         self._token = request.token
         self.stopped = False
         self.limit_error = ""
         self._progress_at, self._done_sent = 0.0, False
-        self._context = self.tasks.TaskContext(
+        self._context = TaskContext(
             self,
             task_id=f"t{request.task_id}",
             attempt=request.attempt,
@@ -138,7 +135,7 @@ class AttemptLink:
         if self._term_pending or self.channel.has_frames:
             self._on_term()
         if self.limit_error:
-            raise self.tasks.LimitExceeded(self.limit_error)
+            raise LimitExceeded(self.limit_error)
 
     def forbid_interrupts(self) -> None:
         """From now on, a stop waits for the next call of ``allow_interrupts``."""
@@ -170,7 +167,7 @@ class AttemptLink:
             self._receive_rest()
         self._interruptible = True
         if self.take_stop():
-            raise self.tasks.TaskCancelled("the attempt was stopped")
+            raise TaskCancelled("the attempt was stopped")
 
     def _receive_rest(self) -> None:
         try:
@@ -259,12 +256,12 @@ class AttemptLink:
                     self._interruptible = was
                     raise OSError(f"{what}: {CLOSED}")
                 if self.take_stop():
-                    raise self.tasks.TaskCancelled("the attempt was stopped")
+                    raise TaskCancelled("the attempt was stopped")
                 connected = self.channel.receive()
         if was:
             self.allow_interrupts()
         if answer.error:
-            kind = self.tasks.BlobUnavailable if answer.retryable else OSError
+            kind = BlobUnavailable if answer.retryable else OSError
             raise kind(f"{what}: {answer.error}")
         return answer
 

@@ -51,7 +51,7 @@ class RunningAttempt:
     """An attempt that has not ended, as status queries show it.
 
     Attributes:
-        started_at_ms: when it began (``Clock.boottime_ms``); 0 if it has not begun.
+        started_at_ms: when it began (``kernel.boottime_ms``); 0 if it has not begun.
         fraction: its progress, 0 to 1; negative if unknown.
         message: its latest progress message.
         stopping: why it is being stopped; None if it is not.

@@ -6,7 +6,6 @@ Limits that must be equal on all nodes are not settings of one node. They come w
 from __future__ import annotations
 
 import os
-import sys
 from collections.abc import Awaitable, Callable, Mapping
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -42,7 +41,6 @@ class ExecutorConfig:
         reconnect_max_ms: the longest pause between two connections to a leader, and between retries on a full disk.
         progress_ms: the shortest time between two progress messages.
         task_env: the environment of every task; None: this process's own, without RAFTD_* and RAFTCTL_*.
-        python: the interpreter for supervisor and slots.
         attempt_token: returns the token with which a task can use the cluster while this attempt runs.
         client_variables: more environment variables with which clients in a task connect to the cluster.
     """
@@ -65,7 +63,6 @@ class ExecutorConfig:
     reconnect_max_ms: int = 500
     progress_ms: int = 500
     task_env: Mapping[str, str] | None = None
-    python: str = sys.executable
     attempt_token: Callable[[TaskId, FencingToken], str] = lambda task_id, token: ""
     client_variables: Mapping[str, str] = field(default_factory=dict)
 
@@ -85,8 +82,7 @@ class ExecutorConfig:
 # --- other parts of the node -----------------------------------------------------------------------------------------
 
 
-# ``raftd.wiring`` passes in the implementations, because the executor must not import ``raftd.transport`` and
-# ``raftd.blobs``. Tests pass in fakes.
+# A member, a worker and the simulator each pass in their own implementations.
 
 NextIncarnation: TypeAlias = Callable[[], Awaitable[int]]
 """Raises the incarnation (the number with which this node registers) by one, makes it durable and returns it.
@@ -95,11 +91,8 @@ After ``DiskFull``, the caller can try again.
 """
 
 
-class Clock(Protocol):
-    """The executor's clock."""
-
-    def boottime_ms(self) -> int:
-        """Return the time since the machine started, in ms, including suspension. All processes get the same time."""
+Clock: TypeAlias = Callable[[], int]
+"""Returns the time since the machine started, in ms, as ``kernel.boottime_ms`` does. It measures leases."""
 
 
 class ResultStore(Protocol):

@@ -18,22 +18,21 @@ from raftd.errors import (
     VersionTooOld,
 )
 from raftd.executor.attach import AttachLoop
-from raftd.executor.cleanup import remove_trees
 from raftd.executor.config import (
     AttachTransport,
     BlobStore,
-    Clock,
     ExecutorConfig,
     LeaderWatch,
     NextIncarnation,
     ResultStore,
 )
-from raftd.executor.kernel import SystemClock
+from raftd.executor.kernel import boottime_ms
 from raftd.executor.logs import LogStore
 from raftd.executor.memory import OomMonitor
 from raftd.executor.slot_link import Results
 from raftd.executor.slots import SlotPool
 from raftd.executor.supervisor_client import SupervisorClient
+from raftd.executor.work_dirs import remove_trees
 
 log = logging.getLogger(__name__)
 
@@ -57,7 +56,6 @@ class Executor:
         blobs: reads and stores blobs for tasks.
         fatal: is called if the node must stop: its data directory is an old copy, its disk fails, or the cluster will
             never accept this worker.
-        clock: measures the lease; None means the machine's clock.
 
     Attributes:
         logs: the output of the attempts that run or ran on this node.
@@ -77,9 +75,7 @@ class Executor:
         results: ResultStore,
         blobs: BlobStore,
         fatal: Callable[[BaseException], None],
-        clock: Clock | None = None,
     ) -> None:
-        clock = clock or SystemClock()
         self._config = config
         self._fatal = fatal
         self.logs = LogStore(
@@ -87,9 +83,9 @@ class Executor:
             config.node.output_limit_bytes,
             unread_limit_bytes=config.node.unread_output_bytes,
         )
-        memory = OomMonitor(clock)
+        memory = OomMonitor(boottime_ms)
         transfers = Results(results, blobs, config.fetch_timeout_ms)
-        self._pool = SlotPool(config, clock, transfers, self.logs, memory)
+        self._pool = SlotPool(config, boottime_ms, transfers, self.logs, memory)
         self.slots = self._pool.core
         self.supervisor = self._pool.control = SupervisorClient(config, self._pool)
         self.attach = self._pool.attach = AttachLoop(
@@ -99,7 +95,7 @@ class Executor:
             leaders,
             transport,
             self.slots,
-            clock,
+            boottime_ms,
             self.supervisor.set_lease,
             memory.killed_recently,
         )

@@ -17,8 +17,8 @@ from typing import Any, Literal, TypeAlias, TypeVar
 
 import msgspec
 
-from raftd.executor.cleanup import OwnDescriptor
 from raftd.executor.limits import NONE, Limits
+from raftd.executor.stdio import OwnDescriptor
 from raftd.replacing import replacing
 from raftd.scheduler.files import SURROUNDINGS_VARIABLE
 
@@ -48,7 +48,7 @@ class RunRequest(Frame, tag=1):
         program: as in ``raftd.scheduler.model.TaskSpec``.
         slots: how many slots of this node the attempt occupies.
         reported_bytes: larger results are passed in a file.
-        leftover_wait_ms: see ``config.ExecutorConfig``.
+        leftover_wait_ms: after a program has ended, the processes that it has started may run for this long.
         is_last: as in ``raftd.scheduler.attach.Assignment``.
         limits_output: whether raftd lets the attempt fail if it prints too much. It may notice that after the end.
     """

@@ -18,7 +18,6 @@ from __future__ import annotations
 
 import _thread
 import gc
-import importlib
 import os
 import signal
 import sys
@@ -28,19 +27,6 @@ from typing import Any, NamedTuple, NoReturn
 
 from raftd.executor import kernel
 from raftd.executor.attempt_link import AttemptLink
-from raftd.executor.cleanup import (
-    Environment,
-    OwnDescriptor,
-    WorkDir,
-    are_descriptors_intact,
-    exit_if_forked,
-    has_unread_output,
-    open_placeholders,
-    restore_stdio,
-    set_up_stdio,
-    stop_timers,
-    use_new_pipes,
-)
 from raftd.executor.frames import (
     TOO_LATE,
     Channel,
@@ -59,12 +45,33 @@ from raftd.executor.frames import (
     take_request,
     write_report,
 )
-from raftd.executor.launch import Launch, set_limits
+from raftd.executor.kernel import LOCK_FD, QUEUE_FD, SOCKET_FD
+from raftd.executor.launch import Environment, Launch, set_limits
 from raftd.executor.limits import Limits, ProcessLimits
+from raftd.executor.own_packages import leave_packages
 from raftd.executor.programs import open_payload, search_path
 from raftd.executor.shared_memory import Notes
-from raftd.executor.supervisor import LOCK_FD, QUEUE_FD, SOCKET_FD
+from raftd.executor.stdio import (
+    OwnDescriptor,
+    are_descriptors_intact,
+    has_unread_output,
+    open_placeholders,
+    restore_stdio,
+    set_up_stdio,
+    use_new_pipes,
+)
+from raftd.executor.work_dirs import WorkDir
 from raftd.scheduler.files import PROJECT
+from raftd.tasks import registry, surroundings
+from raftd.tasks.context import (
+    LimitExceeded,
+    NotStarted,
+    TaskCancelled,
+    TaskContext,
+    TaskFailed,
+    set_current_context,
+)
+from raftd.tasks.kind import TaskKind
 
 MAX_CHILDREN = 500
 """An interpreter with more children ends after the attempt. Orphans of its tasks stay its children also when they have
@@ -141,10 +148,10 @@ class Interpreter:
         self._project_dir = project_dir
         self._pid = os.getpid()
         self._shared_memory = Notes(own_dir)
-        self._kind: Any = None
+        self._kind: TaskKind | None = None
         self._limits: ProcessLimits | None = None  # None if the node sets no limits
         self._has_program = False  # whether functions can import the modules of their program
-        self._limits_entered: Any = {}  # the resource limits of the submitter that were set last
+        self._limits_entered: object = None  # the resource limits of the submitter that were set last
 
     def serve(self) -> None:
         """Run attempts until the slot or raftd closes its socket, or until this process cannot run another one."""
@@ -205,7 +212,7 @@ class Interpreter:
         context = self._link.begin(request)
         try:
             if self._kind is None:
-                self._kind = importlib.import_module("raftd.tasks.registry").find(request.kind)
+                self._kind = registry.find(request.kind)
             kind = self._kind
         except Exception as error:  # the module of a user's kind may raise anything when it is imported
             return EndReport(request.token, "not_started", reason=describe_error(error)), True
@@ -219,9 +226,8 @@ class Interpreter:
                 return EndReport(request.token, "failed", reason=describe_error(error)), True
         return self._call(kind, request, context)
 
-    def _call(self, kind: Any, request: RunRequest, context: Any) -> tuple[EndReport, bool]:
+    def _call(self, kind: TaskKind, request: RunRequest, context: TaskContext) -> tuple[EndReport, bool]:
         """Call the function of a kind; return the report of its end, and whether this process can continue."""
-        tasks = self._link.tasks
         report = EndReport(request.token, "failed", started_at_ms=kernel.boottime_ms())
         result: Any = None
         over = ""  # the error text of the limit that the task has exceeded
@@ -233,7 +239,7 @@ class Interpreter:
                 self._enter_surroundings(
                     kind, Launch(request, context, self._environment.original, self._threads)
                 )
-                tasks.set_current_context(context)
+                set_current_context(context)
                 if request.outputs:
                     context.files.note_old(request.outputs, context.workdir)
                 self._apply_limits(request.limits)
@@ -243,17 +249,17 @@ class Interpreter:
                     context.files.add_matching(request.outputs, context.workdir)
                 report.output_files = context.output_files
             finally:
-                exit_if_forked(self._pid)
+                _exit_if_forked(self._pid)
                 self._link.forbid_interrupts()
-                stop_timers()
+                _stop_timers()
                 self._remove_limits()
-                tasks.set_current_context(None)
+                set_current_context(None)
                 restore_stdio()  # the task may have replaced stderr, and its error is printed next
-        except tasks.TaskCancelled as error:
+        except TaskCancelled as error:
             report.reason = describe_error(error)
-        except tasks.NotStarted as error:
+        except NotStarted as error:
             report.outcome, report.reason = "not_started", shorten(str(error))
-        except tasks.LimitExceeded as error:
+        except LimitExceeded as error:
             report.reason = over = shorten(str(error))
             print(over, file=sys.stderr)
         except BaseException as error:  # also SystemExit: a task must not end its interpreter
@@ -270,13 +276,13 @@ class Interpreter:
         report.ended_at_ms = kernel.boottime_ms()
         return report, can_continue
 
-    def _isolate(self, request: RunRequest, context: Any) -> None:
+    def _isolate(self, request: RunRequest, context: TaskContext) -> None:
         """Prepare for a kind that has a process of its own: its payload is its standard input."""
         self._slot.send(Isolated())
         with open_payload(request.payload, context.payload_file) as stdin:
             os.dup2(stdin.fileno(), 0)
 
-    def _enter_surroundings(self, kind: Any, launch: Launch) -> None:
+    def _enter_surroundings(self, kind: TaskKind, launch: Launch) -> None:
         """Set what the attempt gets from its submitter: environment, directory, limits and Python modules."""
         if launch.umask is not None:
             os.umask(launch.umask)
@@ -296,7 +302,6 @@ class Interpreter:
             launch.env[b"PATH"] = os.fsencode(f"{sys.prefix}/bin{os.pathsep}{search_path(launch.env)}")
         self._environment.set(launch.env_in(os.getcwd()))
         if launch.found is not None:
-            surroundings = importlib.import_module("raftd.tasks.surroundings")
             surroundings.enter(
                 launch.found,
                 self._modules_dir,
@@ -307,11 +312,11 @@ class Interpreter:
             if not self._has_program:
                 self._has_program = True
                 if self._project_dir is None:  # otherwise `import_first` has done it
-                    importlib.import_module("raftd.executor.own_packages").leave_packages()
+                    leave_packages()
 
     def _describe_failure(self, error: BaseException, over: str) -> tuple[str, bytes]:
         """Return the reason and the result of a task that has raised an exception, and print the traceback."""
-        if isinstance(error, self._link.tasks.TaskFailed):
+        if isinstance(error, TaskFailed):
             return shorten(str(error), over), error.result
         steps = error.__traceback__  # skip the first entry: it is _call, not the task's code
         traceback.print_exception(type(error), error, steps.tb_next if steps else None)
@@ -349,7 +354,7 @@ class Interpreter:
         def on_cpu(*_: object) -> None:
             self._link.limit_error = limits.cpu_error()
             if self._link.is_interruptible:
-                raise self._link.tasks.LimitExceeded(self._link.limit_error)
+                raise LimitExceeded(self._link.limit_error)
 
         self._limits = ProcessLimits(limits, on_cpu)
         self._link.without_file_limit = self._limits.without_file_limit
@@ -359,6 +364,35 @@ class Interpreter:
         if self._limits is not None:
             self._limits.remove()
             self._limits = None
+
+
+def _exit_if_forked(parent: int) -> None:
+    """Exit if this process is not ``parent``: it is then a child that the task has forked.
+
+    A forked child that returns from the task's function ends here, as at the end of a script. Otherwise it would go on
+    as a second slot, clean up while its parent still runs, and report the end of the attempt.
+    """
+    if os.getpid() == parent:
+        return
+    status = 1
+    try:
+        error = sys.exception()
+        if error is None:
+            status = 0
+        elif isinstance(error, SystemExit) and (error.code is None or isinstance(error.code, int)):
+            status = error.code or 0
+        else:
+            traceback.print_exception(error)
+        sys.stdout.flush()
+        kernel.flush_c_stdout()
+    finally:
+        os._exit(status & 0xFF)
+
+
+def _stop_timers() -> None:
+    """Stop the timers that a task has set, so that they do not interrupt the next task."""
+    for timer in (signal.ITIMER_REAL, signal.ITIMER_VIRTUAL, signal.ITIMER_PROF):
+        signal.setitimer(timer, 0)
 
 
 def _has_left_too_much(request: RunRequest) -> bool:

@@ -14,18 +14,19 @@ import sys
 from collections.abc import Mapping, Sequence
 from contextlib import ExitStack, suppress
 from pathlib import Path
-from typing import Any
 
 from raftd.executor import kernel, shared_memory
 from raftd.executor.children import Children
-from raftd.executor.cleanup import Environment, descriptors_of_tasks, remove_tree
 from raftd.executor.frames import Channel, Frame, QueueReader, RunRequest
 from raftd.executor.interpreter import Interpreter, Owner, main, owner_of, serve
-from raftd.executor.launch import Launch
+from raftd.executor.kernel import HASH_SEED
+from raftd.executor.launch import Environment, Launch
 from raftd.executor.limits import UsageMonitor
 from raftd.executor.programs import Programs, hangup_pipe
-from raftd.executor.supervisor import HASH_SEED
+from raftd.executor.stdio import descriptors_of_tasks
+from raftd.executor.work_dirs import remove_tree
 from raftd.scheduler.files import PROJECT
+from raftd.tasks.surroundings import MainProgram
 
 KEPT_MS = 60_000
 """How long to keep an interpreter after its last attempt, because the next one may come soon, and imports are slow."""
@@ -219,7 +220,7 @@ class Interpreters:
             return f"{variables['VIRTUAL_ENV']}/bin/python", "-c", _code(modules)
         program = _main_program(launch)
         options = () if program is None else tuple(one for one in program.options if one not in _LEFT_OUT)
-        if _has_own_python(launch):
+        if program is not None and _has_own_python(launch):
             return program.executable, *options, "-c", _code([], with_node_packages=False)
         if (
             kernel.LINUX
@@ -314,7 +315,7 @@ import_first({main.__module__!r}, {own!r}, {list(project)!r}, {with_node_package
 def _has_own_python(launch: Launch) -> bool:
     """Return whether the submitter runs on this machine, but in another Python or virtual environment than the node."""
     program = _main_program(launch)
-    if program is None or not launch.found.path or PROJECT in launch.request.files:
+    if launch.found is None or program is None or not launch.found.path or PROJECT in launch.request.files:
         return False
     # A virtual environment is chosen by the directory of the link, and has several links, such as python and python3.
     theirs, ours = (
@@ -325,8 +326,8 @@ def _has_own_python(launch: Launch) -> bool:
     return theirs != ours and is_python and os.access(program.executable, os.X_OK)
 
 
-def _main_program(launch: Launch) -> Any:
-    """Return the main program of the submitter (``raftd.tasks.surroundings.MainProgram``), or None."""
+def _main_program(launch: Launch) -> MainProgram | None:
+    """Return the main program of the submitter, or None."""
     return None if launch.found is None else launch.found.main
 
 

@@ -23,6 +23,27 @@ from functools import cache
 
 LINUX = sys.platform.startswith("linux")
 
+# What the supervisor and its slots agree on.
+
+SLOT_MODULE = "raftd.executor.slot"
+
+SLOT_NAME = "raftd-slot"
+"""The name of the process of each slot, as ps and top show it (``name_process``)."""
+
+ADDED_SLOT_NAME = "raftd-slot-more"
+"""The name of a slot that a node has added because attempts wait for other tasks."""
+
+SOCKET_FD = 3
+LOCK_FD = 4
+QUEUE_FD = 5
+"""The descriptors that a slot inherits.
+
+They are its socket to raftd, the supervisor's lock file, and the socket from which the slot takes new attempts.
+"""
+
+HASH_SEED = "0"
+"""``PYTHONHASHSEED`` of all slots, so that functions on different slots and nodes compute the same hash of a text."""
+
 _PR_SET_PDEATHSIG = 1
 _PR_SET_NAME = 15
 _PR_SET_CHILD_SUBREAPER = 36
@@ -68,14 +89,6 @@ def leave_out_sleep() -> None:
 def counts_sleep() -> bool:
     """Return whether ``boottime_ms`` includes the time that the machine has slept."""
     return _Clock.number == _WITH_SLEEP
-
-
-class SystemClock:
-    """The machine's clock; implements ``config.Clock``."""
-
-    def boottime_ms(self) -> int:
-        """See ``config.Clock``."""
-        return boottime_ms()
 
 
 def die_with_parent(number: signal.Signals) -> None:
@@ -133,16 +146,6 @@ def rename_process(name: str) -> None:
     title = name.encode()[: end - start - 1]
     ctypes.memmove(start, title.ljust(end - start, b"\0"), end - start)
     name_process(name[:15])
-
-
-SLOT_MODULE = "raftd.executor.slot"
-
-SLOT_NAME = "raftd-slot"
-"""The name of the process of each slot, as ps and top show it (``name_process``)."""
-
-
-ADDED_SLOT_NAME = "raftd-slot-more"
-"""The name of a slot that a node has added because attempts wait for other tasks (``attempts.AddedSlots``)."""
 
 
 def name_process(name: str) -> None:

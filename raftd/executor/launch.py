@@ -5,17 +5,19 @@ Most of it comes from the submitter (``raftd.tasks.surroundings``), the rest fro
 
 from __future__ import annotations
 
-import importlib
+import locale
 import os
 import re
 import resource
+import time
 from collections.abc import Mapping
 from contextlib import suppress
 from functools import cache
-from typing import Any
 
 from raftd.executor import kernel
 from raftd.executor.frames import RunRequest
+from raftd.tasks import surroundings
+from raftd.tasks.context import TaskContext
 
 THREADS = ("OMP_NUM_THREADS", "VECLIB_MAXIMUM_THREADS", "POLARS_MAX_THREADS")
 """Numeric libraries read one of these variables to find out how many threads to start.
@@ -85,12 +87,12 @@ class Launch:
 
     Args:
         request: the attempt.
-        context: its context (``raftd.tasks.context.TaskContext``), which fetches blobs.
+        context: its context, which fetches blobs.
         node_env: the environment variables of this node.
         threads: how many threads numeric libraries should start.
 
     Attributes:
-        found: what the submitter has sent (``raftd.tasks.surroundings.Surroundings``); None if that is nothing.
+        found: what the submitter has sent; None if that is nothing.
         env: the environment variables of the attempt. Processes get them from ``env_in``, which corrects ``PWD``.
 
     Raises:
@@ -98,11 +100,11 @@ class Launch:
     """
 
     def __init__(
-        self, request: RunRequest, context: Any, node_env: Mapping[bytes, bytes], threads: int
+        self, request: RunRequest, context: TaskContext, node_env: dict[bytes, bytes], threads: int
     ) -> None:
         self.request = request
         self.context = context
-        self.found = found = _surroundings().read(request.env, request.surroundings, context.input)
+        self.found = found = surroundings.read(request.env, request.surroundings, context.input)
         sent = found.env if found is not None else {}
         self.env: dict[bytes, bytes] = dict(node_env if found is None else found.environment(node_env))
         for stale in self.env.keys() & _OF_OTHER_PROCESS:
@@ -137,14 +139,12 @@ class Launch:
         Raises:
             TaskFailed: the task requires a directory that this node does not have.
         """
-        directory: str | None = None if self.found is None else self.found.directory()
-        return directory
+        return None if self.found is None else self.found.directory()
 
     @property
     def umask(self) -> int | None:
         """The umask of the submitter; None for that of the node."""
-        umask: int | None = None if self.found is None else self.found.umask
-        return umask
+        return None if self.found is None else self.found.umask
 
     def limits(self) -> dict[int, tuple[int, int]]:
         """Return the resource limits of the submitter: (soft, hard) by number.
@@ -160,15 +160,52 @@ class Launch:
         return found
 
 
+_OF_PLACE = (b"TZ", b"LC_ALL", b"LC_CTYPE", b"LANG")
+"""The variables for the time zone and for the encoding of text."""
+
+
+class Environment:
+    """The environment variables of this process. ``set`` writes only changed values: writing all takes 60 us.
+
+    It calls the functions that ``os.environb`` calls, because that takes a third of the time.
+
+    Attributes:
+        original: the variables when this object was created.
+    """
+
+    def __init__(self) -> None:
+        self._environ = os.environ
+        # This is faster than os.environ itself, which decodes every value that it returns.
+        self._data: dict[bytes, bytes] = vars(os.environ)["_data"]
+        self.original = dict(self._data)
+        self._place = tuple([self._data.get(name) for name in _OF_PLACE])
+
+    def set(self, wanted: dict[bytes, bytes]) -> None:
+        """Set these variables, and remove all others."""
+        os.environ = self._environ  # noqa:B003  # a task may have replaced the object
+        data = self._data
+        get = data.get
+        # Most values are the same objects as for the previous attempt of the program.
+        for name in [name for name, value in wanted.items() if get(name) is not value]:
+            os.putenv(name, wanted[name])
+            data[name] = wanted[name]
+        if len(data) > len(wanted):
+            for name in data.keys() - wanted.keys():
+                os.unsetenv(name)
+                del data[name]
+        place = tuple([data.get(name) for name in _OF_PLACE])
+        if place != self._place:
+            # Python and the C library read these variables only at the start of a process.
+            self._place = place
+            time.tzset()
+            with suppress(locale.Error):  # this machine does not have the language
+                locale.setlocale(locale.LC_CTYPE, "")
+
+
 def set_limits(limits: Mapping[int, tuple[int, int]]) -> None:
     """Set resource limits of this process, which its children inherit."""
     for number, pair in limits.items():
         resource.setrlimit(number, pair)
-
-
-@cache
-def _surroundings() -> Any:
-    return importlib.import_module("raftd.tasks.surroundings")
 
 
 @cache

@@ -1,11 +1,20 @@
 """The output of attempts: the beginning and the end of stdout and stderr, in files below ``<data>/attempts``.
 
 A stream is cut into segments. The first segment stays. Of the others only the newest two stay, so a long output loses
-its middle. The name of a segment's file contains the position of its first byte in the stream. So after a crash the
-node knows which parts it has. An attempt that writes nothing has no files.
+its middle. An attempt that writes nothing has no files.
 
-When an attempt has ended, the last file of each stream becomes read-only. So after a crash the node knows which
-attempts were still running.
+There is no index: it would cost another write for each attempt, and after a crash it could disagree with the files.
+So the files themselves record all that must survive a restart, and ``LogStore.load`` reads it from the directory:
+
+    fact                                     where it is recorded
+    ---------------------------------------  ------------------------------------------------------------------------
+    the position of a segment in its stream  the name of its file: ``t17.2.stdout.524288`` (``LogStore.path``)
+    the attempt has ended                    the last file of each stream is read-only (``LogStore._add``)
+    the order in which the attempts ended    the modification time of these files, which only rises (``Ended``)
+    a client still needs all of the output   a stream has more than three segments, and no file is read-only
+    what another node has a copy of          the modification time of ``copied-to-STORE_ID`` (``copies.Outbox``)
+
+If the node crashes before it has marked an attempt as ended, the next start does that, as if it had ended just then.
 """
 
 from __future__ import annotations
@@ -268,9 +277,6 @@ class AttemptOutput:
     def reading(self) -> AbstractContextManager[None]:
         """Return a context manager for the time in which the client of ``CompleteOutput`` reads."""
         return nullcontext()
-
-    def confirm(self, positions: Mapping[str, int]) -> None:
-        """Record up to which position of each stream the client of ``CompleteOutput`` has the output."""
 
     def call_when_over(self, limit_bytes: int, callback: Callable[[], object]) -> None:
         """Call ``callback`` once, as soon as both streams together are longer than ``limit_bytes``."""
@@ -652,7 +658,7 @@ class LogStore:
         If the output is not complete any more, there is nothing to do.
         """
         output = self._running.get((task_id, attempt))
-        if output is not None:
+        if isinstance(output, CompleteOutput):
             output.confirm({STDOUT: stdout_bytes, STDERR: stderr_bytes})
 
     def release(self, task_id: int, attempt: int) -> None:

@@ -32,7 +32,7 @@ class OomMonitor:
 
     def killed_recently(self) -> bool:
         """Return whether the kernel has killed a process for lack of memory in the last 10 s."""
-        now_ms, seen = self._clock.boottime_ms(), kernel.count_oom_kills()
+        now_ms, seen = self._clock(), kernel.count_oom_kills()
         if seen > self._seen:
             self._seen, self._rose_at_ms = seen, now_ms
         return self._rose_at_ms is not None and now_ms - self._rose_at_ms < RECENT_MS

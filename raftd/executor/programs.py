@@ -24,6 +24,7 @@ from raftd.executor.launch import Launch, lower, set_limits
 from raftd.executor.limits import Limits, UsageMonitor, describe_status, shell_status
 from raftd.executor.scripts import describe_refusal, find_fault, refusal_status, with_shell
 from raftd.scheduler.files import PROJECT, SHELL_VARIABLE, from_utf8
+from raftd.tasks.context import TaskFailed
 
 USAGE_CHECK_MS = 200
 """How often the slot checks what an attempt uses, if the node sets limits."""
@@ -76,7 +77,7 @@ class Programs:
         if report.outcome == "succeeded" and request.outputs:
             try:
                 context.files.add_matching(request.outputs, workdir)
-            except self._link.tasks.TaskFailed as error:  # a killed process may be the reason
+            except TaskFailed as error:  # a killed process may be the reason
                 return EndReport(request.token, "failed", shorten(str(error)), killed=report.killed)
             report.output_files = context.output_files
         return report
@@ -98,9 +99,7 @@ class Programs:
 
         uv = projects.find_uv(search_path(launch.env))
         if uv is None:
-            raise self._link.tasks.TaskFailed(
-                "this node needs uv to install the packages of a project: pip install uv"
-            )
+            raise TaskFailed("this node needs uv to install the packages of a project: pip install uv")
         launch.env.pop(b"VIRTUAL_ENV", None)
 
         def build(command: Sequence[str], variables: dict[str, str]) -> None:

@@ -19,7 +19,7 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from pathlib import Path
 
-from raftd.executor.cleanup import remove_tree
+from raftd.executor.work_dirs import remove_tree
 
 KEPT = 10
 """The number of environments that a node keeps. If there are more, it deletes the least recently used ones."""

@@ -12,26 +12,17 @@ run the last attempt, or the slot itself.
 from __future__ import annotations
 
 import gc
-import importlib
 import os
 import signal
 import sys
 import time
 from collections.abc import Callable, Sequence
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import TypeVar
 
 from raftd.executor import kernel
 from raftd.executor.attempt_link import AttemptLink
 from raftd.executor.children import Children
-from raftd.executor.cleanup import (
-    Environment,
-    OwnDescriptor,
-    has_unread_output,
-    make_run_dir,
-    open_placeholders,
-    set_up_stdio,
-)
 from raftd.executor.frames import (
     TOO_LATE,
     Channel,
@@ -51,7 +42,8 @@ from raftd.executor.frames import (
     take_request,
 )
 from raftd.executor.interpreters import InterpreterProcess, Interpreters
-from raftd.executor.launch import Launch, Machine
+from raftd.executor.kernel import LOCK_FD, QUEUE_FD, SOCKET_FD
+from raftd.executor.launch import Environment, Launch, Machine
 from raftd.executor.limits import describe_status
 from raftd.executor.programs import (
     USAGE_CHECK_MS,
@@ -60,7 +52,10 @@ from raftd.executor.programs import (
     start_failure,
     usage_monitor,
 )
-from raftd.executor.supervisor import LOCK_FD, QUEUE_FD, SOCKET_FD
+from raftd.executor.stdio import OwnDescriptor, has_unread_output, open_placeholders, set_up_stdio
+from raftd.executor.work_dirs import make_run_dir
+from raftd.tasks import builtin
+from raftd.tasks.context import NotStarted, TaskCancelled, TaskFailed
 
 T = TypeVar("T")
 
@@ -93,8 +88,6 @@ class Slot:
         self._interpreters = Interpreters(
             self._children, self._programs, channel, queue, lock_fd, run_dir, self._environment
         )
-        # The slot knows only the kinds of this project. Those of other packages are imported by interpreters.
-        self._kinds: Any = importlib.import_module("raftd.tasks.builtin").KINDS
 
     def serve(self) -> None:
         """Run attempts until raftd closes the queue."""
@@ -124,7 +117,8 @@ class Slot:
         Returns:
             The next attempt, if an interpreter has taken one of another program from the queue.
         """
-        kind = self._kinds.get(request.kind)
+        # The slot knows only the kinds of this project. Those of other packages are imported by interpreters.
+        kind = builtin.KINDS.get(request.kind)
         if kind is not None and kind.program is not None:
             self._report(self._run_program(kind.program(request.args), request))
             return None
@@ -144,7 +138,6 @@ class Slot:
 
     def _try(self, request: RunRequest, work: Callable[[Launch], T]) -> T | EndReport:
         """Do some work for an attempt. If it fails, return the report of the attempt's end."""
-        tasks = self._link.tasks
         outcome: Outcome = "failed"
         try:
             context = self._link.begin(request)
@@ -153,11 +146,11 @@ class Slot:
         except BuildFailed as failed:
             failed.report.reason = f"the packages of the project cannot be installed: {failed.report.reason}"
             return failed.report
-        except tasks.NotStarted as error:
+        except NotStarted as error:
             outcome, reason = "not_started", shorten(str(error))
-        except tasks.TaskCancelled as error:
+        except TaskCancelled as error:
             outcome, reason = "stopped", describe_error(error)
-        except tasks.TaskFailed as error:
+        except TaskFailed as error:
             reason = shorten(str(error))
         except Exception as error:
             # For example, the program does not exist, or the disk is full. The attempt fails, but the slot must not

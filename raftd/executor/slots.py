@@ -14,7 +14,6 @@ from typing import Protocol
 
 from raftd.executor.attach import AttachLoop
 from raftd.executor.attempts import Attempt
-from raftd.executor.cleanup import remove_slot_files
 from raftd.executor.config import Clock, ExecutorConfig
 from raftd.executor.frames import (
     Continue,
@@ -40,6 +39,7 @@ from raftd.executor.slot_link import Results, SlotLink
 from raftd.executor.stalls import StallWatch
 from raftd.executor.supervisor import Cause
 from raftd.executor.supervisor_client import SlotPipes
+from raftd.executor.work_dirs import remove_slot_files
 from raftd.scheduler.attach import AttemptEnded
 from raftd.scheduler.files import SURROUNDINGS
 from raftd.scheduler.model import AttemptOutcome
@@ -259,7 +259,7 @@ class SlotPool(SlotPort):
     # --- called by the core (slot_core.SlotPort, which describes these methods) -------------------------------------
 
     def now_ms(self) -> int:
-        return self._clock.boottime_ms()
+        return self._clock()
 
     def call_later(self, delay_ms: int, callback: Callable[[], None]) -> Callable[[], None]:
         return asyncio.get_running_loop().call_later(delay_ms / 1000, callback).cancel

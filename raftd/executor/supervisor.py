@@ -36,6 +36,10 @@ from typing import NoReturn
 
 from raftd.executor import kernel
 from raftd.executor.kernel import (
+    HASH_SEED,
+    LOCK_FD,
+    QUEUE_FD,
+    SOCKET_FD,
     Table,
     children,
     descendants,
@@ -44,17 +48,6 @@ from raftd.executor.kernel import (
     process_table,
     send_signal,
 )
-
-SOCKET_FD = 3
-LOCK_FD = 4
-QUEUE_FD = 5
-"""The descriptors that a slot inherits.
-
-They are its socket to raftd, the supervisor's lock file, and the socket from which the slot takes new attempts.
-"""
-
-HASH_SEED = "0"
-"""``PYTHONHASHSEED`` of all slots, so that functions on different slots and nodes compute the same hash of a text."""
 
 _LAYOUT = struct.Struct("!BBHIIxxxxq")
 

@@ -13,6 +13,7 @@ import os
 import site
 import socket
 import subprocess
+import sys
 from collections.abc import Mapping
 from dataclasses import dataclass
 from pathlib import Path
@@ -145,7 +146,7 @@ class SupervisorClient:
             await self._keeper
 
     def set_lease(self, deadline_ms: int) -> None:
-        """Have all slots without a lease of their own killed at this time (``Clock.boottime_ms``)."""
+        """Have all slots without a lease of their own killed at this time (``kernel.boottime_ms``)."""
         self._deadline_ms = deadline_ms
         self._send(Record(Op.LEASE, value=deadline_ms))
 
@@ -198,7 +199,7 @@ class SupervisorClient:
         ours, theirs = socket.socketpair()
         with theirs:
             command = [
-                config.python, "-m", "raftd.executor.supervisor",
+                sys.executable, "-m", "raftd.executor.supervisor",
                 str(theirs.fileno()), str(config.node.data_dir.absolute()), str(mark_of(config)),
                 str(config.node.slots), str(config.node.slot_nice), str(INHERITED_LIMIT),
                 str(int(kernel.counts_sleep())),

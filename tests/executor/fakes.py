@@ -44,11 +44,8 @@ class FakeClock:
     def __init__(self) -> None:
         self.now_ms = 1_000_000
 
-    def boottime_ms(self) -> int:
+    def __call__(self) -> int:
         return self.now_ms
-
-    def wall_ms(self) -> int:
-        return 1_700_000_000_000 + self.now_ms
 
 
 class FakeLeaders:

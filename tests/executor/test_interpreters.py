@@ -11,7 +11,7 @@ import venv
 from collections.abc import Iterator
 from pathlib import Path
 from types import SimpleNamespace
-from typing import Any
+from typing import Any, cast
 
 import cloudpickle
 import pytest
@@ -23,6 +23,7 @@ from raftd.executor.frames import RunRequest
 from raftd.executor.launch import Launch, Machine
 from raftd.scheduler.attach import Assignment
 from raftd.scheduler.model import AttemptOutcome
+from raftd.tasks.context import TaskContext
 from raftd.tasks.surroundings import MainProgram, Surroundings
 from tests.executor.fakes import WAIT_S, Rig, assignment
 from tests.executor.test_python import call, rig
@@ -270,7 +271,7 @@ def test_numeric_libraries_get_a_number_of_threads_unless_the_user_has_chosen_on
     variables: dict[str, str], threads: str | None
 ) -> None:
     request = RunRequest(1, 1, "1.1", "shell", ("true",), b"", variables, None, 0, 0, 0)
-    env = Launch(request, SimpleNamespace(input=None), {}, threads=2).env
+    env = Launch(request, cast("TaskContext", SimpleNamespace(input=None)), {}, threads=2).env
     assert env.get(b"OMP_NUM_THREADS") == (threads and threads.encode())
 
 

@@ -15,9 +15,9 @@ import cloudpickle
 import pytest
 
 from raftd.errors import Unavailable
-from raftd.executor.cleanup import WorkDir, remove_tree
 from raftd.executor.kernel import descendants, find_marked, process_table, send_signal
 from raftd.executor.supervisor_client import mark_of
+from raftd.executor.work_dirs import WorkDir, remove_tree
 from raftd.scheduler.model import AttemptOutcome, StopReason
 from raftd.tasks.builtin import PYTHON_VERSION
 from raftd.tasks.context import current_context

@@ -194,7 +194,7 @@ MUTANTS = (
             Edit(
                 "raftd/executor/attach.py",
                 "        deadline_ms = sent_ms + self.lease_ms\n",
-                "        deadline_ms = self._clock.boottime_ms() + self.lease_ms\n",
+                "        deadline_ms = self._clock() + self.lease_ms\n",
             ),
         ),
         checks=WHERE,

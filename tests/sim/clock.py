@@ -9,7 +9,7 @@ EPOCH_MS = 1_700_000_000_000
 
 
 class MachineClock:
-    """The clocks of one machine (``raftd.node.clock.Clock`` and ``raftd.executor.config.Clock``).
+    """The clocks of one machine (``raftd.node.clock.Clock``).
 
     Args:
         now_s: returns the simulated time.

@@ -335,7 +335,7 @@ class SimulatedNode:
             MemberLeaderWatch(self.member),
             self,
             self.pool.core,
-            machine.clock,
+            machine.clock.boottime_ms,
             machine.supervisor.set_lease,
         )
 

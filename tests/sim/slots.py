@@ -168,7 +168,7 @@ class SimulatedPool(SlotPool):
     ) -> None:
         super().__init__(
             config,
-            supervisor.clock,
+            supervisor.clock.boottime_ms,
             SimulatedResults(blobs, supervisor.random),
             LogStore(config.node.data_dir, 0),
             EnoughMemory(),
