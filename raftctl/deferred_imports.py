@@ -149,7 +149,7 @@ def install() -> None:
     """Defer the modules of `DEFERRED` that are imported from now on, and import asyncio without ``ssl``.
 
     Otherwise asyncio would execute ``ssl`` for its first connection, only to check the type of the socket. The
-    encryption of asyncio is then unavailable. gRPC and ``raftd.transport.tls`` do not need it.
+    encryption of asyncio is then unavailable. gRPC does not need it.
     """
     sys.meta_path.insert(0, _DeferringFinder)
     if "ssl" not in sys.modules:

@@ -34,10 +34,5 @@ def split_address(address: str) -> tuple[str, int]:
 
 
 def node_port(port: int) -> int:
-    """Return the port for gRPC calls of other nodes, if the cluster is encrypted and ``port`` is that for clients."""
+    """Return the port for calls of other nodes; ``port`` is that for clients."""
     return port + 1
-
-
-def connection_port(port: int) -> int:
-    """Return the port for connections (``raftd.transport.connection``) of a node that serves gRPC on ``port``."""
-    return port + 2

@@ -17,7 +17,7 @@ from typing import Annotated, Any, Literal, get_args, get_origin
 import msgspec
 from msgspec import Meta
 
-from raftd.addresses import MAX_PORT, MAX_TEXT_CHARS, connection_port, split_address
+from raftd.addresses import MAX_PORT, MAX_TEXT_CHARS, node_port, split_address
 from raftd.errors import ConfigError
 
 ENVIRONMENT_PREFIX = "RAFTD_"
@@ -57,9 +57,9 @@ class Config(msgspec.Struct, frozen=True):
     name: Annotated[
         str, Meta(description="The node's name. A data directory of another name is refused.")
     ] = ""
-    listen: Annotated[
-        str, Meta(description="HOST:PORT for gRPC calls. A node also uses the next two ports.")
-    ] = f"127.0.0.1:{DEFAULT_PORT}"
+    listen: Annotated[str, Meta(description="HOST:PORT for clients. Other nodes call the next port.")] = (
+        f"127.0.0.1:{DEFAULT_PORT}"
+    )
     advertise: Annotated[str, Meta(description="HOST:PORT that others call, if it is not --listen.")] = ""
     slots: Annotated[int, Meta(ge=1, le=1024, description="How many tasks run at the same time.")] = 1
     allow: Annotated[
@@ -295,15 +295,15 @@ def split_reachable_address(source: str, address: str) -> tuple[str, int]:
     """Split the ``host:port`` at which other nodes reach a node. Port 0 (any free port) is not allowed.
 
     Raises:
-        ConfigError: the port is 0, or too high for ``connection_port``, or the address has another form or is too long.
+        ConfigError: the port is 0, or too high for ``node_port``, or the address has another form or is too long.
     """
     host, port = split_address(address)
     if len(address) > MAX_TEXT_CHARS:
         raise ConfigError(f"{source}: an address can have at most {MAX_TEXT_CHARS} characters")
-    if not port or connection_port(port) > MAX_PORT:
+    if not port or node_port(port) > MAX_PORT:
         raise ConfigError(
-            f"{source} = {address}: a node needs a fixed port, and also the port that is {connection_port(0)} higher",
-            try_=f"use a port from 1 to {MAX_PORT - connection_port(0)}",
+            f"{source} = {address}: a node needs a fixed port, and also the next one",
+            try_=f"use a port from 1 to {MAX_PORT - node_port(0)}",
         )
     return host, port
 

@@ -8,8 +8,8 @@ certificate contains names instead of addresses, so that a node keeps its certif
 - ``<cluster id>.cluster.raftd``: only for members. Clients check it, because they know only addresses. So a client
   never sends its token to a worker.
 
-A node has three ports: PORT for clients, which have tokens and no certificates; PORT+1 for gRPC calls of other nodes,
-which must have a certificate; and PORT+2 for connections (``raftd.transport.connection``) of both.
+A node has two ports: PORT for clients, which have tokens and no certificates, and PORT+1 for other nodes, which must
+have a certificate.
 
 ``open_channel`` is the only place that decides how to connect with gRPC. Without encryption, as on local clusters, all
 gRPC calls use PORT.
@@ -20,8 +20,7 @@ from __future__ import annotations
 import os
 import re
 import ssl
-import tempfile
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from functools import cache
 from typing import Any
@@ -80,10 +79,10 @@ class Owner(Struct, frozen=True):
 def owner_of(names: Iterable[str | bytes]) -> Owner:
     """Return the node that has a certificate with these names.
 
-    The certificate must have been verified: gRPC and ``ssl`` do this for each connection.
+    The certificate must have been verified: gRPC does this for each connection.
 
     Args:
-        names: the names in the certificate, as ``names_of_caller`` and ``names_of_peer`` return them.
+        names: the names in the certificate, as ``names_of_caller`` returns them.
 
     Raises:
         WrongIdentity: these are not the names of a node.
@@ -102,11 +101,6 @@ def names_of_caller(context: grpc.aio.ServicerContext[Any, Any]) -> frozenset[st
     """Return the names in the certificate of a gRPC caller. Clients have no certificate, so there are none."""
     found = context.auth_context().get("x509_subject_alternative_name", ())
     return frozenset(name.decode("ascii", "replace") for name in found)
-
-
-def names_of_peer(certificate: Mapping[str, Any] | None) -> frozenset[str]:
-    """Return the names in a certificate that ``ssl.SSLSocket.getpeercert`` returns. There are none without one."""
-    return frozenset(name for _, name in (certificate or {}).get("subjectAltName", ()))
 
 
 _CLOCKS = (
@@ -166,15 +160,13 @@ class Encryption:
 
     Attributes:
         trusted, own: the current values. ``renew`` replaces them.
-        connecting, accepting: the settings of the two ends of connections that do not use gRPC.
     """
 
     def __init__(self, trusted: bytes, own: bytes = b"") -> None:
         _silence_handshakes()
         self.trusted = trusted
         self.own = b""
-        self.connecting, self.accepting = _contexts(trusted)
-        self.cluster_id = _cluster_id(self.connecting)
+        self.cluster_id = _cluster_id(trusted)
         self._credentials = grpc.ssl_channel_credentials(trusted)
         if own:
             self.renew(own)
@@ -187,13 +179,6 @@ class Encryption:
             trusted: as for the class; empty to accept the same signing keys as before.
         """
         trusted = trusted or self.trusted
-        connecting, accepting = _contexts(trusted)  # new ones, because `ssl` cannot remove a signing key
-        with tempfile.NamedTemporaryFile() as file:  # `ssl` reads certificates only from files
-            file.write(own)
-            file.flush()
-            connecting.load_cert_chain(file.name)
-            accepting.load_cert_chain(file.name)
-        self.connecting, self.accepting = connecting, accepting
         self._credentials = grpc.ssl_channel_credentials(trusted, own, own)
         self.trusted = trusted
         self.own = own  # last: gRPC reads both in another thread when this one has changed
@@ -289,28 +274,14 @@ def _silent_grpc() -> Iterator[None]:
         os.unsetenv("GRPC_VERBOSITY")
 
 
-def _contexts(trusted: bytes) -> tuple[ssl.SSLContext, ssl.SSLContext]:
-    """Return the settings to open connections, and those to accept them."""
-    connecting, accepting = (
-        _context(protocol, trusted) for protocol in (ssl.PROTOCOL_TLS_CLIENT, ssl.PROTOCOL_TLS_SERVER)
-    )
-    accepting.verify_mode = ssl.CERT_OPTIONAL  # clients have tokens, and no certificates
-    accepting.num_tickets = 0  # nodes and clients never resume a session
-    return connecting, accepting
-
-
-def _context(protocol: int, trusted: bytes) -> ssl.SSLContext:
-    context = ssl.SSLContext(protocol)
-    context.minimum_version = ssl.TLSVersion.TLSv1_3
+def _cluster_id(trusted: bytes) -> int:
+    """Return the cluster to which the accepted signing certificates belong. Raises ``ConfigError``."""
+    # Let `ssl` read them. Each command of raftctl comes here, and `cryptography` is slow to import.
+    context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     try:
         context.load_verify_locations(cadata=trusted.decode("ascii"))
     except (ssl.SSLError, ValueError) as error:
         raise ConfigError(f"the signing certificates of the cluster are damaged: {error}") from None
-    return context
-
-
-def _cluster_id(context: ssl.SSLContext) -> int:
-    """Return the cluster to which the accepted signing certificates belong. Raises ``ConfigError``."""
     for certificate in context.get_ca_certs():
         subject: Any = certificate["subject"]  # each part of the name is a tuple of pairs
         for (_, text), *_ in subject:

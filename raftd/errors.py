@@ -26,7 +26,6 @@ imports no other module of the project.
     │   ├── DiskFull
     │   ├── TransferFailed            the leadership was not transferred in time
     │   └── PeerUnreachable
-    │       └── PortUnreachable       a node answers, but one of its ports cannot be reached
     ├── Rejected                      not possible in the present state                      exit 6
     │   ├── QueueFull                 retryable
     │   ├── TooManyUncommitted        retryable
@@ -266,12 +265,6 @@ class PeerUnreachable(Unavailable):
     """Another node is needed for the answer and cannot be reached."""
 
     code = "peer_unreachable"
-
-
-class PortUnreachable(PeerUnreachable):
-    """A node answers, but its port for connections cannot be reached, probably because of a firewall."""
-
-    code = "port_unreachable"
 
 
 class Rejected(RaftdError):

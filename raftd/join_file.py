@@ -36,7 +36,7 @@ from typing import TYPE_CHECKING, Any
 
 import msgspec
 
-from raftd.addresses import connection_port, node_port
+from raftd.addresses import node_port
 from raftd.config import (
     ALLOW_ALL,
     DEFAULT_PORT,
@@ -240,13 +240,11 @@ def _member_names(addresses: Sequence[str]) -> tuple[str, ...]:
         ConfigError: an address is not valid, or two members would use the same port.
     """
     places = [split_reachable_address("member", address) for address in addresses]
-    used = Counter(
-        (host, one) for host, port in places for one in (port, node_port(port), connection_port(port))
-    )
+    used = Counter((host, one) for host, port in places for one in (port, node_port(port)))
     if twice := [place for place, count in used.items() if count > 1]:
         host, port = twice[0]
         raise ConfigError(
-            f"two members would use port {port} of {host}: each needs its own port, and the two after it",
+            f"two members would use port {port} of {host}: each needs its own port, and the next one",
             try_="choose other ports",
         )
     names = [host.partition(".")[0] for host, _ in places]

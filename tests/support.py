@@ -16,7 +16,6 @@ from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 from typing import TypeVar
 
-from raftd.addresses import connection_port, node_port
 from raftd.filesystem import RealFileSystem
 from raftd.storage.identity import read_identity, read_incarnation, write_incarnation
 
@@ -86,7 +85,7 @@ def _own_ports() -> tuple[socket.socket, Iterator[int]]:
 
 
 def free_ports(count: int) -> list[int]:
-    """Return distinct loopback ports for nodes, which are free now together with ``node_port`` and ``connection_port``.
+    """Return distinct loopback ports for nodes, which are free now together with the next two: for nodes and metrics.
 
     No other test gets them before this process has used up its range.
     """
@@ -95,7 +94,7 @@ def free_ports(count: int) -> list[int]:
     while len(found) < count:
         port = next(own)
         with ExitStack() as stack, suppress(OSError):  # another program uses one of them
-            for number in (port, node_port(port), connection_port(port)):
+            for number in range(port, port + 3):
                 stack.enter_context(socket.socket()).bind(("127.0.0.1", number))
             found.append(port)
     return found

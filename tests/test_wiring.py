@@ -16,7 +16,6 @@ import grpc
 import pytest
 
 from raftd.certificates import create_key, create_signer, issue, public_key
-from raftd.codec.attach import encode
 from raftd.config import Config
 from raftd.encryption import Encryption, Owner
 from raftd.errors import (
@@ -34,13 +33,11 @@ from raftd.founding import create_founder_dir, create_joining_dir
 from raftd.pb import scheduler_pb2 as pb
 from raftd.pb.scheduler_pb2_grpc import SchedulerStub
 from raftd.raft.types import HardState
-from raftd.scheduler.attach import AttachUp, Hello
 from raftd.storage.directory import DataDirectory, init_directory
 from raftd.storage.errors import Condemned, CopiedDirectory, StorageFailed
 from raftd.storage.identity import Identity
 from raftd.tasks import registry
 from raftd.transport.base import LocalNode, RemoteNode, call_metadata
-from raftd.transport.connection import connect
 from raftd.wiring.local import Renewal
 from raftd.wiring.member import Server
 from raftd.wiring.parts import Parts
@@ -161,14 +158,12 @@ def test_a_node_stops_while_streams_are_open(tmp_path: Path) -> None:
             watch = stub.Watch(pb.WatchRequest())
             assert await watch.read()
             worker = call_metadata(LocalNode(0xC1, 9, "w9", ""), RemoteNode("", 0, config.listen))
-            attach = stub.Attach(pb.ConnectRequest(), metadata=worker)
-            answers: asyncio.Queue[bytes] = asyncio.Queue()
-            connection = await connect(attach, config.listen, answers.put_nowait)
-            hello = Hello(0xC1, 9, "w9", 1, "worker", 1, {}, ("noop",), "", (), 1, format=FORMAT)
-            connection.write(encode(AttachUp(hello=hello)))
-            await answers.get()
+            attach, runs = stub.Attach(metadata=worker), stub.Run()
+            await attach.write(pb.AttachUp(hello=pb.Hello(incarnation=1, role="worker", format=FORMAT)))
+            await attach.read()
+            await runs.initial_metadata()
             await asyncio.wait_for(server.stop(), 30)
-            for call in (watch, attach):
+            for call in (watch, attach, runs):
                 code, _ = await asyncio.wait_for(failure_of(_until_the_end(call)), 30)
                 assert code in (grpc.StatusCode.UNAVAILABLE, grpc.StatusCode.CANCELLED)
 

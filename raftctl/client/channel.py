@@ -90,6 +90,7 @@ _DETECT_PAUSED: tuple[tuple[str, int | str], ...] = (
 )
 
 _BY_STATUS: dict[grpc.StatusCode, type[errors.RaftdError]] = {
+    grpc.StatusCode.OK: errors.NodeUnreachable,  # the node has ended a stream that the client still needs
     grpc.StatusCode.UNAVAILABLE: errors.NodeUnreachable,
     grpc.StatusCode.DEADLINE_EXCEEDED: errors.NodeUnreachable,
     grpc.StatusCode.CANCELLED: errors.NodeUnreachable,

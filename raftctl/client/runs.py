@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import math
+from collections import deque
 from collections.abc import Sequence
 from typing import Protocol
 
@@ -17,10 +18,9 @@ from raftctl.client import errors
 from raftctl.client.channel import RoundTimes, Router
 from raftctl.client.leaders import until_replaced
 from raftd.pb import scheduler_pb2 as pb
-from raftd.transport.connection import Call, Connection, connect, raise_reason
+from raftd.transport.stream import Stream
 
 LINGER_S = 10.0  # keep an idle connection this long: the next submission often comes soon
-BLOCKED_S = 10.0  # if nodes answer, but accept no connection for this long, a firewall is the reason
 
 
 class Observer(Protocol):
@@ -53,33 +53,21 @@ class Observer(Protocol):
 
 
 class NodeSearch:
-    """Decides which node to connect to. All times are readings of the same clock, in seconds."""
+    """Decides which node to connect to."""
 
     def __init__(self) -> None:
         self._tried: set[str] = set()  # nodes that failed since a node last accepted or completed a task
-        self.blocked: set[str] = set()  # nodes that answer, but whose port for connections cannot be reached
-        self._blocked_since_s = math.inf  # when the first of them was found after the last connection
 
     def next(self, addresses: Sequence[str]) -> str | None:
         """Return the first of these nodes that did not fail. None if all have failed: then try all again."""
-        address = next((one for one in addresses if one not in self._tried | self.blocked), None)
+        address = next((one for one in addresses if one not in self._tried), None)
         if address is None:
             self._tried.clear()
-            self.blocked.clear()
         return address
 
-    def on_failure(self, address: str, why: errors.Unavailable, now_s: float) -> None:
-        """Use other nodes first. Raise `why` if a firewall has blocked connections for too long."""
+    def on_failure(self, address: str) -> None:
+        """Use other nodes first."""
         self._tried.add(address)
-        if isinstance(why, errors.PortUnreachable):
-            self.blocked.add(address)
-            self._blocked_since_s = min(self._blocked_since_s, now_s)
-            if now_s - self._blocked_since_s >= BLOCKED_S:
-                raise why
-
-    def on_connected(self) -> None:
-        """Forget that connections were blocked."""
-        self._blocked_since_s = math.inf
 
     def on_progress(self) -> None:
         """Trust all nodes again, because the cluster handles tasks."""
@@ -106,17 +94,24 @@ class Runs:
         self._received_at_s = 0.0
         self._serving: asyncio.Task[None] | None = None
         self._end: asyncio.Future[None]  # done when the stream must end
-        self._connection: Connection | None = None
+        self._unsent: deque[pb.RunRequest] | None = (
+            None  # with the one that is being written; None without a stream
+        )
+        self._has_unsent = asyncio.Event()
 
     @property
     def has_room(self) -> bool:
-        """Whether `write` can be called now. If not, `Observer.send` is called later."""
-        return self._connection is not None and not self._connection.is_full
+        """Whether `write` can be called now. If not, `Observer.send` is called later.
+
+        There is no room while a message is being written. So calls collect in the core, and share the next message.
+        """
+        return self._unsent is not None and not self._unsent
 
     def write(self, message: pb.RunRequest) -> None:
         """Send a message."""
-        assert self._connection is not None, "`has_room` must be True"
-        self._connection.write(message.SerializeToString())
+        assert self._unsent is not None, "`has_room` must be True"
+        self._unsent.append(message)
+        self._has_unsent.set()
 
     def start(self) -> None:
         """Open a connection, unless there is one."""
@@ -152,7 +147,7 @@ class Runs:
                     if address == self._search.next(self._router.order()):
                         await self._stream(address)
                 except errors.Unavailable as error:
-                    self._search.on_failure(address, error, _now_s())
+                    self._search.on_failure(address)
                     self._observer.interrupted(error)
         except errors.RaftdError as error:
             self._observer.failed(error)
@@ -162,15 +157,14 @@ class Runs:
 
     async def _stream(self, address: str) -> None:
         """Use a stream to this node until the stream is idle, or until another node leads."""
-        call: Call = self._router.stubs(address).scheduler.Run(
-            pb.ConnectRequest(), metadata=self._router.metadata
-        )
+        stream = Stream(self._router.stubs(address).scheduler.Run(metadata=self._router.metadata))
         self._received_at_s = _now_s()
         self._end = asyncio.get_running_loop().create_future()
         works = [
             asyncio.ensure_future(work)
             for work in (
-                self._exchange(call, address),
+                self._write(stream),
+                self._read(stream),
                 self._end_when_replaced(address),
                 self._end_when_idle(),
                 self._end,
@@ -186,21 +180,17 @@ class Runs:
         except aio.AioRpcError as error:
             raise self._router.note_failure(address, error) from error
         finally:
-            call.cancel()
+            stream.call.cancel()
             for work in works:
                 work.cancel()
-            if self._connection is not None:
-                self._connection.close()  # at once: no message may arrive after `disconnected`
-                self._connection = None
+            self._unsent = None
             self._observer.disconnected()
             await asyncio.gather(*works, return_exceptions=True)
 
     async def _end_when_replaced(self, address: str) -> None:
         """End the stream when another node leads. A leader that is paused or isolated cannot end it itself."""
-        while True:
-            await until_replaced(self._router, address, self._report)
-            if self._router.leader_address not in self._search.blocked:
-                raise _EndError
+        await until_replaced(self._router, address, self._report)
+        raise _EndError
 
     def _report(self, why: errors.Unavailable | None) -> None:
         if why is None:
@@ -217,28 +207,27 @@ class Runs:
 
     # --- messages -----------------------------------------------------------------------------------------------------
 
-    async def _exchange(self, call: Call, address: str) -> None:
-        """Connect, and receive messages until the connection ends. Always raises an error."""
-        connection = self._connection = await connect(
-            call,
-            address,
-            lambda frame: self._take_in(pb.RunResponse.FromString(frame)),
-            self._router.encryption,
-            self._router.store_id(address),
-        )
-        self._search.on_connected()
-        connection.on_room = self._observer.send
+    async def _write(self, stream: Stream[pb.RunRequest, pb.RunResponse]) -> None:
+        """Send messages until the stream ends."""
+        await stream.call.wait_for_connection()
+        unsent = self._unsent = deque()
         self._observer.connected()
-        await connection.ended
-        await raise_reason(call)
-        self._router.note_silence(address)
-        raise errors.NodeUnreachable(f"the connection to {self._router.name_of(address)} was lost")
+        while True:
+            self._has_unsent.clear()
+            while unsent:
+                await stream.write(unsent[0])
+                unsent.popleft()
+                self._observer.send()
+            await self._has_unsent.wait()
 
-    def _take_in(self, response: pb.RunResponse) -> None:
-        self._received_at_s = _now_s()
-        if self._observer.received(response):
-            self._search.on_progress()
-            self._times = RoundTimes()
+    async def _read(self, stream: Stream[pb.RunRequest, pb.RunResponse]) -> None:
+        """Receive messages until the stream ends."""
+        while True:
+            response = await stream.read()
+            self._received_at_s = _now_s()
+            if self._observer.received(response):
+                self._search.on_progress()
+                self._times = RoundTimes()
 
 
 def _now_s() -> float:

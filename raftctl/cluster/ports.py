@@ -16,7 +16,7 @@ from pathlib import Path
 from raftctl.cluster.layout import HOST, BrokenState, ClusterDirectory, NodeRecord, cluster_names
 from raftctl.cluster.locks import exclusive
 from raftctl.errors import CliError
-from raftd.addresses import MAX_PORT, connection_port, node_port
+from raftd.addresses import MAX_PORT, node_port
 
 PORTS = range(10_000, MAX_PORT - 1)
 OUTGOING_FILE = Path("/proc/sys/net/ipv4/ip_local_port_range")
@@ -27,17 +27,13 @@ LAST_TRIES = 1_000
 
 
 def ports_of(port: int) -> tuple[int, int, int]:
-    """Return the ports of a node: for gRPC, for metrics, and for connections.
-
-    On other machines, the second one is for the gRPC calls of other nodes. Local clusters do not need it, because they
-    are not encrypted.
-    """
-    return port, node_port(port), connection_port(port)
+    """Return the ports of a node: for clients, for other nodes, and for metrics."""
+    return port, node_port(port), port + 2
 
 
 def metrics_address(node: NodeRecord) -> str:
     """Return the address at which Prometheus can read the metrics of a node, if the cluster has metrics."""
-    return f"{HOST}:{ports_of(node.port)[1]}"
+    return f"{HOST}:{ports_of(node.port)[2]}"
 
 
 @contextmanager

@@ -51,7 +51,7 @@ def prepare(
         lambda: "\n".join(f"{row['file']}  for the machine at {row['address']}" for row in rows),
     )
     if not asked.machine:
-        say(asked, "each node uses its port and the next two; a firewall must let all three through")
+        say(asked, "each node uses its port and the next one; a firewall must let both through")
         beside = "" if backup is None else f", and {backup} into the same directory"
         command = members[0].command(str(files[0]))
         say(asked, f"try: copy each file to its machine{beside}, and run there: {command}")

@@ -1,41 +1,26 @@
-"""Encoding and decoding of the messages between executors and the leader (``raftd.scheduler.attach``).
+"""Conversion between the records of the Attach stream (``raftd.scheduler.attach``) and its protobuf messages.
 
-They are encoded like the records in the log, because that takes a tenth of the time that protobuf needs.
+A receiver ignores fields that it does not know, but refuses an unknown value of an enum with ``UnknownFormat``.
 """
 
 from __future__ import annotations
 
-from typing import TypeVar
+from raftd.codec.mirror import Mirror
+from raftd.pb import scheduler_pb2 as pb
+from raftd.scheduler.attach import Assignment, AttachDown, AttachUp, Hello
 
-import msgspec
+_HELLO = Mirror(Hello, pb.Hello, only_record=["name", "store_id"])
+_ASSIGNMENT = Mirror(Assignment, pb.Assignment, only_record=["payload_ref"])
 
-from raftd.errors import UnknownFormat
-from raftd.scheduler.attach import AttachDown, AttachUp
-
-M = TypeVar("M")
-
-_ENCODER = msgspec.msgpack.Encoder()
-_UP = msgspec.msgpack.Decoder(AttachUp)
-_DOWN = msgspec.msgpack.Decoder(AttachDown)
+UP = Mirror(AttachUp, pb.AttachUp)
+DOWN = Mirror(AttachDown, pb.AttachDown)
 
 
-def encode(message: AttachUp | AttachDown) -> bytes:
-    """Return the bytes of a message."""
-    return _ENCODER.encode(message)
-
-
-def decode_up(data: bytes) -> AttachUp:
-    """Return a message of an executor. Raises ``UnknownFormat``: it is invalid, or this version does not know it."""
-    return _decode(_UP, data)
-
-
-def decode_down(data: bytes) -> AttachDown:
-    """Return a message of the leader. Raises ``UnknownFormat``: it is invalid, or this version does not know it."""
-    return _decode(_DOWN, data)
-
-
-def _decode(decoder: msgspec.msgpack.Decoder[M], data: bytes) -> M:
-    try:
-        return decoder.decode(data)
-    except msgspec.DecodeError as error:
-        raise UnknownFormat(f"this version cannot read a message of the Attach stream: {error}") from None
+def decode_up(message: pb.AttachUp, name: str, store_id: int) -> AttachUp:
+    """Return a message of the executor that has opened the stream with this name and store id."""
+    hello = (
+        _HELLO.from_message(message.hello, name=name, store_id=store_id)
+        if message.HasField("hello")
+        else None
+    )
+    return UP.from_message(message, hello=hello)

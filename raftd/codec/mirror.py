@@ -7,7 +7,7 @@ The type of the record's field determines how its value is converted:
 
     int, float, bool, str, bytes    unchanged; zero and empty become the default value of the record's field
     TaskId, JobId                   a string with a letter: t17, j3
-    another record                  the message that mirrors it
+    another record, or a dataclass  the message that mirrors it
     tuple[X, ...]                   a repeated field
     tuple[tuple[str, X], ...]       a map; sorted by name when it is decoded
     Mapping[str, X]                 a map
@@ -19,11 +19,12 @@ The type of the record's field determines how its value is converted:
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Mapping
+from dataclasses import is_dataclass
 from enum import Enum
 from functools import cached_property
 from keyword import iskeyword
 from types import NoneType, UnionType
-from typing import Annotated, Any, Generic, NamedTuple, TypeVar, Union, get_args, get_origin
+from typing import Annotated, Any, Generic, NamedTuple, TypeVar, Union, get_args, get_origin, get_type_hints
 
 from google.protobuf.message import Message
 from google.protobuf.message_factory import GetMessageClass
@@ -90,6 +91,9 @@ class Mirror(Generic[R, M]):
         names: names of fields in the message that differ from those in the record.
         only_record: fields that the message does not have.
         only_message: fields that the record does not have; None allows any.
+
+    Attributes:
+        record: the type of the records.
     """
 
     def __init__(
@@ -101,7 +105,7 @@ class Mirror(Generic[R, M]):
         only_record: Iterable[str] = (),
         only_message: Iterable[str] | None = (),
     ) -> None:
-        self._record = record
+        self.record = record
         self._message = message
         self._renamed, self._apart, self._only_message = names or {}, set(only_record), only_message
         self._functions: dict[tuple[str, ...], Convert] = {}
@@ -116,22 +120,20 @@ class Mirror(Generic[R, M]):
         """
         paths = self._message.DESCRIPTOR.fields_by_name
         fields = []
-        for found in structs.fields(self._record):
+        for found in _fields_of(self.record):
             if found.name in self._apart:
                 continue
             path = self._renamed.get(found.name, found.name.rstrip("_"))
             if path not in paths:
                 raise TypeError(
-                    f"{self._record.__name__}.{found.name} has no counterpart in {self._message.__name__}"
+                    f"{self.record.__name__}.{found.name} has no counterpart in {self._message.__name__}"
                 )
             default = None if found.required and NoneType in get_args(found.type) else found.default
             fields.append(_Field(found.name, found.type, paths[path], default))
         if self._only_message is not None:
             missing = set(paths) - {field.path for field in fields} - {*self._only_message}
             if missing:
-                raise TypeError(
-                    f"{self._record.__name__} lacks {sorted(missing)} of {self._message.__name__}"
-                )
+                raise TypeError(f"{self.record.__name__} lacks {sorted(missing)} of {self._message.__name__}")
         return tuple(fields)
 
     @property
@@ -171,7 +173,7 @@ class Mirror(Generic[R, M]):
         function = self._functions.get((made, *given))
         if function is None:
             encodes = made != "record"
-            names: dict[str, Any] = {"record": self._record, "message": self._message}
+            names: dict[str, Any] = {"record": self.record, "message": self._message}
             fields = {name: name for name in given}
             for field in self.fields:
                 name = field.path if encodes else field.name
@@ -206,6 +208,13 @@ def compare_all() -> int:
             for encodes in (True, False):
                 _converter(field.type, field.counterpart, encodes=encodes)
     return sum(len(mirror.fields) for mirror in compared)
+
+
+def _fields_of(record: type[Any]) -> Iterable[structs.FieldInfo]:
+    """Return the fields of a record or a dataclass. The defaults of a dataclass are not used."""
+    if issubclass(record, Struct):
+        return structs.fields(record)
+    return [structs.FieldInfo(name, name, kind) for name, kind in get_type_hints(record).items()]
 
 
 def _converter_of_field(field: _Field, names: dict[str, Any], *, encodes: bool) -> Convert | None:
@@ -261,7 +270,7 @@ def _converter(kind: Any, field: Any, *, encodes: bool) -> Convert | None:
         )
     if origin is not None:  # Mapping[str, X]
         return _map_converter(parts[1], field, encodes=encodes)
-    if issubclass(kind, Struct):
+    if issubclass(kind, Struct) or is_dataclass(kind):
         return _mirror_of(kind, _class_of(field)).function("message" if encodes else "record")
     return _enum_converter(kind, field, encodes=encodes) if issubclass(kind, Enum) else None
 

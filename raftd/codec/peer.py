@@ -1,67 +1,52 @@
-"""Encoding and decoding of the messages between Raft members (``raftd.raft.messages``).
+"""Conversion between the messages of the Raft core (``raftd.raft.messages``) and those of ``protos/consensus.proto``.
 
-They are encoded like the records in the log, because that takes a tenth of the time that protobuf needs. A receiver
-ignores fields that it does not know.
+A receiver ignores fields that it does not know, but refuses an unknown type of message or of entry.
 """
 
 from __future__ import annotations
 
-from collections.abc import Sequence
 from typing import Any
 
-import msgspec
-from google.protobuf.message import DecodeError
-
+from raftd.codec.mirror import Mirror
 from raftd.errors import UnknownFormat
-from raftd.pb.consensus_pb2 import PeerHeader
-from raftd.raft.messages import AppendEntries, InstallSnapshot, Message
+from raftd.pb import consensus_pb2 as pb
+from raftd.raft.messages import (
+    AppendEntries,
+    AppendEntriesReply,
+    InstallSnapshot,
+    InstallSnapshotReply,
+    Message,
+    RequestVote,
+    RequestVoteReply,
+    TimeoutNow,
+)
 
-_ENCODER = msgspec.msgpack.Encoder()
-_BATCH = msgspec.msgpack.Decoder(tuple[bytes, tuple[Message, ...]])
-_SNAPSHOT = msgspec.msgpack.Decoder(InstallSnapshot)
+ANNOUNCEMENT = Mirror(InstallSnapshot, pb.InstallSnapshot)
+"""Converts the message that is sent before the data of a snapshot."""
 
+_MIRRORS: dict[str, Mirror[Any, Any]] = {
+    "request_vote": Mirror(RequestVote, pb.RequestVote),
+    "request_vote_reply": Mirror(RequestVoteReply, pb.RequestVoteReply),
+    "append_entries": Mirror(AppendEntries, pb.AppendEntries),
+    "append_entries_reply": Mirror(AppendEntriesReply, pb.AppendEntriesReply),
+    "install_snapshot_reply": Mirror(InstallSnapshotReply, pb.InstallSnapshotReply),
+    "timeout_now": Mirror(TimeoutNow, pb.TimeoutNow),
+}
+"""For each field of ``RaftMessage``, what converts its messages."""
 
-def encode_batch(header: PeerHeader | None, messages: Sequence[Message]) -> bytes:
-    """Return a batch of messages for one receiver. If it has no header, the header of the previous batch applies."""
-    return _ENCODER.encode((b"" if header is None else header.SerializeToString(), messages))
-
-
-def decode_batch(data: bytes) -> tuple[PeerHeader | None, tuple[Message, ...]]:
-    """Return the header of a batch, if it has one, and the messages in order.
-
-    Raises:
-        UnknownFormat: this is not a batch, or this version does not know the type of a message or of an entry.
-    """
-    header, messages = _decode(_BATCH, data)
-    try:
-        return PeerHeader.FromString(header) if header else None, messages
-    except DecodeError:
-        raise UnknownFormat("the header of a batch of messages cannot be read") from None
-
-
-def encode_announcement(message: InstallSnapshot) -> bytes:
-    """Return the message that is sent before the data of a snapshot."""
-    return _ENCODER.encode(message)
+_FIELDS = {mirror.record: field for field, mirror in _MIRRORS.items()}
 
 
-def decode_announcement(data: bytes) -> InstallSnapshot:
-    """Return the message that comes before the data of a snapshot. Raises ``UnknownFormat`` if it is invalid."""
-    message: InstallSnapshot = _decode(_SNAPSHOT, data)
+def encode_message(message: Message) -> pb.RaftMessage:
+    """Return a message as it is sent on the stream. It must not be an ``InstallSnapshot``."""
+    field = _FIELDS[type(message)]
+    return pb.RaftMessage(**{field: _MIRRORS[field].to_message(message)})
+
+
+def decode_message(encoded: pb.RaftMessage) -> Message:
+    """Return a message for the core. Raises ``UnknownFormat`` if its type, or that of an entry, is unknown."""
+    field = encoded.WhichOneof("message")
+    if field is None:
+        raise UnknownFormat("this version does not know the type of a message between members")
+    message: Message = _MIRRORS[field].from_message(getattr(encoded, field))
     return message
-
-
-def _decode(decoder: msgspec.msgpack.Decoder[Any], data: bytes) -> Any:
-    try:
-        return decoder.decode(data)
-    except msgspec.DecodeError as error:
-        raise UnknownFormat(f"this version cannot read a message between members: {error}") from None
-
-
-def message_bytes(message: Message) -> int:
-    """Return the approximate size of a message, to limit the size of batches."""
-    if isinstance(message, AppendEntries):
-        entries = message.entries
-        return 128 + sum(len(entry.data) + 32 for entry in entries) if entries else 128
-    if isinstance(message, InstallSnapshot):
-        return 192 + 9 * len(message.snapshot.configuration.members())
-    return 128

@@ -302,7 +302,6 @@ class AttachLoop:
         """
         config = self._config
         hello = Hello(
-            cluster_id=config.cluster_id,
             store_id=config.store_id,
             name=config.name,
             incarnation=self.incarnation,

@@ -46,7 +46,6 @@ class ExecutorConfig:
     """
 
     node: Config
-    cluster_id: int
     store_id: int
     name: str
     role: str = "voter"

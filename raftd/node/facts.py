@@ -47,13 +47,3 @@ class Facts:
     def known_members(self) -> tuple[RemoteNode, ...]:
         """Return the members of the cluster, this node included."""
         return self._member.members.remotes()
-
-    def knowledge(self, name: str, store_id: NodeId) -> object:
-        """Return a value that changes when this node learns something new about a store.
-
-        As long as the value is the same, this node accepts further messages from the store without a new check.
-        """
-        state = self._member.state
-        # These collections are never modified, only replaced. So an unchanged one is the same object, which is quick to
-        # compare.
-        return state.members, state.removed_stores, self.latest_incarnation(name, store_id)

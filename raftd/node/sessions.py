@@ -145,7 +145,7 @@ class Sessions:
         Raises:
             NoLeader: this node does not lead, or has lost the leadership.
             VersionTooOld: the version of the executor does not know the format that the cluster uses.
-            WrongIdentity: the executor belongs to another cluster, or a member with another store id has its name.
+            WrongIdentity: a member with another store id has its name.
             NameTaken: another executor with the same name is attached.
             Unavailable: an executor that is silent, but not lost yet, has the same name.
             StoreRemoved: the executor's node was removed from the cluster.
@@ -224,7 +224,7 @@ class Sessions:
         if not self._leases.active:
             raise NoLeader("this node does not lead")
         check_hello(hello)
-        self._check_identity(hello)
+        self._check_against_state(hello)
         self._check_process(hello)
         session = Session(hello)
         before = self._sessions.get(hello.name)
@@ -264,12 +264,8 @@ class Sessions:
         if name in self._member.state.nodes and not isinstance(session.error, NoLeader):
             self._heard_ms[name] = session.last_heard_ms
 
-    def _check_identity(self, hello: Hello) -> None:
-        if hello.cluster_id != self._member.local.cluster_id:
-            raise WrongIdentity(
-                f"{hello.name} belongs to cluster {hello.cluster_id:016x}, but this is cluster "
-                f"{self._member.local.cluster_id:016x}"
-            )
+    def _check_against_state(self, hello: Hello) -> None:
+        """Refuse an executor whose version, name or incarnation does not fit the replicated state."""
         if hello.format < self._member.state.format:
             raise VersionTooOld(
                 f"{hello.name} has raftd {hello.version}, which knows the formats up to {hello.format}; the cluster "

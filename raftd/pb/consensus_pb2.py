@@ -22,38 +22,65 @@ _runtime_version.ValidateProtobufRuntimeVersion(
 _sym_db = _symbol_database.Default()
 
 
-from raftd.pb import scheduler_pb2 as raftd_dot_pb_dot_scheduler__pb2
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x18raftd/pb/consensus.proto\x12\x08raftd.v1\x1a\x18raftd/pb/scheduler.proto\"\x93\x02\n\nPeerHeader\x12\x12\n\ncluster_id\x18\x01 \x01(\x06\x12\x17\n\x0fsender_store_id\x18\x02 \x01(\x06\x12\x13\n\x0bsender_name\x18\x03 \x01(\t\x12\x1a\n\x12sender_incarnation\x18\x04 \x01(\x04\x12\x19\n\x11receiver_store_id\x18\x05 \x01(\x06\x12\x15\n\rreceiver_name\x18\x06 \x01(\t\x12\x16\n\x0esender_address\x18\x07 \x01(\t\x12\x14\n\x0csender_start\x18\x08 \x01(\x06\x12\x1d\n\x15incarnation_is_latest\x18\t \x01(\x08\x12\x18\n\x0bshown_start\x18\n \x01(\x06H\x00\x88\x01\x01\x42\x0e\n\x0c_shown_start\"x\n\rSnapshotChunk\x12$\n\x06header\x18\x01 \x01(\x0b\x32\x14.raftd.v1.PeerHeader\x12\x14\n\x0c\x61nnouncement\x18\x02 \x01(\x0c\x12\x0e\n\x06offset\x18\x03 \x01(\x04\x12\x0c\n\x04\x64\x61ta\x18\x04 \x01(\x0c\x12\r\n\x05\x63rc32\x18\x05 \x01(\x07\"\x12\n\x10SnapshotReceived\"\x12\n\x10ReadIndexRequest\"\"\n\x11ReadIndexResponse\x12\r\n\x05index\x18\x01 \x01(\x04\"6\n\x10ShareKeysRequest\x12\x0c\n\x04keys\x18\x01 \x01(\x0c\x12\x14\n\x0c\x63\x65rtificates\x18\x02 \x01(\x0c\"\x13\n\x11ShareKeysResponse\"=\n\x0bStateDigest\x12\r\n\x05index\x18\x01 \x01(\x04\x12\x0f\n\x07version\x18\x02 \x01(\t\x12\x0e\n\x06\x64igest\x18\x03 \x01(\x0c\"&\n\x12LatestStartRequest\x12\x10\n\x08store_id\x18\x01 \x01(\x06\"y\n\x13LatestStartResponse\x12\x13\n\x0bincarnation\x18\x01 \x01(\x04\x12&\n\x07members\x18\x02 \x03(\x0b\x32\x15.raftd.v1.KnownMember\x12\r\n\x05start\x18\x03 \x01(\x06\x12\x16\n\x0eremoved_stores\x18\x04 \x03(\x06\">\n\x0bKnownMember\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\x10\n\x08store_id\x18\x02 \x01(\x06\x12\x0f\n\x07\x61\x64\x64ress\x18\x03 \x01(\t2\xaa\x03\n\tConsensus\x12\x36\n\x06Stream\x12\x18.raftd.v1.ConnectRequest\x1a\x10.raftd.v1.Ticket0\x01\x12H\n\x0fInstallSnapshot\x12\x17.raftd.v1.SnapshotChunk\x1a\x1a.raftd.v1.SnapshotReceived(\x01\x12G\n\x0cGetReadIndex\x12\x1a.raftd.v1.ReadIndexRequest\x1a\x1b.raftd.v1.ReadIndexResponse\x12M\n\x0eGetLatestStart\x12\x1c.raftd.v1.LatestStartRequest\x1a\x1d.raftd.v1.LatestStartResponse\x12\x44\n\tShareKeys\x12\x1a.raftd.v1.ShareKeysRequest\x1a\x1b.raftd.v1.ShareKeysResponse\x12=\n\rCompareStates\x12\x15.raftd.v1.StateDigest\x1a\x15.raftd.v1.StateDigestb\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x18raftd/pb/consensus.proto\x12\x08raftd.v1\"\xb5\x01\n\x0bRequestVote\x12\x0e\n\x06sender\x18\x01 \x01(\x06\x12\x10\n\x08receiver\x18\x02 \x01(\x06\x12\x0c\n\x04term\x18\x03 \x01(\x04\x12\x16\n\x0elast_log_index\x18\x04 \x01(\x04\x12\x15\n\rlast_log_term\x18\x05 \x01(\x04\x12\x10\n\x08pre_vote\x18\x06 \x01(\x08\x12\x10\n\x08transfer\x18\x07 \x01(\x08\x12\x0e\n\x06\x63ommit\x18\x08 \x01(\x04\x12\x13\n\x0b\x63ommit_term\x18\t \x01(\x04\"\x8a\x01\n\x10RequestVoteReply\x12\x0e\n\x06sender\x18\x01 \x01(\x06\x12\x10\n\x08receiver\x18\x02 \x01(\x06\x12\x0c\n\x04term\x18\x03 \x01(\x04\x12\x0f\n\x07granted\x18\x04 \x01(\x08\x12\x10\n\x08pre_vote\x18\x05 \x01(\x08\x12\x0e\n\x06\x63ommit\x18\x06 \x01(\x04\x12\x13\n\x0b\x63ommit_term\x18\x07 \x01(\x04\"U\n\x05\x45ntry\x12\x0c\n\x04term\x18\x01 \x01(\x04\x12\r\n\x05index\x18\x02 \x01(\x04\x12!\n\x04type\x18\x03 \x01(\x0e\x32\x13.raftd.v1.EntryType\x12\x0c\n\x04\x64\x61ta\x18\x04 \x01(\x0c\"\xc9\x01\n\rAppendEntries\x12\x0e\n\x06sender\x18\x01 \x01(\x06\x12\x10\n\x08receiver\x18\x02 \x01(\x06\x12\x0c\n\x04term\x18\x03 \x01(\x04\x12\x16\n\x0eprev_log_index\x18\x04 \x01(\x04\x12\x15\n\rprev_log_term\x18\x05 \x01(\x04\x12 \n\x07\x65ntries\x18\x06 \x03(\x0b\x32\x0f.raftd.v1.Entry\x12\x15\n\rleader_commit\x18\x07 \x01(\x04\x12\r\n\x05round\x18\x08 \x01(\x04\x12\x11\n\theartbeat\x18\t \x01(\x08\"\xf0\x01\n\x12\x41ppendEntriesReply\x12\x0e\n\x06sender\x18\x01 \x01(\x06\x12\x10\n\x08receiver\x18\x02 \x01(\x06\x12\x0c\n\x04term\x18\x03 \x01(\x04\x12\x0f\n\x07success\x18\x04 \x01(\x08\x12\x13\n\x0bmatch_index\x18\x05 \x01(\x04\x12\x14\n\x0creject_index\x18\x06 \x01(\x04\x12\x12\n\nhint_index\x18\x07 \x01(\x04\x12\x11\n\thint_term\x18\x08 \x01(\x04\x12\r\n\x05round\x18\t \x01(\x04\x12\x11\n\theartbeat\x18\n \x01(\x08\x12\x14\n\x0clost_entries\x18\x0b \x01(\x08\x12\x0f\n\x07watched\x18\x0c \x01(\x08\"C\n\rConfiguration\x12\x0e\n\x06voters\x18\x01 \x03(\x06\x12\x10\n\x08learners\x18\x02 \x03(\x06\x12\x10\n\x08outgoing\x18\x03 \x03(\x06\"k\n\x08Snapshot\x12\r\n\x05index\x18\x01 \x01(\x04\x12\x0c\n\x04term\x18\x02 \x01(\x04\x12.\n\rconfiguration\x18\x03 \x01(\x0b\x32\x17.raftd.v1.Configuration\x12\x12\n\nsize_bytes\x18\x04 \x01(\x04\"g\n\x0fInstallSnapshot\x12\x0e\n\x06sender\x18\x01 \x01(\x06\x12\x10\n\x08receiver\x18\x02 \x01(\x06\x12\x0c\n\x04term\x18\x03 \x01(\x04\x12$\n\x08snapshot\x18\x04 \x01(\x0b\x32\x12.raftd.v1.Snapshot\"l\n\x14InstallSnapshotReply\x12\x0e\n\x06sender\x18\x01 \x01(\x06\x12\x10\n\x08receiver\x18\x02 \x01(\x06\x12\x0c\n\x04term\x18\x03 \x01(\x04\x12\x0f\n\x07success\x18\x04 \x01(\x08\x12\x13\n\x0bmatch_index\x18\x05 \x01(\x04\"<\n\nTimeoutNow\x12\x0e\n\x06sender\x18\x01 \x01(\x06\x12\x10\n\x08receiver\x18\x02 \x01(\x06\x12\x0c\n\x04term\x18\x03 \x01(\x04\"\xe1\x02\n\x0bRaftMessage\x12-\n\x0crequest_vote\x18\x01 \x01(\x0b\x32\x15.raftd.v1.RequestVoteH\x00\x12\x38\n\x12request_vote_reply\x18\x02 \x01(\x0b\x32\x1a.raftd.v1.RequestVoteReplyH\x00\x12\x31\n\x0e\x61ppend_entries\x18\x03 \x01(\x0b\x32\x17.raftd.v1.AppendEntriesH\x00\x12<\n\x14\x61ppend_entries_reply\x18\x04 \x01(\x0b\x32\x1c.raftd.v1.AppendEntriesReplyH\x00\x12@\n\x16install_snapshot_reply\x18\x05 \x01(\x0b\x32\x1e.raftd.v1.InstallSnapshotReplyH\x00\x12+\n\x0btimeout_now\x18\x06 \x01(\x0b\x32\x14.raftd.v1.TimeoutNowH\x00\x42\t\n\x07message\"Z\n\tRaftBatch\x12$\n\x06header\x18\x01 \x01(\x0b\x32\x14.raftd.v1.PeerHeader\x12\'\n\x08messages\x18\x02 \x03(\x0b\x32\x15.raftd.v1.RaftMessage\"\x1b\n\nKnownStart\x12\r\n\x05start\x18\x01 \x01(\x06\"V\n\nPeerHeader\x12\x0f\n\x07\x61\x64\x64ress\x18\x01 \x01(\t\x12\x13\n\x0bincarnation\x18\x02 \x01(\x04\x12\r\n\x05start\x18\x03 \x01(\x06\x12\x13\n\x0bshown_start\x18\x04 \x01(\x06\"\x93\x01\n\rSnapshotChunk\x12$\n\x06header\x18\x01 \x01(\x0b\x32\x14.raftd.v1.PeerHeader\x12/\n\x0c\x61nnouncement\x18\x02 \x01(\x0b\x32\x19.raftd.v1.InstallSnapshot\x12\x0e\n\x06offset\x18\x03 \x01(\x04\x12\x0c\n\x04\x64\x61ta\x18\x04 \x01(\x0c\x12\r\n\x05\x63rc32\x18\x05 \x01(\x07\"\x12\n\x10SnapshotReceived\"\x12\n\x10ReadIndexRequest\"\"\n\x11ReadIndexResponse\x12\r\n\x05index\x18\x01 \x01(\x04\"6\n\x10ShareKeysRequest\x12\x0c\n\x04keys\x18\x01 \x01(\x0c\x12\x14\n\x0c\x63\x65rtificates\x18\x02 \x01(\x0c\"\x13\n\x11ShareKeysResponse\"=\n\x0bStateDigest\x12\r\n\x05index\x18\x01 \x01(\x04\x12\x0f\n\x07version\x18\x02 \x01(\t\x12\x0e\n\x06\x64igest\x18\x03 \x01(\x0c\"&\n\x12LatestStartRequest\x12\x10\n\x08store_id\x18\x01 \x01(\x06\"y\n\x13LatestStartResponse\x12\x13\n\x0bincarnation\x18\x01 \x01(\x04\x12&\n\x07members\x18\x02 \x03(\x0b\x32\x15.raftd.v1.KnownMember\x12\r\n\x05start\x18\x03 \x01(\x06\x12\x16\n\x0eremoved_stores\x18\x04 \x03(\x06\">\n\x0bKnownMember\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\x10\n\x08store_id\x18\x02 \x01(\x06\x12\x0f\n\x07\x61\x64\x64ress\x18\x03 \x01(\t*\\\n\tEntryType\x12\x15\n\x11\x45NTRY_TYPE_NORMAL\x10\x00\x12\x1c\n\x18\x45NTRY_TYPE_CONFIGURATION\x10\x01\x12\x1a\n\x16\x45NTRY_TYPE_CONF_CHANGE\x10\x02\x32\xab\x03\n\tConsensus\x12\x37\n\x06Stream\x12\x13.raftd.v1.RaftBatch\x1a\x14.raftd.v1.KnownStart(\x01\x30\x01\x12H\n\x0fInstallSnapshot\x12\x17.raftd.v1.SnapshotChunk\x1a\x1a.raftd.v1.SnapshotReceived(\x01\x12G\n\x0cGetReadIndex\x12\x1a.raftd.v1.ReadIndexRequest\x1a\x1b.raftd.v1.ReadIndexResponse\x12M\n\x0eGetLatestStart\x12\x1c.raftd.v1.LatestStartRequest\x1a\x1d.raftd.v1.LatestStartResponse\x12\x44\n\tShareKeys\x12\x1a.raftd.v1.ShareKeysRequest\x1a\x1b.raftd.v1.ShareKeysResponse\x12=\n\rCompareStates\x12\x15.raftd.v1.StateDigest\x1a\x15.raftd.v1.StateDigestb\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
 _builder.BuildTopDescriptorsAndMessages(DESCRIPTOR, 'raftd.pb.consensus_pb2', _globals)
 if not _descriptor._USE_C_DESCRIPTORS:
   DESCRIPTOR._loaded_options = None
-  _globals['_PEERHEADER']._serialized_start=65
-  _globals['_PEERHEADER']._serialized_end=340
-  _globals['_SNAPSHOTCHUNK']._serialized_start=342
-  _globals['_SNAPSHOTCHUNK']._serialized_end=462
-  _globals['_SNAPSHOTRECEIVED']._serialized_start=464
-  _globals['_SNAPSHOTRECEIVED']._serialized_end=482
-  _globals['_READINDEXREQUEST']._serialized_start=484
-  _globals['_READINDEXREQUEST']._serialized_end=502
-  _globals['_READINDEXRESPONSE']._serialized_start=504
-  _globals['_READINDEXRESPONSE']._serialized_end=538
-  _globals['_SHAREKEYSREQUEST']._serialized_start=540
-  _globals['_SHAREKEYSREQUEST']._serialized_end=594
-  _globals['_SHAREKEYSRESPONSE']._serialized_start=596
-  _globals['_SHAREKEYSRESPONSE']._serialized_end=615
-  _globals['_STATEDIGEST']._serialized_start=617
-  _globals['_STATEDIGEST']._serialized_end=678
-  _globals['_LATESTSTARTREQUEST']._serialized_start=680
-  _globals['_LATESTSTARTREQUEST']._serialized_end=718
-  _globals['_LATESTSTARTRESPONSE']._serialized_start=720
-  _globals['_LATESTSTARTRESPONSE']._serialized_end=841
-  _globals['_KNOWNMEMBER']._serialized_start=843
-  _globals['_KNOWNMEMBER']._serialized_end=905
-  _globals['_CONSENSUS']._serialized_start=908
-  _globals['_CONSENSUS']._serialized_end=1334
+  _globals['_ENTRYTYPE']._serialized_start=2510
+  _globals['_ENTRYTYPE']._serialized_end=2602
+  _globals['_REQUESTVOTE']._serialized_start=39
+  _globals['_REQUESTVOTE']._serialized_end=220
+  _globals['_REQUESTVOTEREPLY']._serialized_start=223
+  _globals['_REQUESTVOTEREPLY']._serialized_end=361
+  _globals['_ENTRY']._serialized_start=363
+  _globals['_ENTRY']._serialized_end=448
+  _globals['_APPENDENTRIES']._serialized_start=451
+  _globals['_APPENDENTRIES']._serialized_end=652
+  _globals['_APPENDENTRIESREPLY']._serialized_start=655
+  _globals['_APPENDENTRIESREPLY']._serialized_end=895
+  _globals['_CONFIGURATION']._serialized_start=897
+  _globals['_CONFIGURATION']._serialized_end=964
+  _globals['_SNAPSHOT']._serialized_start=966
+  _globals['_SNAPSHOT']._serialized_end=1073
+  _globals['_INSTALLSNAPSHOT']._serialized_start=1075
+  _globals['_INSTALLSNAPSHOT']._serialized_end=1178
+  _globals['_INSTALLSNAPSHOTREPLY']._serialized_start=1180
+  _globals['_INSTALLSNAPSHOTREPLY']._serialized_end=1288
+  _globals['_TIMEOUTNOW']._serialized_start=1290
+  _globals['_TIMEOUTNOW']._serialized_end=1350
+  _globals['_RAFTMESSAGE']._serialized_start=1353
+  _globals['_RAFTMESSAGE']._serialized_end=1706
+  _globals['_RAFTBATCH']._serialized_start=1708
+  _globals['_RAFTBATCH']._serialized_end=1798
+  _globals['_KNOWNSTART']._serialized_start=1800
+  _globals['_KNOWNSTART']._serialized_end=1827
+  _globals['_PEERHEADER']._serialized_start=1829
+  _globals['_PEERHEADER']._serialized_end=1915
+  _globals['_SNAPSHOTCHUNK']._serialized_start=1918
+  _globals['_SNAPSHOTCHUNK']._serialized_end=2065
+  _globals['_SNAPSHOTRECEIVED']._serialized_start=2067
+  _globals['_SNAPSHOTRECEIVED']._serialized_end=2085
+  _globals['_READINDEXREQUEST']._serialized_start=2087
+  _globals['_READINDEXREQUEST']._serialized_end=2105
+  _globals['_READINDEXRESPONSE']._serialized_start=2107
+  _globals['_READINDEXRESPONSE']._serialized_end=2141
+  _globals['_SHAREKEYSREQUEST']._serialized_start=2143
+  _globals['_SHAREKEYSREQUEST']._serialized_end=2197
+  _globals['_SHAREKEYSRESPONSE']._serialized_start=2199
+  _globals['_SHAREKEYSRESPONSE']._serialized_end=2218
+  _globals['_STATEDIGEST']._serialized_start=2220
+  _globals['_STATEDIGEST']._serialized_end=2281
+  _globals['_LATESTSTARTREQUEST']._serialized_start=2283
+  _globals['_LATESTSTARTREQUEST']._serialized_end=2321
+  _globals['_LATESTSTARTRESPONSE']._serialized_start=2323
+  _globals['_LATESTSTARTRESPONSE']._serialized_end=2444
+  _globals['_KNOWNMEMBER']._serialized_start=2446
+  _globals['_KNOWNMEMBER']._serialized_end=2508
+  _globals['_CONSENSUS']._serialized_start=2605
+  _globals['_CONSENSUS']._serialized_end=3032
 # @@protoc_insertion_point(module_scope)

@@ -4,7 +4,6 @@ import grpc
 import warnings
 
 from raftd.pb import consensus_pb2 as raftd_dot_pb_dot_consensus__pb2
-from raftd.pb import scheduler_pb2 as raftd_dot_pb_dot_scheduler__pb2
 
 GRPC_GENERATED_VERSION = '1.76.0'
 GRPC_VERSION = grpc.__version__
@@ -35,10 +34,10 @@ class ConsensusStub(object):
         Args:
             channel: A grpc.Channel.
         """
-        self.Stream = channel.unary_stream(
+        self.Stream = channel.stream_stream(
                 '/raftd.v1.Consensus/Stream',
-                request_serializer=raftd_dot_pb_dot_scheduler__pb2.ConnectRequest.SerializeToString,
-                response_deserializer=raftd_dot_pb_dot_scheduler__pb2.Ticket.FromString,
+                request_serializer=raftd_dot_pb_dot_consensus__pb2.RaftBatch.SerializeToString,
+                response_deserializer=raftd_dot_pb_dot_consensus__pb2.KnownStart.FromString,
                 _registered_method=True)
         self.InstallSnapshot = channel.stream_unary(
                 '/raftd.v1.Consensus/InstallSnapshot',
@@ -70,9 +69,10 @@ class ConsensusStub(object):
 class ConsensusServicer(object):
     """Missing associated documentation comment in .proto file."""
 
-    def Stream(self, request, context):
-        """Opens a connection (see Ticket) for all messages from one member to another, requests and replies alike. They are
-        not protobuf messages: see raftd/codec/peer.py. Each member opens its own connection to each other member.
+    def Stream(self, request_iterator, context):
+        """Carries all messages from one member to another. Each member keeps one such stream open to each other member, so
+        a reply travels on the stream in the other direction, and no request waits for its reply. The receiver sends only
+        one KnownStart, when it has accepted the stream. If it ends the stream, the status says why.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -120,10 +120,10 @@ class ConsensusServicer(object):
 
 def add_ConsensusServicer_to_server(servicer, server):
     rpc_method_handlers = {
-            'Stream': grpc.unary_stream_rpc_method_handler(
+            'Stream': grpc.stream_stream_rpc_method_handler(
                     servicer.Stream,
-                    request_deserializer=raftd_dot_pb_dot_scheduler__pb2.ConnectRequest.FromString,
-                    response_serializer=raftd_dot_pb_dot_scheduler__pb2.Ticket.SerializeToString,
+                    request_deserializer=raftd_dot_pb_dot_consensus__pb2.RaftBatch.FromString,
+                    response_serializer=raftd_dot_pb_dot_consensus__pb2.KnownStart.SerializeToString,
             ),
             'InstallSnapshot': grpc.stream_unary_rpc_method_handler(
                     servicer.InstallSnapshot,
@@ -162,7 +162,7 @@ class Consensus(object):
     """Missing associated documentation comment in .proto file."""
 
     @staticmethod
-    def Stream(request,
+    def Stream(request_iterator,
             target,
             options=(),
             channel_credentials=None,
@@ -172,12 +172,12 @@ class Consensus(object):
             wait_for_ready=None,
             timeout=None,
             metadata=None):
-        return grpc.experimental.unary_stream(
-            request,
+        return grpc.experimental.stream_stream(
+            request_iterator,
             target,
             '/raftd.v1.Consensus/Stream',
-            raftd_dot_pb_dot_scheduler__pb2.ConnectRequest.SerializeToString,
-            raftd_dot_pb_dot_scheduler__pb2.Ticket.FromString,
+            raftd_dot_pb_dot_consensus__pb2.RaftBatch.SerializeToString,
+            raftd_dot_pb_dot_consensus__pb2.KnownStart.FromString,
             options,
             channel_credentials,
             insecure,

@@ -136,52 +136,30 @@ LOG_STREAM_STDOUT: LogStream.ValueType  # 1
 LOG_STREAM_STDERR: LogStream.ValueType  # 2
 Global___LogStream: _TypeAlias = LogStream  # noqa: Y015
 
-@_typing.final
-class ConnectRequest(_message.Message):
-    DESCRIPTOR: _descriptor.Descriptor
+class _StopReason:
+    ValueType = _typing.NewType("ValueType", _builtins.int)
+    V: _TypeAlias = ValueType  # noqa: Y015
 
-    def __init__(
-        self,
-    ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
-    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _Never  # noqa: Y015
-    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    def WhichOneof(self, oneof_group: _Never) -> None: ...
+class _StopReasonEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_StopReason.ValueType], _builtins.type):
+    DESCRIPTOR: _descriptor.EnumDescriptor
+    STOP_REASON_UNSPECIFIED: _StopReason.ValueType  # 0
+    STOP_REASON_CANCELLED: _StopReason.ValueType  # 1
+    STOP_REASON_TIMED_OUT: _StopReason.ValueType  # 2
+    STOP_REASON_DRAINED: _StopReason.ValueType  # 3
+    """the deadline for draining the node has passed"""
+    STOP_REASON_WITHDRAWN: _StopReason.ValueType  # 4
+    """the executor drops the attempt only if it has not started"""
 
-Global___ConnectRequest: _TypeAlias = ConnectRequest  # noqa: Y015
+class StopReason(_StopReason, metaclass=_StopReasonEnumTypeWrapper): ...
 
-@_typing.final
-class Ticket(_message.Message):
-    """The only message of a call that opens a connection. The caller connects to this port, sends the secret, and waits for
-    an empty frame (raftd/transport/connection.py). The call and the connection end together; the status of the call says
-    why.
-    """
-
-    DESCRIPTOR: _descriptor.Descriptor
-
-    PORT_FIELD_NUMBER: _builtins.int
-    SECRET_FIELD_NUMBER: _builtins.int
-    KNOWN_START_FIELD_NUMBER: _builtins.int
-    port: _builtins.int
-    secret: _builtins.bytes
-    """valid once"""
-    known_start: _builtins.int
-    """Only in Consensus.Stream: the number of the caller's latest start that this node knows; 0 if it knows none."""
-    def __init__(
-        self,
-        *,
-        port: _builtins.int = ...,
-        secret: _builtins.bytes = ...,
-        known_start: _builtins.int = ...,
-    ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
-    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["known_start", b"known_start", "port", b"port", "secret", b"secret"]  # noqa: Y015
-    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    def WhichOneof(self, oneof_group: _Never) -> None: ...
-
-Global___Ticket: _TypeAlias = Ticket  # noqa: Y015
+STOP_REASON_UNSPECIFIED: StopReason.ValueType  # 0
+STOP_REASON_CANCELLED: StopReason.ValueType  # 1
+STOP_REASON_TIMED_OUT: StopReason.ValueType  # 2
+STOP_REASON_DRAINED: StopReason.ValueType  # 3
+"""the deadline for draining the node has passed"""
+STOP_REASON_WITHDRAWN: StopReason.ValueType  # 4
+"""the executor drops the attempt only if it has not started"""
+Global___StopReason: _TypeAlias = StopReason  # noqa: Y015
 
 @_typing.final
 class FencingToken(_message.Message):
@@ -2855,3 +2833,575 @@ class DeclareWaitingResponse(_message.Message):
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___DeclareWaitingResponse: _TypeAlias = DeclareWaitingResponse  # noqa: Y015
+
+@_typing.final
+class AttachUp(_message.Message):
+    """--- attach ---------------------------------------------------------------------------------------------------------
+
+    The executor sends a Hello, and the leader a Welcome. Then the executor sends heartbeats and the ends of attempts, and
+    the leader renews its lease and says what to start and to stop. If the leader ends the stream, the status says why.
+    raftd/scheduler/attach.py has the same messages as Python records.
+
+    From the executor to the leader. Any part may be absent.
+    """
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    HELLO_FIELD_NUMBER: _builtins.int
+    HEARTBEAT_FIELD_NUMBER: _builtins.int
+    ENDED_FIELD_NUMBER: _builtins.int
+    LEAVING_FIELD_NUMBER: _builtins.int
+    CLOCK_MS_FIELD_NUMBER: _builtins.int
+    WAITING_FIELD_NUMBER: _builtins.int
+    leaving: _builtins.bool
+    """the executor shuts down and accepts no new attempts; this holds for the rest of the stream"""
+    clock_ms: _builtins.int
+    """the executor's monotonic clock when it sent this message; 0 if `ended` is empty"""
+    @_builtins.property
+    def hello(self) -> Global___Hello:
+        """only in the first message"""
+
+    @_builtins.property
+    def heartbeat(self) -> Global___Heartbeat: ...
+    @_builtins.property
+    def ended(self) -> _containers.RepeatedCompositeFieldContainer[Global___AttemptEnded]: ...
+    @_builtins.property
+    def waiting(self) -> Global___Waiting:
+        """in the first message after the Welcome, and after each change"""
+
+    def __init__(
+        self,
+        *,
+        hello: Global___Hello | None = ...,
+        heartbeat: Global___Heartbeat | None = ...,
+        ended: _abc.Iterable[Global___AttemptEnded] | None = ...,
+        leaving: _builtins.bool = ...,
+        clock_ms: _builtins.int = ...,
+        waiting: Global___Waiting | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["heartbeat", b"heartbeat", "hello", b"hello", "waiting", b"waiting"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["clock_ms", b"clock_ms", "ended", b"ended", "heartbeat", b"heartbeat", "hello", b"hello", "leaving", b"leaving", "waiting", b"waiting"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___AttachUp: _TypeAlias = AttachUp  # noqa: Y015
+
+@_typing.final
+class Hello(_message.Message):
+    """The name and the store of the executor are in the metadata of the call."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    @_typing.final
+    class LabelsEntry(_message.Message):
+        DESCRIPTOR: _descriptor.Descriptor
+
+        KEY_FIELD_NUMBER: _builtins.int
+        VALUE_FIELD_NUMBER: _builtins.int
+        key: _builtins.str
+        value: _builtins.str
+        def __init__(
+            self,
+            *,
+            key: _builtins.str = ...,
+            value: _builtins.str = ...,
+        ) -> None: ...
+        _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "value", b"value"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+    INCARNATION_FIELD_NUMBER: _builtins.int
+    ROLE_FIELD_NUMBER: _builtins.int
+    SLOTS_FIELD_NUMBER: _builtins.int
+    LABELS_FIELD_NUMBER: _builtins.int
+    KINDS_FIELD_NUMBER: _builtins.int
+    ADDRESS_FIELD_NUMBER: _builtins.int
+    RUNNING_FIELD_NUMBER: _builtins.int
+    PID_FIELD_NUMBER: _builtins.int
+    START_FIELD_NUMBER: _builtins.int
+    VERSION_FIELD_NUMBER: _builtins.int
+    FORMAT_FIELD_NUMBER: _builtins.int
+    incarnation: _builtins.int
+    role: _builtins.str
+    """voter or worker"""
+    slots: _builtins.int
+    address: _builtins.str
+    pid: _builtins.int
+    start: _builtins.int
+    """a random number of its process: two processes with one store have different ones"""
+    version: _builtins.str
+    """of raftd"""
+    format: _builtins.int
+    """the newest format that it can read (docs/formats.md)"""
+    @_builtins.property
+    def labels(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]: ...
+    @_builtins.property
+    def kinds(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """the kinds of tasks that it can run"""
+
+    @_builtins.property
+    def running(self) -> _containers.RepeatedCompositeFieldContainer[Global___FencingToken]:
+        """the attempts that it is running"""
+
+    def __init__(
+        self,
+        *,
+        incarnation: _builtins.int = ...,
+        role: _builtins.str = ...,
+        slots: _builtins.int = ...,
+        labels: _abc.Mapping[_builtins.str, _builtins.str] | None = ...,
+        kinds: _abc.Iterable[_builtins.str] | None = ...,
+        address: _builtins.str = ...,
+        running: _abc.Iterable[Global___FencingToken] | None = ...,
+        pid: _builtins.int = ...,
+        start: _builtins.int = ...,
+        version: _builtins.str = ...,
+        format: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "format", b"format", "incarnation", b"incarnation", "kinds", b"kinds", "labels", b"labels", "pid", b"pid", "role", b"role", "running", b"running", "slots", b"slots", "start", b"start", "version", b"version"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___Hello: _TypeAlias = Hello  # noqa: Y015
+
+@_typing.final
+class Heartbeat(_message.Message):
+    """Asks the leader to renew the lease."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    SEQUENCE_FIELD_NUMBER: _builtins.int
+    PROGRESS_FIELD_NUMBER: _builtins.int
+    OUT_OF_MEMORY_FIELD_NUMBER: _builtins.int
+    sequence: _builtins.int
+    out_of_memory: _builtins.bool
+    """the kernel has just killed processes because the machine ran out of memory"""
+    @_builtins.property
+    def progress(self) -> _containers.RepeatedCompositeFieldContainer[Global___AttemptProgress]: ...
+    def __init__(
+        self,
+        *,
+        sequence: _builtins.int = ...,
+        progress: _abc.Iterable[Global___AttemptProgress] | None = ...,
+        out_of_memory: _builtins.bool = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["out_of_memory", b"out_of_memory", "progress", b"progress", "sequence", b"sequence"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___Heartbeat: _TypeAlias = Heartbeat  # noqa: Y015
+
+@_typing.final
+class AttemptProgress(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    TOKEN_FIELD_NUMBER: _builtins.int
+    FRACTION_FIELD_NUMBER: _builtins.int
+    MESSAGE_FIELD_NUMBER: _builtins.int
+    fraction: _builtins.float
+    """0 to 1; negative: unknown"""
+    message: _builtins.str
+    @_builtins.property
+    def token(self) -> Global___FencingToken: ...
+    def __init__(
+        self,
+        *,
+        token: Global___FencingToken | None = ...,
+        fraction: _builtins.float = ...,
+        message: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["token", b"token"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["fraction", b"fraction", "message", b"message", "token", b"token"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___AttemptProgress: _TypeAlias = AttemptProgress  # noqa: Y015
+
+@_typing.final
+class AttemptEnded(_message.Message):
+    """The executor repeats this, also on later streams, until the token is in AttachDown.recorded."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    @_typing.final
+    class OutputFilesEntry(_message.Message):
+        DESCRIPTOR: _descriptor.Descriptor
+
+        KEY_FIELD_NUMBER: _builtins.int
+        VALUE_FIELD_NUMBER: _builtins.int
+        key: _builtins.str
+        @_builtins.property
+        def value(self) -> Global___BlobRef: ...
+        def __init__(
+            self,
+            *,
+            key: _builtins.str = ...,
+            value: Global___BlobRef | None = ...,
+        ) -> None: ...
+        _HasFieldArgType: _TypeAlias = _typing.Literal["value", b"value"]  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "value", b"value"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+    TASK_ID_FIELD_NUMBER: _builtins.int
+    ATTEMPT_FIELD_NUMBER: _builtins.int
+    TOKEN_FIELD_NUMBER: _builtins.int
+    OUTCOME_FIELD_NUMBER: _builtins.int
+    REASON_FIELD_NUMBER: _builtins.int
+    RESULT_FIELD_NUMBER: _builtins.int
+    BLOB_HOLDERS_FIELD_NUMBER: _builtins.int
+    STARTED_AT_MS_FIELD_NUMBER: _builtins.int
+    ENDED_AT_MS_FIELD_NUMBER: _builtins.int
+    OUTPUT_FILES_FIELD_NUMBER: _builtins.int
+    EXIT_STATUS_FIELD_NUMBER: _builtins.int
+    task_id: _builtins.str
+    attempt: _builtins.int
+    outcome: Global___AttemptOutcome.ValueType
+    reason: _builtins.str
+    started_at_ms: _builtins.int
+    """On the executor's monotonic clock (AttachUp.clock_ms); 0 if the attempt was not started."""
+    ended_at_ms: _builtins.int
+    exit_status: _builtins.int
+    """as in Attempt"""
+    @_builtins.property
+    def token(self) -> Global___FencingToken: ...
+    @_builtins.property
+    def result(self) -> Global___TaskResult: ...
+    @_builtins.property
+    def blob_holders(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """the nodes that have the result; empty if the log lists them already"""
+
+    @_builtins.property
+    def output_files(self) -> _containers.MessageMap[_builtins.str, Global___BlobRef]: ...
+    def __init__(
+        self,
+        *,
+        task_id: _builtins.str = ...,
+        attempt: _builtins.int = ...,
+        token: Global___FencingToken | None = ...,
+        outcome: Global___AttemptOutcome.ValueType = ...,
+        reason: _builtins.str = ...,
+        result: Global___TaskResult | None = ...,
+        blob_holders: _abc.Iterable[_builtins.str] | None = ...,
+        started_at_ms: _builtins.int = ...,
+        ended_at_ms: _builtins.int = ...,
+        output_files: _abc.Mapping[_builtins.str, Global___BlobRef] | None = ...,
+        exit_status: _builtins.int | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_exit_status", b"_exit_status", "exit_status", b"exit_status", "result", b"result", "token", b"token"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_exit_status", b"_exit_status", "attempt", b"attempt", "blob_holders", b"blob_holders", "ended_at_ms", b"ended_at_ms", "exit_status", b"exit_status", "outcome", b"outcome", "output_files", b"output_files", "reason", b"reason", "result", b"result", "started_at_ms", b"started_at_ms", "task_id", b"task_id", "token", b"token"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    _WhichOneofReturnType__exit_status: _TypeAlias = _typing.Literal["exit_status"]  # noqa: Y015
+    _WhichOneofArgType__exit_status: _TypeAlias = _typing.Literal["_exit_status", b"_exit_status"]  # noqa: Y015
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__exit_status) -> _WhichOneofReturnType__exit_status | None: ...
+
+Global___AttemptEnded: _TypeAlias = AttemptEnded  # noqa: Y015
+
+@_typing.final
+class Waiting(_message.Message):
+    """All attempts of the executor that wait for other tasks, so that other attempts can run in their place."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    ATTEMPTS_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def attempts(self) -> _containers.RepeatedCompositeFieldContainer[Global___FencingToken]: ...
+    def __init__(
+        self,
+        *,
+        attempts: _abc.Iterable[Global___FencingToken] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["attempts", b"attempts"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___Waiting: _TypeAlias = Waiting  # noqa: Y015
+
+@_typing.final
+class AttachDown(_message.Message):
+    """From the leader to the executor. Any part may be absent. The executor acts on the parts in this order."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    WELCOME_FIELD_NUMBER: _builtins.int
+    RENEWAL_FIELD_NUMBER: _builtins.int
+    START_FIELD_NUMBER: _builtins.int
+    STOP_FIELD_NUMBER: _builtins.int
+    RECORDED_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def welcome(self) -> Global___Welcome:
+        """only in the first message"""
+
+    @_builtins.property
+    def renewal(self) -> Global___Renewal: ...
+    @_builtins.property
+    def start(self) -> _containers.RepeatedCompositeFieldContainer[Global___Assignment]: ...
+    @_builtins.property
+    def stop(self) -> _containers.RepeatedCompositeFieldContainer[Global___Stop]: ...
+    @_builtins.property
+    def recorded(self) -> _containers.RepeatedCompositeFieldContainer[Global___FencingToken]:
+        """the attempts whose ends are in the log"""
+
+    def __init__(
+        self,
+        *,
+        welcome: Global___Welcome | None = ...,
+        renewal: Global___Renewal | None = ...,
+        start: _abc.Iterable[Global___Assignment] | None = ...,
+        stop: _abc.Iterable[Global___Stop] | None = ...,
+        recorded: _abc.Iterable[Global___FencingToken] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["renewal", b"renewal", "welcome", b"welcome"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["recorded", b"recorded", "renewal", b"renewal", "start", b"start", "stop", b"stop", "welcome", b"welcome"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___AttachDown: _TypeAlias = AttachDown  # noqa: Y015
+
+@_typing.final
+class Welcome(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    LEASE_MS_FIELD_NUMBER: _builtins.int
+    HEARTBEAT_MS_FIELD_NUMBER: _builtins.int
+    DESIRED_FIELD_NUMBER: _builtins.int
+    LEADER_FIELD_NUMBER: _builtins.int
+    lease_ms: _builtins.int
+    heartbeat_ms: _builtins.int
+    leader: _builtins.str
+    @_builtins.property
+    def desired(self) -> _containers.RepeatedCompositeFieldContainer[Global___Assignment]:
+        """all attempts that the executor should be running; it kills all others"""
+
+    def __init__(
+        self,
+        *,
+        lease_ms: _builtins.int = ...,
+        heartbeat_ms: _builtins.int = ...,
+        desired: _abc.Iterable[Global___Assignment] | None = ...,
+        leader: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["desired", b"desired", "heartbeat_ms", b"heartbeat_ms", "leader", b"leader", "lease_ms", b"lease_ms"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___Welcome: _TypeAlias = Welcome  # noqa: Y015
+
+@_typing.final
+class Renewal(_message.Message):
+    """The leader has renewed the lease. The new lease began when the executor sent this heartbeat."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    SEQUENCE_FIELD_NUMBER: _builtins.int
+    ATTEMPTS_FIELD_NUMBER: _builtins.int
+    sequence: _builtins.int
+    @_builtins.property
+    def attempts(self) -> _containers.RepeatedCompositeFieldContainer[Global___AttemptLease]:
+        """the attempts whose own lease is longer than that of the node"""
+
+    def __init__(
+        self,
+        *,
+        sequence: _builtins.int = ...,
+        attempts: _abc.Iterable[Global___AttemptLease] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["attempts", b"attempts", "sequence", b"sequence"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___Renewal: _TypeAlias = Renewal  # noqa: Y015
+
+@_typing.final
+class AttemptLease(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    TOKEN_FIELD_NUMBER: _builtins.int
+    LEASE_MS_FIELD_NUMBER: _builtins.int
+    lease_ms: _builtins.int
+    @_builtins.property
+    def token(self) -> Global___FencingToken: ...
+    def __init__(
+        self,
+        *,
+        token: Global___FencingToken | None = ...,
+        lease_ms: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["token", b"token"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["lease_ms", b"lease_ms", "token", b"token"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___AttemptLease: _TypeAlias = AttemptLease  # noqa: Y015
+
+@_typing.final
+class Assignment(_message.Message):
+    """Everything that an executor needs to run one attempt. Fields without a comment are as in Submission or Task."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    @_typing.final
+    class EnvEntry(_message.Message):
+        DESCRIPTOR: _descriptor.Descriptor
+
+        KEY_FIELD_NUMBER: _builtins.int
+        VALUE_FIELD_NUMBER: _builtins.int
+        key: _builtins.str
+        value: _builtins.str
+        def __init__(
+            self,
+            *,
+            key: _builtins.str = ...,
+            value: _builtins.str = ...,
+        ) -> None: ...
+        _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "value", b"value"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+    @_typing.final
+    class FilesEntry(_message.Message):
+        DESCRIPTOR: _descriptor.Descriptor
+
+        KEY_FIELD_NUMBER: _builtins.int
+        VALUE_FIELD_NUMBER: _builtins.int
+        key: _builtins.str
+        value: _builtins.str
+        def __init__(
+            self,
+            *,
+            key: _builtins.str = ...,
+            value: _builtins.str = ...,
+        ) -> None: ...
+        _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "value", b"value"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+    TASK_ID_FIELD_NUMBER: _builtins.int
+    ATTEMPT_FIELD_NUMBER: _builtins.int
+    TOKEN_FIELD_NUMBER: _builtins.int
+    SLOT_FIELD_NUMBER: _builtins.int
+    KIND_FIELD_NUMBER: _builtins.int
+    ARGS_FIELD_NUMBER: _builtins.int
+    PAYLOAD_FIELD_NUMBER: _builtins.int
+    ENV_FIELD_NUMBER: _builtins.int
+    RUN_TIMEOUT_MS_FIELD_NUMBER: _builtins.int
+    ARRAY_INDEX_FIELD_NUMBER: _builtins.int
+    JOB_ID_FIELD_NUMBER: _builtins.int
+    STOP_FIELD_NUMBER: _builtins.int
+    EXTRA_SLOTS_FIELD_NUMBER: _builtins.int
+    FILES_FIELD_NUMBER: _builtins.int
+    OUTPUTS_FIELD_NUMBER: _builtins.int
+    PRIORITY_FIELD_NUMBER: _builtins.int
+    PROGRAM_FIELD_NUMBER: _builtins.int
+    COMPLETE_OUTPUT_FIELD_NUMBER: _builtins.int
+    IS_LAST_FIELD_NUMBER: _builtins.int
+    task_id: _builtins.str
+    attempt: _builtins.int
+    slot: _builtins.int
+    kind: _builtins.str
+    payload: _builtins.bytes
+    run_timeout_ms: _builtins.int
+    array_index: _builtins.int
+    job_id: _builtins.str
+    stop: Global___StopReason.ValueType
+    """in a Welcome: the attempt was told to stop"""
+    priority: _builtins.int
+    program: _builtins.str
+    complete_output: _builtins.bool
+    is_last: _builtins.bool
+    """the task does not run again if this attempt fails"""
+    @_builtins.property
+    def token(self) -> Global___FencingToken: ...
+    @_builtins.property
+    def args(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """the array index has replaced {} here and in `outputs`"""
+
+    @_builtins.property
+    def env(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]: ...
+    @_builtins.property
+    def extra_slots(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
+        """the other slots that it occupies"""
+
+    @_builtins.property
+    def files(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]: ...
+    @_builtins.property
+    def outputs(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
+    def __init__(
+        self,
+        *,
+        task_id: _builtins.str = ...,
+        attempt: _builtins.int = ...,
+        token: Global___FencingToken | None = ...,
+        slot: _builtins.int = ...,
+        kind: _builtins.str = ...,
+        args: _abc.Iterable[_builtins.str] | None = ...,
+        payload: _builtins.bytes = ...,
+        env: _abc.Mapping[_builtins.str, _builtins.str] | None = ...,
+        run_timeout_ms: _builtins.int = ...,
+        array_index: _builtins.int | None = ...,
+        job_id: _builtins.str = ...,
+        stop: Global___StopReason.ValueType = ...,
+        extra_slots: _abc.Iterable[_builtins.int] | None = ...,
+        files: _abc.Mapping[_builtins.str, _builtins.str] | None = ...,
+        outputs: _abc.Iterable[_builtins.str] | None = ...,
+        priority: _builtins.int = ...,
+        program: _builtins.str = ...,
+        complete_output: _builtins.bool = ...,
+        is_last: _builtins.bool = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_array_index", b"_array_index", "array_index", b"array_index", "token", b"token"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_array_index", b"_array_index", "args", b"args", "array_index", b"array_index", "attempt", b"attempt", "complete_output", b"complete_output", "env", b"env", "extra_slots", b"extra_slots", "files", b"files", "is_last", b"is_last", "job_id", b"job_id", "kind", b"kind", "outputs", b"outputs", "payload", b"payload", "priority", b"priority", "program", b"program", "run_timeout_ms", b"run_timeout_ms", "slot", b"slot", "stop", b"stop", "task_id", b"task_id", "token", b"token"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    _WhichOneofReturnType__array_index: _TypeAlias = _typing.Literal["array_index"]  # noqa: Y015
+    _WhichOneofArgType__array_index: _TypeAlias = _typing.Literal["_array_index", b"_array_index"]  # noqa: Y015
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__array_index) -> _WhichOneofReturnType__array_index | None: ...
+
+Global___Assignment: _TypeAlias = Assignment  # noqa: Y015
+
+@_typing.final
+class Stop(_message.Message):
+    """Stops an attempt: SIGTERM, then SIGKILL after the grace period."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    TOKEN_FIELD_NUMBER: _builtins.int
+    REASON_FIELD_NUMBER: _builtins.int
+    reason: Global___StopReason.ValueType
+    @_builtins.property
+    def token(self) -> Global___FencingToken: ...
+    def __init__(
+        self,
+        *,
+        token: Global___FencingToken | None = ...,
+        reason: Global___StopReason.ValueType = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["token", b"token"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["reason", b"reason", "token", b"token"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___Stop: _TypeAlias = Stop  # noqa: Y015

@@ -39,10 +39,10 @@ class SchedulerStub(object):
                 request_serializer=raftd_dot_pb_dot_scheduler__pb2.SubmitRequest.SerializeToString,
                 response_deserializer=raftd_dot_pb_dot_scheduler__pb2.SubmitResponse.FromString,
                 _registered_method=True)
-        self.Run = channel.unary_stream(
+        self.Run = channel.stream_stream(
                 '/raftd.v1.Scheduler/Run',
-                request_serializer=raftd_dot_pb_dot_scheduler__pb2.ConnectRequest.SerializeToString,
-                response_deserializer=raftd_dot_pb_dot_scheduler__pb2.Ticket.FromString,
+                request_serializer=raftd_dot_pb_dot_scheduler__pb2.RunRequest.SerializeToString,
+                response_deserializer=raftd_dot_pb_dot_scheduler__pb2.RunResponse.FromString,
                 _registered_method=True)
         self.SubmitGraph = channel.unary_unary(
                 '/raftd.v1.Scheduler/SubmitGraph',
@@ -139,10 +139,10 @@ class SchedulerStub(object):
                 request_serializer=raftd_dot_pb_dot_scheduler__pb2.DeclareWaitingRequest.SerializeToString,
                 response_deserializer=raftd_dot_pb_dot_scheduler__pb2.DeclareWaitingResponse.FromString,
                 _registered_method=True)
-        self.Attach = channel.unary_stream(
+        self.Attach = channel.stream_stream(
                 '/raftd.v1.Scheduler/Attach',
-                request_serializer=raftd_dot_pb_dot_scheduler__pb2.ConnectRequest.SerializeToString,
-                response_deserializer=raftd_dot_pb_dot_scheduler__pb2.Ticket.FromString,
+                request_serializer=raftd_dot_pb_dot_scheduler__pb2.AttachUp.SerializeToString,
+                response_deserializer=raftd_dot_pb_dot_scheduler__pb2.AttachDown.FromString,
                 _registered_method=True)
 
 
@@ -157,10 +157,10 @@ class SchedulerServicer(object):
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
-    def Run(self, request, context):
-        """Opens a connection (see Ticket) on which a client submits tasks and gets their results: it sends RunRequest, and the
-        node RunResponse. For many short tasks this costs much less than Submit and Watch. If the connection breaks, open
-        another one to any node, submit the unanswered tasks again, and name the others in `wait_for`.
+    def Run(self, request_iterator, context):
+        """Submits tasks and sends their results. For many short tasks this costs much less than Submit and Watch. The stream
+        ends when the client closes its side. If it breaks, open another one to any node, submit the unanswered tasks
+        again, and name the others in `wait_for`.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -296,9 +296,8 @@ class SchedulerServicer(object):
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
-    def Attach(self, request, context):
-        """Opens the connection (see Ticket) between an executor and the leader. Its messages are not protobuf messages: see
-        raftd/scheduler/attach.py.
+    def Attach(self, request_iterator, context):
+        """The stream between an executor and the leader: see docs/attach.md. Only nodes make this call.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -312,10 +311,10 @@ def add_SchedulerServicer_to_server(servicer, server):
                     request_deserializer=raftd_dot_pb_dot_scheduler__pb2.SubmitRequest.FromString,
                     response_serializer=raftd_dot_pb_dot_scheduler__pb2.SubmitResponse.SerializeToString,
             ),
-            'Run': grpc.unary_stream_rpc_method_handler(
+            'Run': grpc.stream_stream_rpc_method_handler(
                     servicer.Run,
-                    request_deserializer=raftd_dot_pb_dot_scheduler__pb2.ConnectRequest.FromString,
-                    response_serializer=raftd_dot_pb_dot_scheduler__pb2.Ticket.SerializeToString,
+                    request_deserializer=raftd_dot_pb_dot_scheduler__pb2.RunRequest.FromString,
+                    response_serializer=raftd_dot_pb_dot_scheduler__pb2.RunResponse.SerializeToString,
             ),
             'SubmitGraph': grpc.unary_unary_rpc_method_handler(
                     servicer.SubmitGraph,
@@ -412,10 +411,10 @@ def add_SchedulerServicer_to_server(servicer, server):
                     request_deserializer=raftd_dot_pb_dot_scheduler__pb2.DeclareWaitingRequest.FromString,
                     response_serializer=raftd_dot_pb_dot_scheduler__pb2.DeclareWaitingResponse.SerializeToString,
             ),
-            'Attach': grpc.unary_stream_rpc_method_handler(
+            'Attach': grpc.stream_stream_rpc_method_handler(
                     servicer.Attach,
-                    request_deserializer=raftd_dot_pb_dot_scheduler__pb2.ConnectRequest.FromString,
-                    response_serializer=raftd_dot_pb_dot_scheduler__pb2.Ticket.SerializeToString,
+                    request_deserializer=raftd_dot_pb_dot_scheduler__pb2.AttachUp.FromString,
+                    response_serializer=raftd_dot_pb_dot_scheduler__pb2.AttachDown.SerializeToString,
             ),
     }
     generic_handler = grpc.method_handlers_generic_handler(
@@ -456,7 +455,7 @@ class Scheduler(object):
             _registered_method=True)
 
     @staticmethod
-    def Run(request,
+    def Run(request_iterator,
             target,
             options=(),
             channel_credentials=None,
@@ -466,12 +465,12 @@ class Scheduler(object):
             wait_for_ready=None,
             timeout=None,
             metadata=None):
-        return grpc.experimental.unary_stream(
-            request,
+        return grpc.experimental.stream_stream(
+            request_iterator,
             target,
             '/raftd.v1.Scheduler/Run',
-            raftd_dot_pb_dot_scheduler__pb2.ConnectRequest.SerializeToString,
-            raftd_dot_pb_dot_scheduler__pb2.Ticket.FromString,
+            raftd_dot_pb_dot_scheduler__pb2.RunRequest.SerializeToString,
+            raftd_dot_pb_dot_scheduler__pb2.RunResponse.FromString,
             options,
             channel_credentials,
             insecure,
@@ -996,7 +995,7 @@ class Scheduler(object):
             _registered_method=True)
 
     @staticmethod
-    def Attach(request,
+    def Attach(request_iterator,
             target,
             options=(),
             channel_credentials=None,
@@ -1006,12 +1005,12 @@ class Scheduler(object):
             wait_for_ready=None,
             timeout=None,
             metadata=None):
-        return grpc.experimental.unary_stream(
-            request,
+        return grpc.experimental.stream_stream(
+            request_iterator,
             target,
             '/raftd.v1.Scheduler/Attach',
-            raftd_dot_pb_dot_scheduler__pb2.ConnectRequest.SerializeToString,
-            raftd_dot_pb_dot_scheduler__pb2.Ticket.FromString,
+            raftd_dot_pb_dot_scheduler__pb2.AttachUp.SerializeToString,
+            raftd_dot_pb_dot_scheduler__pb2.AttachDown.FromString,
             options,
             channel_credentials,
             insecure,

@@ -24,10 +24,10 @@ class SchedulerStub:
     """Submits tasks or arrays. Each submission gets its own reply, in the same order: one can be refused, others
     accepted.
     """
-    Run: _aio.UnaryStreamMultiCallable[_scheduler_pb2.ConnectRequest, _scheduler_pb2.Ticket]
-    """Opens a connection (see Ticket) on which a client submits tasks and gets their results: it sends RunRequest, and the
-    node RunResponse. For many short tasks this costs much less than Submit and Watch. If the connection breaks, open
-    another one to any node, submit the unanswered tasks again, and name the others in `wait_for`.
+    Run: _aio.StreamStreamMultiCallable[_scheduler_pb2.RunRequest, _scheduler_pb2.RunResponse]
+    """Submits tasks and sends their results. For many short tasks this costs much less than Submit and Watch. The stream
+    ends when the client closes its side. If it breaks, open another one to any node, submit the unanswered tasks
+    again, and name the others in `wait_for`.
     """
     SubmitGraph: _aio.UnaryUnaryMultiCallable[_scheduler_pb2.SubmitGraphRequest, _scheduler_pb2.SubmitGraphResponse]
     """Submits tasks that depend on each other, as one job. Either all are accepted or none."""
@@ -66,10 +66,8 @@ class SchedulerStub:
     place. The attempt makes this call to its own node, with its token. The node answers once, when it has accepted the
     call.
     """
-    Attach: _aio.UnaryStreamMultiCallable[_scheduler_pb2.ConnectRequest, _scheduler_pb2.Ticket]
-    """Opens the connection (see Ticket) between an executor and the leader. Its messages are not protobuf messages: see
-    raftd/scheduler/attach.py.
-    """
+    Attach: _aio.StreamStreamMultiCallable[_scheduler_pb2.AttachUp, _scheduler_pb2.AttachDown]
+    """The stream between an executor and the leader: see docs/attach.md. Only nodes make this call."""
 
 class SchedulerServicer(metaclass=_abc_1.ABCMeta):
     @_abc_1.abstractmethod
@@ -85,12 +83,12 @@ class SchedulerServicer(metaclass=_abc_1.ABCMeta):
     @_abc_1.abstractmethod
     def Run(
         self,
-        request: _scheduler_pb2.ConnectRequest,
-        context: _aio.ServicerContext[_scheduler_pb2.ConnectRequest, _abc.AsyncIterator[_scheduler_pb2.Ticket]],
-    ) -> _abc.AsyncIterator[_scheduler_pb2.Ticket]:
-        """Opens a connection (see Ticket) on which a client submits tasks and gets their results: it sends RunRequest, and the
-        node RunResponse. For many short tasks this costs much less than Submit and Watch. If the connection breaks, open
-        another one to any node, submit the unanswered tasks again, and name the others in `wait_for`.
+        request_iterator: _abc.AsyncIterator[_scheduler_pb2.RunRequest],
+        context: _aio.ServicerContext[_abc.AsyncIterator[_scheduler_pb2.RunRequest], _abc.AsyncIterator[_scheduler_pb2.RunResponse]],
+    ) -> _abc.AsyncIterator[_scheduler_pb2.RunResponse]:
+        """Submits tasks and sends their results. For many short tasks this costs much less than Submit and Watch. The stream
+        ends when the client closes its side. If it breaks, open another one to any node, submit the unanswered tasks
+        again, and name the others in `wait_for`.
         """
 
     @_abc_1.abstractmethod
@@ -247,11 +245,9 @@ class SchedulerServicer(metaclass=_abc_1.ABCMeta):
     @_abc_1.abstractmethod
     def Attach(
         self,
-        request: _scheduler_pb2.ConnectRequest,
-        context: _aio.ServicerContext[_scheduler_pb2.ConnectRequest, _abc.AsyncIterator[_scheduler_pb2.Ticket]],
-    ) -> _abc.AsyncIterator[_scheduler_pb2.Ticket]:
-        """Opens the connection (see Ticket) between an executor and the leader. Its messages are not protobuf messages: see
-        raftd/scheduler/attach.py.
-        """
+        request_iterator: _abc.AsyncIterator[_scheduler_pb2.AttachUp],
+        context: _aio.ServicerContext[_abc.AsyncIterator[_scheduler_pb2.AttachUp], _abc.AsyncIterator[_scheduler_pb2.AttachDown]],
+    ) -> _abc.AsyncIterator[_scheduler_pb2.AttachDown]:
+        """The stream between an executor and the leader: see docs/attach.md. Only nodes make this call."""
 
 def add_SchedulerServicer_to_server(servicer: SchedulerServicer, server: _aio.Server) -> None: ...

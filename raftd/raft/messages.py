@@ -1,4 +1,4 @@
-"""The messages between nodes, named as in the paper. ``raftd.codec.peer`` encodes them."""
+"""The messages between nodes, named as in the paper. ``protos/consensus.proto`` has the same ones for gRPC."""
 
 from __future__ import annotations
 

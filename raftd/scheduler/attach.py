@@ -1,7 +1,8 @@
 """The Attach protocol between an executor and the leader: its messages, and the leases of nodes.
 
 The messages are records without behaviour. ``raftd.node`` builds those of the leader from the replicated state, the
-executor acts on them, and ``raftd.codec.attach`` encodes them. docs/attach.md describes the protocol.
+executor acts on them, and ``raftd.codec.attach`` converts them to the messages of the same names in
+``protos/scheduler.proto``. docs/attach.md describes the protocol.
 
 A lease says until when a node may run its attempts. The executor and the leader each compute its end on their own
 monotonic clock, in milliseconds; readings of two machines are never compared.
@@ -20,9 +21,6 @@ from __future__ import annotations
 
 from collections.abc import Collection, Iterable, Mapping
 from dataclasses import dataclass
-from typing import Annotated
-
-from msgspec import Meta
 
 from raftd.formats import FIRST_FORMAT
 from raftd.scheduler.model import AttemptOutcome, BlobRef, FencingToken, JobId, Record, StopReason, TaskId
@@ -35,10 +33,6 @@ MAX_WAITING = 64
 """How many slots of a node can be occupied by attempts that wait for other tasks. Each needs memory for its process."""
 
 
-Count = Annotated[int, Meta(ge=0)]
-"""A number that is not negative. The receiver refuses a message in which it is negative."""
-
-
 class Message(Record):
     """Base class of the messages and their parts."""
 
@@ -47,26 +41,26 @@ class Hello(Message):
     """The first message of an executor: its identity, its capacity and the attempts that it is running.
 
     Attributes:
+        store_id, name: not sent in this message. The leader takes them from the call, whose sender it has checked.
         start: a random number that the process has drawn at its start, to tell two processes of one store apart; 0 if
             unknown.
         version: the version of raftd.
         format: the newest format that it can read (``raftd.formats``).
     """
 
-    cluster_id: Count
-    store_id: Count
+    store_id: int
     name: str
-    incarnation: Count
+    incarnation: int
     role: str
-    slots: Count
+    slots: int
     labels: Mapping[str, str]
     kinds: tuple[str, ...]
     address: str
     running: tuple[FencingToken, ...]
-    pid: Count
-    start: Count = 0
+    pid: int
+    start: int = 0
     version: str = "0.1.0"
-    format: Count = FIRST_FORMAT
+    format: int = FIRST_FORMAT
 
 
 class AttemptProgress(Message):
@@ -108,14 +102,14 @@ class AttemptEnded(Message):
     """
 
     task_id: TaskId
-    attempt: Count
+    attempt: int
     token: FencingToken
     outcome: AttemptOutcome
     reason: str
     result: bytes | BlobRef | None
     blob_holders: tuple[str, ...]
-    started_at_ms: Count
-    ended_at_ms: Count
+    started_at_ms: int
+    ended_at_ms: int
     output_files: tuple[tuple[str, BlobRef], ...] = ()
     exit_status: int | None = None
 

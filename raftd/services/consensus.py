@@ -1,7 +1,7 @@
-"""Receives Raft's messages and snapshots from other nodes, checks their sender, and passes them to the node's loop.
+"""Receives Raft's messages and snapshots from other nodes, and passes them to the node's loop.
 
-This module also refuses copies of data directories: senders that lack the latest start that this node knows of their
-store (``raftd.storage.starts``).
+Before a handler runs, the server has checked who calls. This module refuses copies of data directories: senders
+that lack the latest start that this node knows of their store (``raftd.storage.starts``).
 
 Messages are also accepted from senders that this node does not know as members: its list of members may be old (the
 paper, §6), and a node that is just joining has none. The Raft core accepts requests from any sender, but replies only
@@ -12,27 +12,27 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncIterator, Callable, Iterable, Sequence
-from functools import partial
+from contextlib import suppress
 from typing import TYPE_CHECKING, Protocol
 from zlib import crc32
 
 from raftd.codec.digest import DIGEST, StateDigest
-from raftd.codec.peer import decode_announcement, decode_batch
+from raftd.codec.peer import ANNOUNCEMENT, decode_message
 from raftd.errors import DeadlinePassed, InvalidRequest, PeerUnreachable, StoreRemoved
 from raftd.pb import consensus_pb2 as pb
 from raftd.pb.consensus_pb2_grpc import ConsensusServicer
-from raftd.pb.scheduler_pb2 import ConnectRequest
 from raftd.raft.messages import InstallSnapshot, Message
 from raftd.raft.types import NodeId
 from raftd.services.certified import required_keys
+from raftd.services.proved_caller import ProvedCaller, proved_caller
 from raftd.services.status import Context, remaining_s, served
 from raftd.storage.errors import StorageFailed
 from raftd.storage.starts import Start, Starts
 from raftd.transport.admission import Identity, Stores
-from raftd.transport.base import CallerIdentity, LocalNode, RemoteNode, caller_identity, hex_id
-from raftd.transport.connection import Connection, ConnectionServer
+from raftd.transport.base import LocalNode, RemoteNode, hex_id
 from raftd.transport.faults import FaultTable
-from raftd.transport.peer import CHUNK_BYTES
+from raftd.transport.snapshot_sender import CHUNK_BYTES
+from raftd.transport.stream import respond
 
 if TYPE_CHECKING:  # slow to import
     from raftd.services.signing_keys import SigningKeys
@@ -41,7 +41,7 @@ IDLE_S = 30.0
 """If the sender of a snapshot is silent for this long, the partial snapshot is deleted."""
 
 LEAVING_S = 1.0
-"""If a sender is removed while its connection is open, its messages are still accepted for this long."""
+"""If a sender is removed while its stream is open, its messages are still accepted for this long."""
 
 
 class Intake(Protocol):
@@ -85,12 +85,6 @@ class Records(Stores, Protocol):
         """Return the members of the cluster, this node included."""
         ...
 
-    def knowledge(self, name: str, store_id: NodeId) -> object:
-        """Return a value that changes when this node learns something new about a store.
-
-        As long as the value is the same, the store need not be checked again.
-        """
-
 
 class ConsensusService(ConsensusServicer):
     """Receives what peers send.
@@ -105,9 +99,8 @@ class ConsensusService(ConsensusServicer):
         snapshots: receives snapshots.
         reads: confirms that this node leads, so that a follower can answer a read.
         compare: takes the digest of another member's state, and returns that of this node (``Comparison.receive``).
-        connections: accepts the connections for Raft's messages.
         signing_keys: the keys that sign certificates; None if the cluster is not encrypted.
-        stream_ended: called with the store id of a sender whose connection has ended.
+        stream_ended: called with the store id of a sender whose stream has ended.
         idle_s: how long the sender of a snapshot may be silent.
     """
 
@@ -123,7 +116,6 @@ class ConsensusService(ConsensusServicer):
         snapshots: SnapshotIntake,
         reads: ReadIndices,
         compare: Callable[[NodeId, StateDigest], StateDigest],
-        connections: ConnectionServer,
         signing_keys: SigningKeys | None = None,
         stream_ended: Callable[[NodeId], None] = lambda _: None,
         idle_s: float = IDLE_S,
@@ -139,72 +131,75 @@ class ConsensusService(ConsensusServicer):
         self._snapshots = snapshots
         self._reads = reads
         self._compare = compare
-        self._connections = connections
         self._stream_ended = stream_ended
         self._idle_s = idle_s
 
     @served
     async def Stream(  # type: ignore[override]  # gRPC also takes a coroutine that writes, which the stubs omit
-        self, request: ConnectRequest, context: Context
+        self, request_iterator: AsyncIterator[pb.RaftBatch], context: Context
     ) -> None:
-        """Receive batches until the connection ends; see consensus.proto."""
-        sender = caller_identity(context.invocation_metadata() or ())
-        # Read the known start first. The sender creates its header later, from its data directory. So the header lacks
+        """Receive batches until the stream ends; see consensus.proto."""
+        sender = proved_caller()
+        self._identity.note(sender.node, sender.store_id)
+        # Read the known start first. The sender creates its headers later, from its data directory. So a header lacks
         # this start only if the directory is an old copy, and not because the header was delayed.
-        known = self._latest_start(sender.name, sender.store_id)
-        async with self._connections.accept(context, known.number) as connection:
-            accepts = partial(self._accepts, sender.store_id, known)
-            incoming = _Incoming(connection, accepts, self._knowledge, self._take)
-            try:
-                await connection.ended
-            finally:
-                self._stream_ended(sender.store_id)
-        if incoming.error is not None:
-            raise incoming.error
+        known = self._latest_start(sender.node, sender.store_id)
+        await respond(context, pb.KnownStart(start=known.number))
+        try:
+            async for batch in request_iterator:
+                if not self._accept_start(sender, batch.header, known):
+                    return
+                self._take(sender, batch)
+                # A stream stays open for days, and the sender may have been removed since it was opened.
+                self._identity.check_store(sender.node, sender.store_id)
+                # The member list may have an old address. A member that has moved cannot register its new address
+                # before it knows the leader, and the leader cannot reach it at the old address.
+                self._learn(RemoteNode(sender.node, sender.store_id, batch.header.address))
+        except StoreRemoved:
+            # Accept the sender's messages for a moment longer. The sender may be the leader: its last messages announce
+            # that it was removed, and then tell another node to start an election.
+            with suppress(TimeoutError):
+                async with asyncio.timeout(LEAVING_S):
+                    async for batch in request_iterator:
+                        self._take(sender, batch)
+            raise
+        finally:
+            self._stream_ended(sender.store_id)
 
-    def _accepts(self, caller: NodeId, known: Start, header: pb.PeerHeader) -> bool:
-        """Check the sender of a batch, and record its start.
+    def _accept_start(self, sender: ProvedCaller, header: pb.PeerHeader, known: Start) -> bool:
+        """Record the start of a sender, or refuse the sender if its data directory is a copy.
 
         Return False if this node has heard of another start of the store since the call began. If the sender still
-        runs, it connects again, and must show that start.
+        runs, it opens another stream, and must show that start.
 
         Args:
-            caller: the store that has opened the connection. In an encrypted cluster, its certificate has shown this.
             known: the start that the sender had to show: the latest one when the call began.
-            header: the header of the batch, which names the sender.
         """
-        sender = self._check_identity(caller, header)
+        if sender.store_id == self._local.store_id:
+            self._identity.refuse(
+                f"{sender.node} uses the same store as this node, {hex_id(sender.store_id)}: one of the two data "
+                "directories is a copy"
+            )
         if _lacks(header, known):
             self._identity.refuse_copy(
-                f"the data directory of {_describe_sender(header)} at {header.sender_address} is an old copy, or was "
-                f"created again: it lacks a start that {self._local.name} knows (incarnation {known.incarnation})"
+                f"the data directory of {_describe(sender)} at {header.address} is an old copy, or was created again: "
+                f"it lacks a start that {self._local.name} knows (incarnation {known.incarnation})"
             )
-        latest = self._latest_start(sender.name, sender.store_id)
-        if _lacks(header, latest):
+        if _lacks(header, self._latest_start(sender.node, sender.store_id)):
             return False
-        if header.incarnation_is_latest:
-            number = header.sender_start if header.HasField("shown_start") else latest.number
-            try:
-                self._starts.note(sender.store_id, Start(header.sender_incarnation, number))
-            except StorageFailed as error:
-                # If this node answered without a record, and then restarted, it would not know of this start.
-                why = f"{self._local.name} cannot record the start of {_describe_sender(header)}: {error.message}"
-                raise PeerUnreachable(why) from error
-        self._identity.note(sender)
-        # Remember the sender's address, because the member list may have an old one. A member that has moved cannot
-        # register its new address before it knows the leader, and the leader cannot reach it at the old address.
-        self._learn(RemoteNode(sender.name, sender.store_id, header.sender_address))
+        try:
+            self._starts.note(sender.store_id, Start(header.incarnation, header.start))
+        except StorageFailed as error:
+            # If this node answered without a record, and then restarted, it would not know of this start.
+            why = f"{self._local.name} cannot record the start of {_describe(sender)}: {error.message}"
+            raise PeerUnreachable(why) from error
         return True
 
-    def _knowledge(self, header: pb.PeerHeader) -> object:
-        """Return a value that changes whenever ``_accepts`` may give another result."""
-        store_id = header.sender_store_id
-        return self._stores.knowledge(header.sender_name, store_id), self._starts.latest(store_id)
-
-    def _take(self, header: pb.PeerHeader, messages: Sequence[Message]) -> None:
+    def _take(self, sender: ProvedCaller, batch: pb.RaftBatch) -> None:
+        messages = [decode_message(message) for message in batch.messages]
         for message in messages:
-            _check_sender(message, header)
-        if not self._faults.drops_from(header.sender_name):
+            _check_sender(message, sender)
+        if not self._faults.drops_from(sender.node):
             self._deliver(messages)
 
     @served
@@ -216,13 +211,12 @@ class ConsensusService(ConsensusServicer):
         first = await self._next(chunks)
         if first is None:
             raise InvalidRequest("the snapshot has no chunks")
-        # This call has no ticket. The sender shows its start on its connection for messages.
-        caller = caller_identity(context.invocation_metadata() or ())
-        if not self._accepts(caller.store_id, Start(), first.header):
-            raise PeerUnreachable(
-                f"this snapshot is not from the latest known start of {first.header.sender_name}"
-            )
+        # The sender has already shown the known start on its stream for messages.
+        sender = proved_caller()
         announcement = _announcement(first)
+        if not self._accept_start(sender, first.header, Start()):
+            raise PeerUnreachable(f"this snapshot is not from the latest known start of {sender.node}")
+        _check_sender(announcement, sender)
         size_bytes = announcement.snapshot.size_bytes
         intake = self._snapshots.begin(announcement)
         try:
@@ -231,11 +225,11 @@ class ConsensusService(ConsensusServicer):
                 _check_chunk(chunk, offset, size_bytes)
                 await intake.write(chunk.data)
                 offset += len(chunk.data)
-            if self._faults.drops_from(first.header.sender_name):
+            if self._faults.drops_from(sender.node):
                 # While a test cuts the network, this node drops the messages of the stream, but still sees its end. So
                 # the snapshot may be incomplete.
                 raise PeerUnreachable(
-                    f"{first.header.sender_name} was cut off from this node before it had sent its snapshot"
+                    f"{sender.node} was cut off from this node before it had sent its snapshot"
                 )
             if offset != size_bytes:
                 raise InvalidRequest(f"the stream ends after {offset} of {size_bytes} bytes of a snapshot")
@@ -256,17 +250,13 @@ class ConsensusService(ConsensusServicer):
     @served
     async def GetReadIndex(self, request: pb.ReadIndexRequest, context: Context) -> pb.ReadIndexResponse:
         """Confirm that this node leads, for a read on a follower; see consensus.proto."""
-        reader = caller_identity(context.invocation_metadata() or ())
-        self._identity.check(reader)
-        index = await self._reads.read_index(timeout=remaining_s(context), reader=reader.store_id)
+        index = await self._reads.read_index(timeout=remaining_s(context), reader=proved_caller().store_id)
         return pb.ReadIndexResponse(index=index)
 
     @served
     async def CompareStates(self, request: pb.StateDigest, context: Context) -> pb.StateDigest:
         """Exchange the digests of the replicated state with another member; see consensus.proto."""
-        sender = caller_identity(context.invocation_metadata() or ())
-        self._identity.check(sender)
-        return DIGEST.to_message(self._compare(sender.store_id, DIGEST.from_message(request)))
+        return DIGEST.to_message(self._compare(proved_caller().store_id, DIGEST.from_message(request)))
 
     @served
     async def GetLatestStart(
@@ -290,100 +280,6 @@ class ConsensusService(ConsensusServicer):
         heard = self._starts.latest(store_id)
         return Start(max(heard.incarnation, self._stores.latest_incarnation(name, store_id)), heard.number)
 
-    def _check_identity(self, caller: NodeId, header: pb.PeerHeader) -> CallerIdentity:
-        """Return the sender in a header. Refuse it if it is not the caller, or does not belong to the cluster."""
-        if header.sender_store_id != caller:
-            self._identity.refuse(
-                f"store {hex_id(caller)} sends messages in the name of {_describe_sender(header)}"
-            )
-        sender = CallerIdentity(
-            header.sender_name, header.sender_store_id, header.cluster_id, header.receiver_store_id
-        )
-        self._identity.check(sender)
-        if sender.store_id == self._local.store_id:
-            self._identity.refuse(
-                f"{sender.name} uses the same store as this node, {hex_id(sender.store_id)}: one of the two data "
-                "directories is a copy"
-            )
-        return sender
-
-
-class _Incoming:
-    """Receives the batches of one connection.
-
-    The first batch has a header that identifies the sender. A later batch has a header only if the header has changed.
-    The sender is checked again only if the header or this node's knowledge about the sender has changed. Checking every
-    batch took 5 to 7 % of a busy node's time.
-
-    Args:
-        connection: is closed if the sender is refused or has restarted.
-        accepts: checks the sender. Returns False if the connection must end. If the sender must be refused, raises the
-            reason.
-        knowledge: returns a value that changes whenever ``accepts`` may give another result.
-        take: receives the batches.
-
-    Attributes:
-        error: the reason if the sender was refused, otherwise None.
-    """
-
-    def __init__(
-        self,
-        connection: Connection,
-        accepts: Callable[[pb.PeerHeader], bool],
-        knowledge: Callable[[pb.PeerHeader], object],
-        take: Callable[[pb.PeerHeader, Sequence[Message]], None],
-    ) -> None:
-        self._connection = connection
-        self._accepts = accepts
-        self._knowledge = knowledge
-        self._take = take
-        self._header = pb.PeerHeader()
-        self._checked: object = None
-        self._is_leaving = False
-        """Whether the sender was removed while the connection was open."""
-        self._has_ended = False
-        self.error: Exception | None = None
-        connection.receive = self._receive
-
-    def _receive(self, frame: bytes) -> None:
-        if self._has_ended:
-            return
-        try:
-            header, messages = decode_batch(frame)
-            if header is not None:
-                self._header, self._checked = header, None
-            if self._is_leaving or self._is_accepted():
-                self._take(self._header, messages)
-            else:
-                self._end(None)
-        except Exception as error:
-            self._end(error)
-
-    def _is_accepted(self) -> bool:
-        """Return False if the connection must end.
-
-        Check the sender again only if this node has learned something new about it.
-        """
-        if self._checked is not None and self._knowledge(self._header) == self._checked:
-            return True
-        try:
-            if not self._accepts(self._header):
-                return False
-        except StoreRemoved as error:
-            if self._checked is None:
-                raise
-            # Accept the sender's messages for a moment longer. The sender may be the leader: its last messages announce
-            # that it was removed, and then tell another node to start an election.
-            self._is_leaving = True
-            asyncio.get_running_loop().call_later(LEAVING_S, self._end, error)
-        self._checked = self._knowledge(self._header)
-        return True
-
-    def _end(self, error: Exception | None) -> None:
-        self.error = error
-        self._has_ended = True
-        self._connection.close()
-
 
 def latest_start_response(
     start: Start, members: Iterable[RemoteNode], removed: Iterable[NodeId]
@@ -395,34 +291,32 @@ def latest_start_response(
     )
 
 
-def _describe_sender(header: pb.PeerHeader) -> str:
-    return f"{header.sender_name} (store {hex_id(header.sender_store_id)})"
+def _describe(sender: ProvedCaller) -> str:
+    return f"{sender.node} (store {hex_id(sender.store_id)})"
 
 
 def _lacks(header: pb.PeerHeader, start: Start) -> bool:
     """Return whether the sender has not shown that its data directory contains this start of its store.
 
-    The incarnations are compared, too, because the log has no numbers of starts, and version 0.2.0 records none. Still
-    older versions do not send their latest incarnation. For them, the result is always False.
+    The incarnations are compared, too, because the log has no numbers of starts.
     """
-    if header.HasField("shown_start") and start.number not in (0, header.sender_start, header.shown_start):
-        return True
-    return header.incarnation_is_latest and header.sender_incarnation < start.incarnation
+    return start.number not in (0, header.start, header.shown_start) or header.incarnation < start.incarnation
 
 
 def _announcement(chunk: pb.SnapshotChunk) -> InstallSnapshot:
-    if not chunk.announcement:
+    if not chunk.HasField("announcement"):
         raise InvalidRequest("the first chunk of a snapshot must have the announcement")
-    message = decode_announcement(chunk.announcement)
-    _check_sender(message, chunk.header)
-    return message
+    try:
+        return ANNOUNCEMENT.from_message(chunk.announcement)
+    except ValueError as error:
+        raise InvalidRequest(f"the members in a snapshot are invalid: {error}") from None
 
 
-def _check_sender(message: Message, header: pb.PeerHeader) -> None:
-    """Refuse a message in the name of another store than that in the header, which was checked."""
-    if message.sender != header.sender_store_id:
+def _check_sender(message: Message, sender: ProvedCaller) -> None:
+    """Refuse a message in the name of another store than the caller."""
+    if message.sender != sender.store_id:
         raise InvalidRequest(
-            f"{_describe_sender(header)} sends a message in the name of store {hex_id(message.sender)}"
+            f"{_describe(sender)} sends a message in the name of store {hex_id(message.sender)}"
         )
 
 

@@ -1,30 +1,24 @@
 """Run: one stream that submits tasks and sends back their results.
 
-Its messages have a connection of their own (``raftd.transport.connection``). The stream is served by any node. A
-follower forwards the submissions, and reads the results from its own state.
+The stream is served by any node. A follower forwards the submissions, and reads the results from its own state.
 """
 
 from __future__ import annotations
 
 import asyncio
-from collections import deque
-from collections.abc import Callable, Coroutine, Iterable, Mapping, Sequence
-from functools import partial
+from collections.abc import AsyncIterator, Coroutine, Iterable, Mapping, Sequence
 from itertools import islice
 from typing import Any, TypeAlias
 
 from raftd.blobs.packs import SMALL_BYTES
 from raftd.codec.api import encode_end, encode_refusal
 from raftd.codec.mirror import parse_id
-from raftd.descriptors import max_connections
-from raftd.errors import InvalidRequest, RaftdError, TaskNotFound, Unavailable, UnknownFormat
+from raftd.errors import InvalidRequest, RaftdError, TaskNotFound, Unavailable
 from raftd.node.history import AwaitedTasks
-from raftd.node.node import Node
 from raftd.node.protocols import SmallStore
 from raftd.pb import scheduler_pb2 as pb
 from raftd.scheduler.model import Task
-from raftd.scheduler.state import State
-from raftd.services.forwarding import Forwarder
+from raftd.services.serving_member import ServingMember
 from raftd.services.status import (
     Context,
     check_fields,
@@ -32,9 +26,9 @@ from raftd.services.status import (
     refuse,
     version_of_caller,
 )
-from raftd.services.submissions import Submissions, overloaded
+from raftd.services.submissions import Submissions
 from raftd.transport.caller import CallFailed
-from raftd.transport.connection import Connection, ConnectionServer
+from raftd.transport.stream import respond
 
 PROGRESS_S = 0.05
 """How long to wait before telling the client that a task was accepted or has started. Most tasks end earlier. Then only
@@ -43,17 +37,7 @@ their results are sent."""
 SUBMISSIONS_AT_ONCE = 4_000
 PAYLOAD_BYTES_AT_ONCE = 16 * 1024 * 1024
 """With this many unanswered submissions of one stream, or this many bytes of their payloads, further requests wait in
-the connection."""
-
-REQUESTS_PER_TURN = 1_000
-"""How many requests a node begins to handle, or refuses, in one turn of the event loop.
-
-The others wait for the next turns. Otherwise Raft's messages would wait behind thousands of requests, and the followers
-would elect another leader.
-"""
-
-UNREAD_MAX = 256
-"""With this many waiting requests of one stream, further ones wait in the connection."""
+the stream."""
 
 TOGETHER_BYTES = 4096
 TOGETHER_MAX = 32
@@ -62,8 +46,6 @@ at most ``TOGETHER_MAX`` of them."""
 
 RESPONSE_BYTES = 1024 * 1024
 """When a response has reached this size, further results go into the next one."""
-
-_OVERLOADED = encode_refusal(refuse(overloaded()))
 
 _END_BYTES = 100  # the approximate size of the message about a task's end, without the result
 
@@ -74,25 +56,17 @@ class RunStream:
     ``raftd.node.history`` calls it when a task starts or ends.
 
     Args:
-        connection: sends the responses.
         awaited: reports the starts and ends of tasks.
         small_blobs: reads the results that are not in the records of their tasks.
-        version: the version of the client; empty if it is not known.
     """
 
-    def __init__(
-        self, connection: Connection, awaited: AwaitedTasks, small_blobs: SmallStore, version: str = ""
-    ) -> None:
-        self.version = version
-        self._connection = connection
+    def __init__(self, awaited: AwaitedTasks, small_blobs: SmallStore) -> None:
         self._awaited = awaited
         self._small_blobs = small_blobs
         self._unanswered_count = 0
         """Unanswered requests plus their submissions (``SUBMISSIONS_AT_ONCE``)."""
         self._unanswered_bytes = 0
         self._tasks: set[asyncio.Task[None]] = set()
-        self.unread_count = 0
-        """How many requests have arrived, and wait for a later turn of the event loop."""
         self._open: set[str] = set()  # the request ids of tasks that have not ended
         self._ended: list[Task] = []
         self._replies: list[pb.SubmitReply] = []
@@ -104,8 +78,10 @@ class RunStream:
         self._running: list[str] = []
         self._reporting: asyncio.TimerHandle | None = None
         self._more = asyncio.Event()
-        connection.on_room = self._more.set
-        self.failed: asyncio.Future[None] = asyncio.get_running_loop().create_future()
+        self._writing = asyncio.Lock()
+        self._answered = asyncio.Event()
+        self.closed: asyncio.Future[None] = asyncio.get_running_loop().create_future()
+        """Done when the stream must end. It has the error if the stream has failed."""
 
     # --- raftd.node.history.Waiter ------------------------------------------------------------------------------
 
@@ -136,20 +112,15 @@ class RunStream:
 
     def wait_for(self, request_ids: Sequence[str]) -> None:
         """Wait for the tasks of these requests, unless the stream has ended meanwhile."""
-        if self.failed.done():
+        if self.closed.done():
             return
         self._open.update(request_ids)
         self._awaited.add(request_ids, self)
 
     def answer_number(self, number: int, replies: Iterable[pb.SubmitReply]) -> None:
         """Send the replies to the request with this number, which the client has chosen."""
-        if self._connection.is_full:
-            self._answers.append(pb.SubmitResponse(number=number, replies=replies))
-            self._more.set()
-        else:
-            response = pb.RunResponse()
-            response.answers.add(number=number).replies.extend(replies)
-            self._connection.write(response.SerializeToString())
+        self._answers.append(pb.SubmitResponse(number=number, replies=replies))
+        self._more.set()
 
     def answer(self, replies: Sequence[pb.SubmitReply]) -> None:
         """Send the replies to submissions: refusals now, acceptances with the next report of progress."""
@@ -178,18 +149,20 @@ class RunStream:
 
     def fail(self, error: BaseException) -> None:
         """End the stream with an error."""
-        if not self.failed.done():
-            self.failed.set_exception(error)
+        if not self.closed.done():
+            self.closed.set_exception(error)
 
     def close(self) -> None:
-        """Stop handling requests, and stop waiting for tasks."""
+        """Stop handling requests, and stop waiting for tasks. Idempotent."""
         for task in self._tasks:
             task.cancel()
         self._awaited.remove(self._open, self)
         if self._reporting is not None:
             self._reporting.cancel()
-        if not self.failed.cancel() and not self.failed.cancelled():
-            self.failed.exception()  # retrieve the exception, so that asyncio does not log it
+        if not self.closed.done():
+            self.closed.set_result(None)
+        elif not self.closed.cancelled():
+            self.closed.exception()  # retrieve the exception, so that asyncio does not log it
 
     def _report_soon(self) -> None:
         if self._reporting is None:
@@ -211,33 +184,31 @@ class RunStream:
         """Count a request that is being handled now. Earlier requests may still be in progress."""
         self._unanswered_count += 1 + len(request.submit.submissions)
         self._unanswered_bytes += _payload_bytes(request)
-        self.hold_if_busy()
 
     def end(self, request: pb.RunRequest) -> None:
         """Record that a request was handled."""
         self._unanswered_count -= 1 + len(request.submit.submissions)
         self._unanswered_bytes -= _payload_bytes(request)
-        self.hold_if_busy()
+        self._answered.set()
 
     def run(self, work: Coroutine[Any, Any, None]) -> None:
         """Start a coroutine. If it fails, the stream ends. If the stream ends, the coroutine is cancelled."""
-        if self.failed.done():
+        if self.closed.done():
             work.close()
             return
         task = asyncio.create_task(work)
         self._tasks.add(task)
         task.add_done_callback(self._finished)
 
-    def hold_if_busy(self) -> None:
-        """Let further requests wait in the connection while this stream has enough to do."""
-        if (
-            self._unanswered_count >= SUBMISSIONS_AT_ONCE
-            or self._unanswered_bytes >= PAYLOAD_BYTES_AT_ONCE
-            or self.unread_count >= UNREAD_MAX
+    async def room(self) -> None:
+        """Wait while this stream has enough to do, or while its client does not read the responses."""
+        while (
+            self._unanswered_count >= SUBMISSIONS_AT_ONCE or self._unanswered_bytes >= PAYLOAD_BYTES_AT_ONCE
         ):
-            self._connection.hold()
-        else:
-            self._connection.resume()
+            self._answered.clear()
+            await self._answered.wait()
+        async with self._writing:
+            pass
 
     def _finished(self, task: asyncio.Task[None]) -> None:
         self._tasks.discard(task)
@@ -246,13 +217,14 @@ class RunStream:
 
     # --- responses ----------------------------------------------------------------------------------------------
 
-    async def write(self) -> None:
-        """Send responses until cancelled. Events that happen while the connection is full are in the next response."""
+    async def write(self, context: Context) -> None:
+        """Send responses until cancelled. Everything that happens during a write is in the next response."""
         while True:
             await self._more.wait()
             self._more.clear()
-            while not self._connection.is_full and (response := await self._take()):
-                self._connection.write(response.SerializeToString())
+            while response := await self._take():
+                async with self._writing:
+                    await respond(context, response)
 
     async def _take(self) -> pb.RunResponse | None:
         """Return the next response, or None if there is nothing to send."""
@@ -290,107 +262,40 @@ Request: TypeAlias = tuple[RunStream, pb.RunRequest]
 
 
 class Runs:
-    """Serves the call ``Run``: a stream that submits tasks and returns their results.
+    """Serves the call ``Run``: a stream that submits tasks and returns their results."""
 
-    Args:
-        node: confirms reads.
-        state: returns the applied state.
-        awaited: tells the streams when their tasks end.
-        forwarder: asks the leader to confirm reads.
-        submissions: accepts the tasks.
-        connections: accepts the connections of clients.
-        small_blobs: see ``RunStream``.
-    """
-
-    def __init__(
-        self,
-        node: Node,
-        state: Callable[[], State],
-        awaited: AwaitedTasks,
-        forwarder: Forwarder,
-        submissions: Submissions,
-        connections: ConnectionServer,
-        small_blobs: SmallStore,
-    ) -> None:
-        self._node = node
-        self._state = state
-        self._awaited = awaited
-        self._forwarder = forwarder
+    def __init__(self, member: ServingMember, submissions: Submissions) -> None:
+        self._member = member
         self._submissions = submissions
-        self._connections = connections
-        self._small_blobs = small_blobs
-        self._stream_count = 0
         self._together: list[Request] = []
         """Small requests of all streams that have arrived in this turn of the event loop. They are submitted together,
         which takes half as much time as one after the other."""
         self._tasks: set[asyncio.Task[None]] = set()
-        self._unread: deque[tuple[RunStream, bytes]] = deque()
-        """Requests that wait for a later turn of the event loop."""
-        self._read_count = self._begun_count = 0
-        """How many requests were read in this turn of the event loop, and how many of them were not
-        refused."""
 
-    async def serve(self, context: Context) -> None:
-        """Serve one stream until its connection ends, or until it fails."""
-        # Each client has two connections: this one, and that of gRPC. Together, they may use at most three quarters of
-        # this process's file descriptors.
-        if self._stream_count >= (limit := max_connections() // 2):
-            raise Unavailable(f"this node already serves {limit} clients", try_="raise `ulimit -n` for raftd")
-        self._stream_count += 1
+    async def serve(self, requests: AsyncIterator[pb.RunRequest], context: Context) -> None:
+        """Serve one stream until the client closes it, or until it fails."""
+        await context.send_initial_metadata(())
+        stream = RunStream(self._member.awaited, self._member.blobs)
         try:
-            async with self._connections.accept(context) as connection:
-                await self._serve(connection, version_of_caller(context))
-        finally:
-            self._stream_count -= 1
-
-    async def _serve(self, connection: Connection, version: str) -> None:
-        stream = RunStream(connection, self._awaited, self._small_blobs, version)
-        connection.receive = partial(self._receive, stream)
-        writing = asyncio.ensure_future(stream.write())
-        try:
-            done, _ = await asyncio.wait(
-                (writing, stream.failed, connection.ended), return_when=asyncio.FIRST_COMPLETED
-            )
-            for one in done:
-                one.result()
+            stream.run(stream.write(context))
+            stream.run(self._read(stream, requests, version_of_caller(context)))
+            await stream.closed
         finally:
             stream.close()
-            writing.cancel()
 
-    def _receive(self, stream: RunStream, frame: bytes) -> None:
-        if self._unread or self._read_count >= REQUESTS_PER_TURN:
-            self._unread.append((stream, frame))
-            stream.unread_count += 1
-            stream.hold_if_busy()
-        else:
-            self._begin(stream, frame)
+    async def _read(self, stream: RunStream, requests: AsyncIterator[pb.RunRequest], version: str) -> None:
+        # gRPC delivers at most one request of a stream in each turn of the event loop. So a client that sends thousands
+        # of them does not delay Raft's messages.
+        async for request in requests:
+            check_fields(request, version)
+            self._begin(stream, request)
+            await stream.room()
+        stream.close()
 
-    def _begin(self, stream: RunStream, frame: bytes) -> None:
-        """Begin to handle a request, or refuse it."""
-        if not self._read_count:
-            asyncio.get_running_loop().call_soon(self._begin_waiting)
-        self._read_count += 1
-        request = pb.RunRequest.FromString(frame)
-        try:
-            check_fields(request, stream.version)
-        except UnknownFormat as error:
-            stream.fail(error)
-            return
-        if not request.wait_for and self._submissions.is_overloaded(self._begun_count):
-            # Refuse here, in the shortest way. Otherwise, the node would be so busy with refusals that it could accept
-            # far fewer submissions.
-            replies = [
-                pb.SubmitReply(request_id=one.request_id, refusal=_OVERLOADED)
-                for one in request.submit.submissions
-            ]
-            if request.number:
-                stream.answer_number(request.number, replies)
-            else:
-                stream.answer(replies)
-            return
-        self._begun_count += 1
+    def _begin(self, stream: RunStream, request: pb.RunRequest) -> None:
+        """Begin to handle a request."""
         stream.begin(request)
-        if request.wait_for or len(frame) > TOGETHER_BYTES or not _is_single_task(request.submit):
+        if request.wait_for or not _is_single_task(request.submit) or request.ByteSize() > TOGETHER_BYTES:
             stream.run(self._handle(stream, request))
             return
         if not self._together:
@@ -400,16 +305,6 @@ class Runs:
         self._together.append((stream, request))
         if len(self._together) == TOGETHER_MAX:
             self._together = []
-
-    def _begin_waiting(self) -> None:
-        """Begin requests that wait in ``_unread``. This runs one turn of the event loop after the previous requests."""
-        self._read_count = self._begun_count = 0
-        while self._unread and self._read_count < REQUESTS_PER_TURN:
-            stream, frame = self._unread.popleft()
-            stream.unread_count -= 1
-            stream.hold_if_busy()
-            if not stream.failed.done():
-                self._begin(stream, frame)
 
     async def _handle(self, stream: RunStream, request: pb.RunRequest) -> None:
         """Handle one request. If its stream ends, this is cancelled."""
@@ -486,7 +381,7 @@ class Runs:
         numbers = {parse_id(task_id, "t"): request_id for task_id, request_id in accepted.items()}
 
         def look_up() -> None:
-            tasks = self._state().tasks
+            tasks = self._member.state.tasks
             for number, request_id in numbers.items():
                 task = tasks.get(number)
                 if task is None:
@@ -496,7 +391,7 @@ class Runs:
                 else:
                     stream.found(task)
 
-        await self._forwarder.until_current(own_call())
+        await self._member.forwarder.until_current(own_call())
         look_up()
 
 

@@ -39,7 +39,7 @@ from raftd.scheduler import commands, job_progress, queries
 from raftd.scheduler.dates import Dates
 from raftd.scheduler.model import Job, Task
 from raftd.scheduler.replies import Affected, Refused, Reply
-from raftd.services.attach import Attachments
+from raftd.services.attach import serve_executor
 from raftd.services.attempt_list import list_attempts
 from raftd.services.attempts import AttemptCalls, AttemptRouter
 from raftd.services.cluster_view import ClusterView
@@ -49,7 +49,6 @@ from raftd.services.runs import Runs
 from raftd.services.serving_member import MemberService, ServingMember, on_leader
 from raftd.services.status import Context, remaining_s, served
 from raftd.services.submissions import Submissions
-from raftd.transport.connection import ConnectionServer
 
 DEFAULT_PAGE = 100
 MAX_PAGE = 1000
@@ -68,22 +67,13 @@ def _is_stale(request: pb.StatusRequest | pb.ExplainRequest) -> bool:
 class SchedulerService(MemberService, AttemptCalls, SchedulerServicer):
     """Serves clients and executors on one member."""
 
-    def __init__(self, member: ServingMember, connections: ConnectionServer) -> None:
+    def __init__(self, member: ServingMember) -> None:
         MemberService.__init__(self, member)
         AttemptCalls.__init__(self, member, AttemptRouter(member))
         self._view = ClusterView(member)
         self._logs = LogsControl(member)
         self._submissions = Submissions(member)
-        self._runs = Runs(
-            member.node,
-            lambda: member.state,
-            member.awaited,
-            member.forwarder,
-            self._submissions,
-            connections,
-            member.blobs,
-        )
-        self._attachments = Attachments(member.leadership.sessions, member.faults, connections)
+        self._runs = Runs(member, self._submissions)
 
     # --- writes -------------------------------------------------------------------------------------------------
 
@@ -94,10 +84,10 @@ class SchedulerService(MemberService, AttemptCalls, SchedulerServicer):
 
     @served
     async def Run(  # type: ignore[override]  # gRPC also takes a coroutine that writes, which the stubs omit
-        self, request: pb.ConnectRequest, context: Context
+        self, request_iterator: AsyncIterator[pb.RunRequest], context: Context
     ) -> None:
-        """Accept tasks and send their results, over one connection."""
-        await self._runs.serve(context)
+        """Accept tasks and send their results; see scheduler.proto."""
+        await self._runs.serve(request_iterator, context)
 
     @served
     async def SubmitGraph(self, request: pb.SubmitGraphRequest, context: Context) -> pb.SubmitGraphResponse:
@@ -350,10 +340,10 @@ class SchedulerService(MemberService, AttemptCalls, SchedulerServicer):
 
     @served
     async def Attach(  # type: ignore[override]  # gRPC also takes a coroutine that writes, which the stubs omit
-        self, request: pb.ConnectRequest, context: Context
+        self, request_iterator: AsyncIterator[pb.AttachUp], context: Context
     ) -> None:
-        """Serve the connection of one executor; see docs/attach.md."""
-        await self._attachments.serve(context)
+        """Serve the stream of one executor; see docs/attach.md."""
+        await serve_executor(self._member, request_iterator, context)
 
 
 def _named(ids: Collection[str]) -> dict[str, tuple[int | None, int | None]]:

@@ -59,11 +59,6 @@ Identified: TypeAlias = pb.Submission | pb.Graph | pb.RetryItem
 """The messages with a request id and the time since the client created it."""
 
 
-def overloaded() -> Overloaded:
-    """Return the error for a call of Submit while a node already handles ``REQUESTS_AT_ONCE`` others."""
-    return Overloaded("too many requests wait for an answer of the leader", try_="try again in a second")
-
-
 class Submissions(MemberService):
     """Checks submissions and proposes them."""
 
@@ -75,14 +70,6 @@ class Submissions(MemberService):
         """The ids of the requests that are being proposed, and how many calls propose each."""
         self._large = asyncio.Lock()
 
-    def is_overloaded(self, begun_count: int = 0) -> bool:
-        """Return whether this node already handles too many calls of Submit, and must refuse another one.
-
-        Args:
-            begun_count: how many calls were begun and have not reached ``submit`` yet.
-        """
-        return self._open_count + begun_count >= REQUESTS_AT_ONCE
-
     async def submit(
         self, request: pb.SubmitRequest, context: Context, call_count: int = 1
     ) -> pb.SubmitResponse:
@@ -91,8 +78,10 @@ class Submissions(MemberService):
         Args:
             call_count: the number of client requests in this batch. Each counts towards ``REQUESTS_AT_ONCE``.
         """
-        if self.is_overloaded():
-            raise overloaded()
+        if self._open_count >= REQUESTS_AT_ONCE:
+            raise Overloaded(
+                "too many requests wait for an answer of the leader", try_="try again in a second"
+            )
         self._open_count += call_count
         try:
             return await self._identify_and_submit(request, context)

@@ -91,10 +91,14 @@ class Identity:
                 f"{name} calls store {hex_id(sender.receiver_store_id)}; "
                 f"this is {local.name}, store {hex_id(local.store_id)}"
             )
+        self.check_store(name, store_id)
+
+    def check_store(self, name: str, store_id: NodeId) -> None:
+        """Make the part of ``check`` whose result can change while a stream is open."""
         if self._stores.is_removed(store_id):
             self._raise(
                 StoreRemoved(
-                    f"{name}, store {hex_id(store_id)}, was removed from cluster {hex_id(local.cluster_id)}",
+                    f"{name}, store {hex_id(store_id)}, was removed from cluster {hex_id(self._local.cluster_id)}",
                     try_="bring it back with a new data directory: raftctl node add",
                 )
             )
@@ -102,15 +106,15 @@ class Identity:
         if member and member != name:
             self.refuse(f"{name} uses store {hex_id(store_id)}, which is the store of {member}")
 
-    def note(self, sender: CallerIdentity) -> None:
+    def note(self, name: str, store_id: NodeId) -> None:
         """Log once if the sender's data directory (store) belongs to no member that this node knows."""
-        if self._stores.name_of(sender.store_id):
+        if self._stores.name_of(store_id):
             return
-        known = self._stores.store_of(sender.name)
+        known = self._stores.store_of(name)
         also = f"; the member of that name is store {hex_id(known)}" if known else ""
         self._log.once(
             logging.WARNING if known else logging.INFO,
-            f"received a message from {sender.name}, store {hex_id(sender.store_id)}; as far as {self._local.name} "
+            f"received a message from {name}, store {hex_id(store_id)}; as far as {self._local.name} "
             f"knows, it is not a member{also}",
         )
 

@@ -1,4 +1,4 @@
-"""Calls to other nodes: forwarded calls, blobs, logs, and the calls that open connections to leaders.
+"""Calls to other nodes: forwarded calls, blobs, logs, and the Attach stream.
 
 Each purpose has a connection of its own. Failed calls become typed errors. If a test has cut the network between two
 nodes (``faults``), calls between them fail here. A forwarded call is passed on as bytes and is not decoded.
@@ -205,13 +205,24 @@ class Caller:
         Raises:
             PeerUnreachable: as ``connect``.
         """
-        self.check(remote)
-        channel = self.open(remote, bulk=True)
+        channel = await self.open_connected(remote, timeout, bulk=True)
         try:
-            await self._until_connected(channel, remote, timeout)
             yield channel
         finally:
             await channel.close()
+
+    async def open_connected(
+        self, remote: RemoteNode, timeout: float = CONNECT_TIMEOUT_S, *, bulk: bool = False
+    ) -> grpc.aio.Channel:
+        """Return a channel with a new connection, which the caller must close. Raises the errors of ``connect``."""
+        self.check(remote)
+        channel = self.open(remote, bulk=bulk)
+        try:
+            await self._until_connected(channel, remote, timeout)
+        except BaseException:
+            await channel.close()
+            raise
+        return channel
 
     async def _until_connected(self, channel: grpc.aio.Channel, remote: RemoteNode, timeout: float) -> None:
         try:

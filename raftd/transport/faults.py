@@ -7,7 +7,6 @@ also reaches nodes that are down or paused, and a restart does not end a partiti
 
 from __future__ import annotations
 
-import asyncio
 import logging
 from collections.abc import Callable
 from pathlib import Path
@@ -19,15 +18,7 @@ log = logging.getLogger(__name__)
 Cut = tuple[str, str]
 """(from, to): traffic from the first node to the second is dropped."""
 
-POLL_S = 0.1
 _NO_CUTS = b"[]"
-
-
-class _Listener:
-    """One subscription. The same function can be subscribed twice, because each listener is equal only to itself."""
-
-    def __init__(self, call: Callable[[], None]) -> None:
-        self.call = call
 
 
 class FaultTable:
@@ -47,8 +38,7 @@ class FaultTable:
         self._content = _NO_CUTS
         self._problem = ""
         self._cuts: frozenset[Cut] = frozenset()
-        self._has_cuts = asyncio.Event()
-        self._listeners: dict[_Listener, None] = {}
+        self._listeners: list[Callable[[], None]] = []
 
     @property
     def enabled(self) -> bool:
@@ -71,26 +61,9 @@ class FaultTable:
         self.refresh()
         return (peer, self._local) in self._cuts
 
-    def on_change(self, listener: Callable[[], None]) -> Callable[[], None]:
-        """Call ``listener`` after every change, until the returned function is called."""
-        entry = _Listener(listener)
-        self._listeners[entry] = None
-
-        def stop() -> None:
-            self._listeners.pop(entry, None)
-
-        return stop
-
-    async def watch(self) -> None:
-        """Read the file regularly while something is cut. Runs until it is cancelled.
-
-        The next message notices a new cut. But a stream that a cut has blocked looks nothing up, and waits for its
-        listener. Without cuts, an idle node does not wake up for this.
-        """
-        while True:
-            await self._has_cuts.wait()
-            await asyncio.sleep(POLL_S)
-            self.refresh()
+    def on_change(self, listener: Callable[[], None]) -> None:
+        """Call ``listener`` whenever a lookup has found that the cuts have changed."""
+        self._listeners.append(listener)
 
     def refresh(self) -> None:
         """Read the file, and call the listeners if the cuts of this node have changed."""
@@ -98,13 +71,8 @@ class FaultTable:
         if cuts == self._cuts:
             return
         self._cuts = cuts
-        if cuts:
-            self._has_cuts.set()
-        else:
-            self._has_cuts.clear()
-        for entry in tuple(self._listeners):
-            if entry in self._listeners:
-                entry.call()
+        for listener in self._listeners:
+            listener()
 
     def _read(self) -> frozenset[Cut]:
         if self._file is None:
@@ -128,44 +96,3 @@ def _content_of(file: Path) -> bytes:
         return file.read_bytes()
     except FileNotFoundError:
         return _NO_CUTS
-
-
-class StreamGuard:
-    """Simulates network failures (cuts) in a stream that must not lose single messages.
-
-    Raft sends lost messages again, so its streams do not need this class. The Attach stream between an executor and the
-    leader does, because the state of both ends depends on every message. In a real partition, such a stream would
-    break. So after the first dropped message, all later ones are dropped, too. When the cut is removed, the stream is
-    ended, and both ends compare their states on the next one.
-
-    Args:
-        faults: the injected network faults.
-        peer: the node at the other end.
-        end: called once if a message was dropped and the cut has been removed.
-    """
-
-    def __init__(self, faults: FaultTable, peer: str, end: Callable[[], object]) -> None:
-        self._faults = faults
-        self._peer = peer
-        self._end = end
-        self._swallowed = False
-        self._unsubscribe = faults.on_change(self._on_change)
-
-    def allows_send(self) -> bool:
-        """Return whether to send a message to the peer. False: drop it, as in a network failure."""
-        self._swallowed = self._swallowed or self._faults.drops_to(self._peer)
-        return not self._swallowed
-
-    def allows_receive(self) -> bool:
-        """Return whether to accept a message from the peer. False: drop it, as in a network failure."""
-        self._swallowed = self._swallowed or self._faults.drops_from(self._peer)
-        return not self._swallowed
-
-    def close(self) -> None:
-        """Ignore further changes of the simulated network failures, because the stream has ended. Idempotent."""
-        self._unsubscribe()
-
-    def _on_change(self) -> None:
-        if self._swallowed and not (self._faults.drops_to(self._peer) or self._faults.drops_from(self._peer)):
-            self._unsubscribe()
-            self._end()

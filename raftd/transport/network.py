@@ -10,15 +10,18 @@ node that is just joining could not answer any node, and a node with an old log 
 from __future__ import annotations
 
 import asyncio
+import socket
 from collections import OrderedDict
 from collections.abc import Callable, Iterable, Sequence
+from contextlib import suppress
 
+from raftd.addresses import split_address
 from raftd.errors import RaftdError
 from raftd.pauses import until_next_multiple_s
 from raftd.raft.messages import Message
 from raftd.raft.types import NodeId
 from raftd.transport.base import LocalNode, RemoteNode
-from raftd.transport.connection import is_refused
+from raftd.transport.caller import CONNECT_TIMEOUT_S
 from raftd.transport.faults import FaultTable
 from raftd.transport.peer import PeerSender
 
@@ -222,3 +225,26 @@ class Network:
         # `_end` closes each ``PeerSender`` in an asyncio task. Wait for these tasks, because a ``PeerSender`` that is
         # not closed tries to connect for ever.
         await asyncio.gather(*self._closing)
+
+
+async def is_refused(address: str) -> bool:
+    """Return whether the machine at ``host:port`` refuses a connection, because no process listens there."""
+    loop = asyncio.get_running_loop()
+    host, port = split_address(address)
+    try:
+        async with asyncio.timeout(CONNECT_TIMEOUT_S):
+            try:
+                # If the host is an IP address, this call is enough. asyncio looks up names in a thread, which takes
+                # 10 ms on a busy machine.
+                found = socket.getaddrinfo(host, port, type=socket.SOCK_STREAM, flags=socket.AI_NUMERICHOST)
+            except socket.gaierror:
+                found = await loop.getaddrinfo(host, port, type=socket.SOCK_STREAM)
+            for family, kind, protocol, _, target in found:
+                with socket.socket(family, kind, protocol) as connection:
+                    connection.setblocking(False)
+                    with suppress(ConnectionRefusedError):
+                        await loop.sock_connect(connection, target)
+                        return False
+    except (OSError, TimeoutError):
+        return False
+    return True

@@ -54,7 +54,7 @@ from raftd.storage.thread import LogStore, StorageThread
 from raftd.transport.base import RemoteNode
 from raftd.transport.member_calls import PeerCalls
 from raftd.transport.network import Network
-from raftd.transport.peer import SnapshotSender
+from raftd.transport.snapshot_sender import SnapshotSender
 from raftd.wiring.local import Issuer, member_renewal, signing_keys
 from raftd.wiring.parts import SERVER_GRACE_S, Fatal, Parts
 
@@ -104,7 +104,6 @@ class Server:
         self._parts = parts = Parts(config, directory, fatal)
         self._local = replace(parts.local, own_starts=directory.starts.own)
         self._network = Network(self._local, self._incarnation, parts.faults)
-        self._connections = parts.connection_server()
         self._trace = self._make_trace()
         self._raft_events = RaftEvents(self._name_of, is_first_start=directory.incarnation == 1)
         self._measured = Measurements(lambda: self.member.node.leads)
@@ -244,7 +243,7 @@ class Server:
         member = self.member
         admin = AdminService(member)
         return Services(
-            scheduler=SchedulerService(member, self._connections),
+            scheduler=SchedulerService(member),
             admin=admin,
             consensus=ConsensusService(
                 local=member.local,
@@ -256,7 +255,6 @@ class Server:
                 snapshots=member.snapshots,
                 reads=member.node,
                 compare=member.comparison.receive,
-                connections=self._connections,
                 signing_keys=member.signing_keys,
                 stream_ended=self._network.connection_lost,
             ),
@@ -294,7 +292,6 @@ class Server:
                 member.comparison.propose(),
                 finding,
                 probing,
-                self._parts.faults.watch(),
             )
             for work in (*works, self._confirm_removal()):
                 self._parts.watch(asyncio.create_task(work), started)
@@ -302,8 +299,6 @@ class Server:
                 self._parts.watch(asyncio.create_task(renewal.run()), started)
             if member.signing_keys is not None:
                 self._parts.watch(asyncio.create_task(member.signing_keys.run()), started)
-            started.callback(self._connections.stop)
-            await self._connections.start()
             member.copies.load()
             started.push_async_callback(self._host.stop, SERVER_GRACE_S)
             await self._host.start()

@@ -9,7 +9,6 @@ from collections.abc import Callable, Sequence
 from contextlib import AsyncExitStack
 from typing import Protocol
 
-from raftd.addresses import connection_port, split_address
 from raftd.blobs.disk import DiskBlobs
 from raftd.blobs.local import BlobDirectory, Fetcher, LocalBlobs
 from raftd.blobs.packs import Packs
@@ -31,7 +30,6 @@ from raftd.transport.attach import AttachTransport
 from raftd.transport.base import RemoteNode
 from raftd.transport.blobs import GrpcPeerBlobs
 from raftd.transport.caller import Caller
-from raftd.transport.connection import ConnectionServer
 from raftd.transport.faults import FaultTable
 from raftd.wiring.local import client_variables, local_node
 
@@ -108,14 +106,6 @@ class Parts:
         blobs = config.data_dir / BLOBS_DIRECTORY
         self.blobs = LocalBlobs(DiskBlobs(blobs), Packs(RealFileSystem(), str(blobs / "packs")))
 
-    def connection_server(self) -> ConnectionServer:
-        """Make the part that accepts connections for messages."""
-        host, port = split_address(self.config.listen)
-        public_port = split_address(self.config.address)[1]
-        return ConnectionServer(
-            host, connection_port(port), connection_port(public_port), self.local.encryption
-        )
-
     def peer_blobs(self, remote: Callable[[str], RemoteNode | None]) -> GrpcPeerBlobs:
         """Make the client for blobs on other nodes; ``remote`` finds a node by its name."""
         return GrpcPeerBlobs(self.caller, self.blobs, remote)
@@ -138,7 +128,6 @@ class Parts:
         return Executor(
             ExecutorConfig(
                 node=config,
-                cluster_id=local.cluster_id,
                 store_id=local.store_id,
                 start=local.start,
                 name=local.name,

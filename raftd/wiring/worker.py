@@ -91,7 +91,6 @@ class WorkerServer:
             started.push_async_callback(self._parts.mark_stopped)
             started.push_async_callback(self._parts.caller.close)
             self._parts.watch(asyncio.create_task(self.members.run(), name="discovery"), started)
-            self._parts.watch(asyncio.create_task(self._parts.faults.watch()), started)
             renewal = worker_renewal(self._config, self._parts.caller, self._renewing_members)
             if renewal is not None:
                 self._parts.watch(asyncio.create_task(renewal.run()), started)

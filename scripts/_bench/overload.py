@@ -17,7 +17,7 @@ from raftctl.client.channel import Router
 from raftctl.client.submitter import new_request_id
 from raftctl.connecting import find_endpoints
 from raftd.pb import scheduler_pb2 as pb
-from raftd.transport.connection import Connection, connect
+from raftd.transport.stream import Stream
 from scripts._bench.clusters import cluster, figure, raftctl
 
 CALLERS = 128
@@ -59,19 +59,21 @@ class Caller:
         """Request number -> planned time of sending, for the submissions that are not answered yet."""
         self.is_idle = asyncio.Event()
         self._numbers = itertools.count(1)
-        self._connection: Connection | None = None
-        self._call: Any = None
+        self._unsent: asyncio.Queue[pb.RunRequest] = asyncio.Queue()
+        self._works: list[asyncio.Task[None]] = []
         self._repeat_until_s = 0.0
         """Until this time, the caller sends the next submission as soon as one is answered."""
 
     async def connect(self, router: Router, address: str) -> None:
-        """Open the connection."""
-        self._call = router.stubs(address).scheduler.Run(pb.ConnectRequest(), metadata=router.metadata)
-        self._connection = await connect(self._call, address, self._receive)
+        """Open the stream."""
+        stream = Stream(router.stubs(address).scheduler.Run(metadata=router.metadata))
+        await stream.call.initial_metadata()
+        self._works = [asyncio.create_task(self._write(stream)), asyncio.create_task(self._read(stream))]
 
     def close(self) -> None:
-        """Close the connection."""
-        self._call.cancel()
+        """Close the stream."""
+        for work in self._works:
+            work.cancel()
 
     def send(self, due_s: float) -> None:
         """Send a submission. `due_s` is when it should have been sent; this program may be late."""
@@ -79,9 +81,7 @@ class Caller:
         task = pb.Submission(request_id=new_request_id(), kind="noop", delay_ms=DELAY_MS, request_age_ms=0)
         self.waiting[number] = due_s
         self.is_idle.clear()
-        assert self._connection is not None
-        request = pb.RunRequest(number=number, submit=pb.SubmitRequest(submissions=[task]))
-        self._connection.write(request.SerializeToString())
+        self._unsent.put_nowait(pb.RunRequest(number=number, submit=pb.SubmitRequest(submissions=[task])))
 
     def repeat_until(self, end_s: float) -> None:
         """Send some submissions at once. Until ``end_s``, send another submission after each answer."""
@@ -89,9 +89,17 @@ class Caller:
         for _ in range(IN_FLIGHT):
             self.send(time.monotonic())
 
-    def _receive(self, frame: bytes) -> None:
+    async def _write(self, stream: Stream[pb.RunRequest, pb.RunResponse]) -> None:
+        while True:
+            await stream.write(await self._unsent.get())
+
+    async def _read(self, stream: Stream[pb.RunRequest, pb.RunResponse]) -> None:
+        while True:
+            self._receive(await stream.read())
+
+    def _receive(self, response: pb.RunResponse) -> None:
         now_s = time.monotonic()
-        for answer in pb.RunResponse.FromString(frame).answers:
+        for answer in response.answers:
             took_ms = 1000 * (now_s - self.waiting.pop(answer.number))
             for reply in answer.replies:
                 if reply.HasField("accepted"):

@@ -10,7 +10,13 @@ from raftd.pb import scheduler_pb2 as pb
 
 
 def test_all_records_and_messages_have_the_same_fields() -> None:
-    for name in ("raftctl.client.wire", "raftd.codec.api", "raftd.codec.log", "raftd.codec.peer"):
+    for name in (
+        "raftctl.client.wire",
+        "raftd.codec.api",
+        "raftd.codec.attach",
+        "raftd.codec.log",
+        "raftd.codec.peer",
+    ):
         importlib.import_module(name)
     assert compare_all() > 100
 

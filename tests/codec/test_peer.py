@@ -1,17 +1,14 @@
 """Tests of the messages between members."""
 
-import msgspec
+from typing import get_args
+
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from raftd.codec.peer import (
-    decode_batch,
-    encode_batch,
-    message_bytes,
-)
+from raftd.codec.peer import ANNOUNCEMENT, decode_message, encode_message
 from raftd.errors import UnknownFormat
-from raftd.pb.consensus_pb2 import PeerHeader
+from raftd.pb import consensus_pb2 as pb
 from raftd.raft.messages import (
     AppendEntries,
     AppendEntriesReply,
@@ -52,54 +49,39 @@ MESSAGES: st.SearchStrategy[Message] = st.one_of(
         NUMBER,
         BOOL,
     ),
-    st.builds(InstallSnapshot, *ENDS, NUMBER, SNAPSHOTS),
     st.builds(InstallSnapshotReply, *ENDS, NUMBER, BOOL, NUMBER),
     st.builds(TimeoutNow, *ENDS, NUMBER),
     st.builds(
         AppendEntriesReply, *ENDS, NUMBER, BOOL, NUMBER, NUMBER, NUMBER, NUMBER, NUMBER, BOOL, BOOL, BOOL
     ),
 )
-
-
-@given(st.lists(MESSAGES, max_size=4))
-def test_batches_are_decoded_unchanged(messages: list[Message]) -> None:
-    header = PeerHeader(sender_store_id=7, receiver_store_id=9)
-    assert decode_batch(encode_batch(header, messages)) == (header, tuple(messages))
-    assert decode_batch(encode_batch(None, messages)) == (None, tuple(messages))
+NEWER_FIELD = b"\xa2\x06\x00"
+"""Field 100, which is an empty message."""
 
 
 @given(MESSAGES)
-def test_the_estimated_size_of_a_message_is_about_right(message: Message) -> None:
-    assert len(encode_batch(PeerHeader(), [message])) <= message_bytes(message) + 64
+def test_messages_are_decoded_unchanged(message: Message) -> None:
+    assert decode_message(pb.RaftMessage.FromString(encode_message(message).SerializeToString())) == message
+
+
+@given(st.builds(InstallSnapshot, *ENDS, NUMBER, SNAPSHOTS))
+def test_announcements_of_snapshots_are_decoded_unchanged(message: InstallSnapshot) -> None:
+    assert ANNOUNCEMENT.from_message(ANNOUNCEMENT.to_message(message)) == message
+
+
+def test_every_message_of_the_core_can_be_sent() -> None:
+    on_stream = {field.message_type.name for field in pb.RaftMessage.DESCRIPTOR.fields if field.message_type}
+    assert {kind.__name__ for kind in get_args(Message)} == {*on_stream, "InstallSnapshot"}
 
 
 def test_fields_of_a_newer_version_are_ignored() -> None:
-    message = TimeoutNow(7, 9, 3)
-    header, (fields,) = msgspec.msgpack.decode(encode_batch(None, [message]))
-    assert decode_batch(msgspec.msgpack.encode((header, [[*fields, "new"]]))) == (None, (message,))
+    newer = pb.TimeoutNow.FromString(pb.TimeoutNow(term=3).SerializeToString() + NEWER_FIELD)
+    assert decode_message(pb.RaftMessage(timeout_now=newer)) == TimeoutNow(0, 0, 3)
 
 
-BOTH = {"voters": [1, 2], "learners": [2]}
-
-
-@pytest.mark.parametrize(
-    ("data", "match"),
-    [
-        (b"no batch", "cannot read"),
-        (msgspec.msgpack.encode((b"\xff", [])), "header"),
-        (msgspec.msgpack.encode((b"", [["Newer", 7, 9, 3]])), "'Newer'"),
-        (
-            msgspec.msgpack.encode((b"", [["AppendEntries", 7, 9, 3, 0, 0, [[3, 1, 9, b""]], 0]])),
-            "enum value 9",
-        ),
-        (
-            msgspec.msgpack.encode(
-                (b"", [["InstallSnapshot", 7, 9, 3, {"index": 1, "term": 1, "configuration": BOTH}]])
-            ),
-            "both voter and learner",
-        ),
-    ],
-)
-def test_unknown_and_invalid_messages_raise_an_error(data: bytes, match: str) -> None:
-    with pytest.raises(UnknownFormat, match=match):
-        decode_batch(data)
+def test_unknown_types_of_messages_and_entries_raise_an_error() -> None:
+    with pytest.raises(UnknownFormat, match="type of a message"):
+        decode_message(pb.RaftMessage.FromString(NEWER_FIELD))
+    append = pb.AppendEntries(entries=[pb.Entry(type=pb.EntryType.ValueType(9))])
+    with pytest.raises(UnknownFormat, match="EntryType 9"):
+        decode_message(pb.RaftMessage(append_entries=append))

@@ -10,15 +10,13 @@ from enum import IntEnum
 import pytest
 from hypothesis import given
 from msgspec import NODEFAULT, inspect
-from msgspec.structs import replace
 
 from raftd import __version__
 from raftd.codec.log import encode_batch
 from raftd.codec.released import DIRECTORY, newer_parts
 from raftd.codec.snapshot import Slice
 from raftd.formats import FIRST_FORMAT, FORMAT
-from raftd.raft.messages import Message
-from raftd.scheduler.attach import AttachDown, AttachUp, Hello
+from raftd.raft.types import Entry
 from raftd.scheduler.commands import Batch, Cancel, Header, MembershipChange, SetSettings, UseFormat
 from raftd.scheduler.machine import StateMachine
 from raftd.scheduler.members import Genesis
@@ -28,8 +26,8 @@ from raftd.scheduler.tables import as_task
 from tests.scheduler.histories import SMALL, Historian, lengths, play, seeds
 from tests.scheduler.world import GENESIS
 
-ROOTS = (Batch, Genesis, MembershipChange, Slice, Task, RequestRecord, AttachUp, AttachDown, Message)
-"""Everything that nodes store or send to other nodes as records."""
+ROOTS = (Batch, Genesis, MembershipChange, Slice, Task, RequestRecord, Entry)
+"""Everything that nodes store as records. What they send to each other is in ``protos/``."""
 
 
 def describe() -> dict[str, list[str]]:
@@ -87,10 +85,9 @@ def test_what_is_newer_than_a_format_is_found() -> None:
         OK = 1
         LATER = 9
 
-    hello = Hello(1, 1, "n1", 1, "voter", 1, {}, (), "", (), 1)
-    assert list(newer_parts((hello, Cancel(1), Condition.OK), 3)) == []
-    later = (UseFormat(4), replace(hello, version="12.3.4"), Condition.LATER)
-    assert list(newer_parts(later, 3)) == ["UseFormat", "Hello.version", "Condition.LATER"]
+    assert list(newer_parts((Cancel(1), Condition.OK), 3)) == []
+    later = (UseFormat(4), Cancel(1, by="ada"), Condition.LATER)
+    assert list(newer_parts(later, 3)) == ["UseFormat", "Cancel.by", "Condition.LATER"]
 
 
 def test_new_settings_are_found(monkeypatch: pytest.MonkeyPatch) -> None:

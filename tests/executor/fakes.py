@@ -333,7 +333,6 @@ class Rig(AbstractAsyncContextManager["Rig"]):
         of_node |= {f"task_{key}": value for key, value in structs.asdict(limits).items()}
         values: dict[str, Any] = {
             "node": Config(directory, **of_node),
-            "cluster_id": 7,
             "store_id": int.from_bytes(hashlib.sha256(str(directory).encode()).digest()[:8], "big"),
             "name": "n1",
             "kinds": KINDS,

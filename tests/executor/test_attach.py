@@ -55,7 +55,6 @@ class Stage:
         self.loop = AttachLoop(
             ExecutorConfig(
                 Config(Path("unused"), slots=2),
-                cluster_id=7,
                 store_id=9,
                 name="n5",
                 kinds=("noop",),
@@ -99,7 +98,7 @@ async def test_hello_contains_identity_and_running_attempts() -> None:
     async with stage() as s:
         await s.attached()
         hello = s.one.hellos[0]
-        assert (hello.cluster_id, hello.store_id, hello.name, hello.incarnation) == (7, 9, "n5", 1)
+        assert (hello.store_id, hello.name, hello.incarnation) == (9, "n5", 1)
         assert (hello.slots, hello.kinds, hello.running) == (2, ("noop",), ())
 
 

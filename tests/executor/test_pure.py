@@ -158,7 +158,7 @@ def test_tasks_do_not_inherit_raftd_variables(tmp_path: Path, monkeypatch: pytes
     monkeypatch.setenv("RAFTD_TOKEN", "secret")
     monkeypatch.setenv("RAFTCTL_CLUSTER", "mine")
     monkeypatch.setenv("COLOUR", "green")
-    env = ExecutorConfig(Config(tmp_path), cluster_id=1, store_id=2, name="n1").base_env()
+    env = ExecutorConfig(Config(tmp_path), store_id=2, name="n1").base_env()
     assert env["COLOUR"] == "green"
     assert not {"RAFTD_TOKEN", "RAFTCTL_CLUSTER"} & env.keys()
 

@@ -27,7 +27,7 @@ MUTANTS = (
         "an old copy gets no vote counted, also from nodes that have restarted",
         Edit(
             CONSENSUS,
-            "header.incarnation_is_latest and header.sender_incarnation < start.incarnation",
+            "header.incarnation < start.incarnation",
             "False",
         ),
         PEER_TESTS,
@@ -35,19 +35,15 @@ MUTANTS = (
     _mutant(
         "compare only the incarnations of a store",
         "a store must show the latest start that a member knows",
-        Edit(CONSENSUS, "start.number not in (0, header.sender_start, header.shown_start)", "False"),
+        Edit(CONSENSUS, "start.number not in (0, header.start, header.shown_start)", "False"),
         PEER_TESTS,
     ),
     _mutant(
         "take a delayed header for that of a copy",
         "a sender is refused only for a start that was known when it connected",
-        Edit(CONSENSUS, "if _lacks(header, known):", "if _lacks(header, self._starts.latest(caller)):"),
-        PEER_TESTS,
-    ),
-    _mutant(
-        "remember the start of a version that does not record it",
-        "a node can go back to the old version during an upgrade",
-        Edit(CONSENSUS, ' if header.HasField("shown_start") else latest.number', ""),
+        Edit(
+            CONSENSUS, "if _lacks(header, known):", "if _lacks(header, self._starts.latest(sender.store_id)):"
+        ),
         PEER_TESTS,
     ),
     _mutant(

@@ -454,8 +454,8 @@ MUTANTS = (
         (
             Edit(
                 "raftd/transport/peer.py",
-                "self._probe_wanted and not self._queue",
-                "False",
+                "        self.send(())\n",
+                "        if not self.connected:\n            self.send(())\n",
             ),
         ),
         checks=(TESTS,),

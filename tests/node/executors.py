@@ -16,7 +16,7 @@ from raftd.scheduler.attach import (
     Hello,
 )
 from raftd.scheduler.model import AttemptOutcome, FencingToken
-from tests.node.cluster import CLUSTER_ID, Member
+from tests.node.cluster import Member
 
 
 class FakeExecutor:
@@ -24,7 +24,6 @@ class FakeExecutor:
 
     def __init__(self, name: str, store_id: int, *, incarnation: int = 1, slots: int = 1) -> None:
         self.hello = Hello(
-            CLUSTER_ID,
             store_id,
             name,
             incarnation,

@@ -46,12 +46,12 @@ from raftd.scheduler.attach import (
 )
 from raftd.scheduler.model import AttemptOutcome, BlobRef, FencingToken, NodeRole, StopReason, TaskState
 from raftd.scheduler.replies import Accepted
-from tests.node.cluster import CLUSTER_ID, Cluster, Member
+from tests.node.cluster import Cluster, Member
 from tests.node.executors import FakeExecutor
 from tests.node.test_node import a_submit, run
 from tests.support import eventually
 
-HELLO = Hello(CLUSTER_ID, 1, "n1", 1, "voter", 1, {}, ("noop",), "127.0.0.1:1", (), 1)
+HELLO = Hello(1, "n1", 1, "voter", 1, {}, ("noop",), "127.0.0.1:1", (), 1)
 
 
 async def refusal(member: Member, hello: Hello) -> RaftdError | None:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import socket
 import threading
 from collections.abc import Iterator
 from contextlib import suppress
@@ -16,76 +15,51 @@ if TYPE_CHECKING:
     from tests.raftctl.fake_server import FakeCluster, FakeNode
 
 POLL_S = 0.05
-SECRET = b"secret"
 
 
-def serve_run(cluster: FakeCluster, node: FakeNode, context: grpc.ServicerContext) -> Iterator[pb.Ticket]:
+def serve_run(
+    cluster: FakeCluster, node: FakeNode, requests: Iterator[pb.RunRequest], context: grpc.ServicerContext
+) -> Iterator[pb.RunResponse]:
     """Accept tasks and report their progress. If the test makes ``Submit`` fail, refuse all tasks of a request."""
     cluster.enter(node, "Run", context)
-    with socket.create_server(("127.0.0.1", 0)) as server:
-        server.settimeout(POLL_S)
-        port = server.getsockname()[1]
-        if node.blocked:
-            server.close()
-        yield pb.Ticket(port=port, secret=SECRET)
-        while context.is_active() and not node.stopped.is_set() and not node.blocked:
-            try:
-                client, _ = server.accept()
-            except TimeoutError:
-                continue
-            with client:
-                client.settimeout(None)
-                with cluster.changed:
-                    node.connections += 1
-                try:
-                    _Stream(cluster, node, client).serve(context)
-                except OSError:
-                    return  # the client has closed the connection
-                finally:
-                    with cluster.changed:
-                        node.connections -= 1
+    stream = _Stream(cluster, node)
+    threading.Thread(target=stream.read, args=(requests,), daemon=True).start()
+    with cluster.changed:
+        node.connections += 1
+    try:
+        yield from stream.responses(context)
+    finally:
+        with cluster.changed:
+            node.connections -= 1
 
 
 class _Stream:
-    """The connection of one client."""
+    """The stream of one client."""
 
-    def __init__(self, cluster: FakeCluster, node: FakeNode, client: socket.socket) -> None:
+    def __init__(self, cluster: FakeCluster, node: FakeNode) -> None:
         self._cluster = cluster
         self._node = node
-        self._client = client
-        self._requests = client.makefile("rb")
         self._waiting: dict[str, pb.TaskState.ValueType] = {}
         """For each unfinished task: the state that was reported last."""
         self._replies: list[pb.SubmitReply] = []
         self._answers: list[pb.SubmitResponse] = []
         self._missing: list[str] = []
 
-    def serve(self, context: grpc.ServicerContext) -> None:
-        """Send responses until the call ends. Raises OSError if the client has closed the connection."""
-        secret = self._requests.read(4 + len(SECRET))
-        assert secret[4:] in (SECRET, b"")
-        self._send(b"")
-        reading = threading.Thread(target=self._read, daemon=True)
-        reading.start()
-        try:
-            while context.is_active() and not self._node.stopped.is_set():
-                with self._cluster.changed:
-                    response = self._next_response()
-                    if self._node.silent_watch or not response.ByteSize():
-                        self._cluster.changed.wait(POLL_S)
-                        continue
-                self._send(response.SerializeToString())
-        finally:
-            self._client.shutdown(socket.SHUT_RDWR)  # this also ends `_read`
-            reading.join()
+    def responses(self, context: grpc.ServicerContext) -> Iterator[pb.RunResponse]:
+        """Yield responses until the call ends."""
+        while context.is_active() and not self._node.stopped.is_set():
+            with self._cluster.changed:
+                response = self._next_response()
+                if self._node.silent_watch or not response.ByteSize():
+                    self._cluster.changed.wait(POLL_S)
+                    continue
+            yield response
 
-    def _send(self, frame: bytes) -> None:
-        self._client.sendall(len(frame).to_bytes(4, "little") + frame)
-
-    def _read(self) -> None:
-        with self._requests as requests, suppress(ConnectionResetError):  # the client aborts its connection
-            while header := requests.read(4):
-                self._receive(pb.RunRequest.FromString(requests.read(int.from_bytes(header, "little"))))
+    def read(self, requests: Iterator[pb.RunRequest]) -> None:
+        """Handle requests until the call ends."""
+        with suppress(grpc.RpcError):  # the client cancels its call
+            for request in requests:
+                self._receive(request)
 
     def _receive(self, request: pb.RunRequest) -> None:
         cluster, submitted = self._cluster, request.submit.submissions

@@ -69,7 +69,6 @@ class FakeNode:
     always: dict[str, Failure] = field(default_factory=dict)
     hangs: set[str] = field(default_factory=set)
     silent_watch: bool = False
-    blocked: bool = False  # a firewall lets only gRPC through
     watches: int = 0  # Watch streams that are open at this node
     connections: int = 0  # connections on which clients submit tasks (Run)
     waiting: int = 0  # how many running tasks have reported that they wait for other tasks
@@ -511,8 +510,8 @@ class _Handlers(MemberHandlers):
         [reply] = self.cluster.accept(scheduler_pb2.SubmitRequest(submissions=[again]))
         return reply
 
-    def Run(self, _: Any, context: grpc.ServicerContext) -> Iterator[Any]:
-        return serve_run(self.cluster, self.node, context)
+    def Run(self, requests: Iterator[Any], context: grpc.ServicerContext) -> Iterator[Any]:
+        return serve_run(self.cluster, self.node, requests, context)
 
     def Cancel(self, request: Any, context: grpc.ServicerContext) -> Any:
         cluster = self.cluster

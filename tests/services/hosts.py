@@ -84,9 +84,6 @@ class FakeStores:
     def known_members(self) -> Sequence[RemoteNode]:
         return [RemoteNode(name, store_id, "nowhere:1") for name, store_id in self.members.items()]
 
-    def knowledge(self, name: str, store_id: int) -> object:
-        return dict(self.members), set(self.removed), self.latest_incarnation(name, store_id)
-
 
 async def no_attempt(attempt: AttemptId) -> bool:
     """Return False: no attempt is running (``raftd.services.auth.AttemptCheck``)."""

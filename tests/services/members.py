@@ -39,7 +39,6 @@ from raftd.tasks import registry
 from raftd.tasks.registry import Registry
 from raftd.transport.base import LocalNode, RemoteNode
 from raftd.transport.caller import Caller
-from raftd.transport.connection import ConnectionServer
 from raftd.transport.member_calls import PeerCalls
 from tests.node.cluster import CLUSTER_ID, Cluster, Member
 from tests.services.hosts import FakeBlobs, FakeStores, no_starts
@@ -158,9 +157,6 @@ class ServedCluster:
         local = LocalNode(CLUSTER_ID, member.store_id, member.name, self._token)
         faults = OwnFaults(member.name, self._path / f"faults-{member.name}.json")
         caller = Caller(local, faults)
-        connections = ConnectionServer("127.0.0.1")
-        await connections.start()
-        stack.callback(connections.stop)
         copies = CopyStore(self._path / f"copies-{member.name}")
         copies.load()
         attempts, backups = RecordedAttempts(self._path / f"output-{member.name}"), ScriptedBackups()
@@ -198,11 +194,10 @@ class ServedCluster:
             snapshots=member.snapshots,
             reads=member.node,
             compare=lambda _store_id, _theirs: StateDigest(),
-            connections=connections,
         )
         admin = AdminService(serving)
         services = Services(
-            SchedulerService(serving, connections),
+            SchedulerService(serving),
             admin,
             FakeStores(),
             AttemptRouter(serving).is_running,

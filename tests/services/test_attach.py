@@ -21,7 +21,7 @@ from tests.services.members import ServedMember, served_cluster
 from tests.support import eventually
 
 HELLO = Hello(
-    cluster_id=CLUSTER_ID, store_id=9, name="w9", incarnation=1, role="worker", slots=1, labels={}, kinds=("noop",),
+    store_id=9, name="w9", incarnation=1, role="worker", slots=1, labels={}, kinds=("noop",),
     address="w9:1", running=(), pid=1, start=1,
 )  # fmt: skip
 
@@ -33,9 +33,7 @@ async def attached(leader: ServedMember, path: Path) -> AsyncIterator[AttachStre
     stream = await AttachTransport(caller).connect(leader.member.name, leader.address)
     try:
         await stream.send(AttachUp(hello=HELLO))
-        welcome = await stream.receive()
-        assert welcome is not None
-        assert welcome.welcome is not None
+        assert (await stream.receive()).welcome is not None
         yield stream
     finally:
         await stream.close()
@@ -44,10 +42,9 @@ async def attached(leader: ServedMember, path: Path) -> AsyncIterator[AttachStre
 
 async def renewal(stream: AttachStream) -> AttachDown:
     """Receive messages until one renews the lease."""
-    while (message := await stream.receive()) is not None:
-        if message.renewal is not None:
-            return message
-    raise AssertionError("the stream has ended")
+    while (message := await stream.receive()).renewal is None:
+        pass
+    return message
 
 
 def test_an_executor_attaches_and_renews_its_lease(tmp_path: Path) -> None:
@@ -81,28 +78,13 @@ def test_an_executor_learns_why_the_leader_has_ended_its_stream(tmp_path: Path) 
     run(scenario())
 
 
-def test_a_cut_blocks_the_stream_and_its_removal_ends_it(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+@pytest.mark.parametrize("cut", [("w9", "n1"), ("n1", "w9")])
+def test_a_message_that_a_cut_would_drop_ends_the_stream(tmp_path: Path, cut: tuple[str, str]) -> None:
     async def scenario() -> None:
         async with served_cluster(tmp_path, 1) as served, attached(await served.leader(), tmp_path) as stream:
-            leader = await served.leader()
-            leader.faults.change([("w9", leader.member.name)], [], heal=False)
-            asked: list[str] = []
-            drops_from = leader.faults.drops_from
-
-            def counting(peer: str) -> bool:
-                asked.append(peer)
-                return drops_from(peer)
-
-            monkeypatch.setattr(leader.faults, "drops_from", counting)
+            (await served.leader()).faults.change([cut], [], heal=False)
             await stream.send(AttachUp(heartbeat=Heartbeat(1)))
-            await eventually(lambda: asked, 10, "the heartbeat is dropped")
-            receiving = asyncio.create_task(renewal(stream))
-            await asyncio.sleep(0)
-            assert not receiving.done()
-            leader.faults.change([], [], heal=True)
-            with pytest.raises(Unavailable, match="was cut"):
-                await asyncio.wait_for(receiving, 30)
+            with pytest.raises(Unavailable, match="is cut"):
+                await asyncio.wait_for(renewal(stream), 30)
 
     run(scenario())

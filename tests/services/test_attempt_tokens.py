@@ -16,7 +16,7 @@ from raftd.scheduler.model import FencingToken
 from raftd.services.attempts import AttemptRouter
 from raftd.services.tokens import AttemptId, AttemptTokens
 from raftd.transport.base import Metadata
-from raftd.transport.peer import WRITE_FAILED
+from raftd.transport.stream import WRITE_FAILED
 from tests.certificates import member_node
 from tests.scheduler.world import World
 from tests.services.hosts import CLUSTER, channel_to, make_host, run, serving

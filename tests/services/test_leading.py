@@ -4,19 +4,17 @@ from __future__ import annotations
 
 import asyncio
 from pathlib import Path
-from typing import Any
 
 import grpc
 import pytest
-from msgspec.structs import replace
 
-from raftd.codec.attach import encode
 from raftd.errors import NoLeader
+from raftd.formats import FORMAT
 from raftd.pb import scheduler_pb2 as pb
-from raftd.scheduler.attach import Assignment, AttachDown, AttachUp, AttemptEnded, Heartbeat, Hello
-from raftd.scheduler.model import AttemptOutcome, FencingToken
+from raftd.scheduler.attach import Assignment, AttachDown
+from raftd.scheduler.model import FencingToken
 from raftd.transport.base import LocalNode, RemoteNode, call_metadata
-from raftd.transport.connection import Call, Connection, connect
+from raftd.transport.stream import Stream
 from tests.node.cluster import CLUSTER_ID
 from tests.node.test_node import run
 from tests.services.hosts import failure_of
@@ -27,65 +25,59 @@ from tests.support import eventually
 Code = grpc.StatusCode
 
 
-def hello(**changes: Any) -> AttachUp:
-    first = Hello(CLUSTER_ID, 9, "w9", 1, "worker", 1, {}, (), "", (), 1)
-    return AttachUp(hello=replace(first, **changes))
-
-
-def ended(**changes: Any) -> AttachUp:
-    end = AttemptEnded(1, 1, FencingToken(1, 1), AttemptOutcome.SUCCEEDED, "", None, (), 0, 0)
-    return AttachUp(ended=(replace(end, **changes),))
+HELLO = pb.AttachUp(hello=pb.Hello(incarnation=1, role="worker", slots=1, format=FORMAT))
 
 
 @pytest.mark.parametrize(
     ("messages", "code", "word"),
     [
-        ([AttachUp()], Code.INVALID_ARGUMENT, "invalid_request"),
-        ([AttachUp(heartbeat=Heartbeat(1))], Code.INVALID_ARGUMENT, "invalid_request"),
-        ([hello(role="king")], Code.INVALID_ARGUMENT, "invalid_request"),
-        ([hello(cluster_id=1)], Code.PERMISSION_DENIED, "wrong_identity"),
-        ([hello(name="w8")], Code.PERMISSION_DENIED, "wrong_identity"),
-        ([hello(store_id=8)], Code.PERMISSION_DENIED, "wrong_identity"),
-        ([hello(), ended(outcome=99)], Code.UNIMPLEMENTED, "unknown_format"),
-        ([hello(), ended(task_id="x")], Code.UNIMPLEMENTED, "unknown_format"),
-        ([hello(slots=-1)], Code.UNIMPLEMENTED, "unknown_format"),
+        ([pb.AttachUp()], Code.INVALID_ARGUMENT, "invalid_request"),
+        ([pb.AttachUp(heartbeat=pb.Heartbeat(sequence=1))], Code.INVALID_ARGUMENT, "invalid_request"),
+        ([pb.AttachUp(hello=pb.Hello(incarnation=1, role="king"))], Code.INVALID_ARGUMENT, "invalid_request"),
+        ([HELLO, pb.AttachUp(ended=[pb.AttemptEnded(task_id="t1")])], Code.UNIMPLEMENTED, "unknown_format"),
+        (
+            [HELLO, pb.AttachUp(ended=[pb.AttemptEnded(task_id="x")])],
+            Code.INVALID_ARGUMENT,
+            "invalid_request",
+        ),
     ],
-    ids=["empty", "no-hello", "role", "cluster", "name", "store", "newer-outcome", "task", "slots"],
+    ids=["empty", "no-hello", "role", "unknown-outcome", "task"],
 )
 def test_an_executor_with_invalid_messages_gets_an_error(
-    tmp_path: Path, messages: list[AttachUp], code: grpc.StatusCode, word: str
+    tmp_path: Path, messages: list[pb.AttachUp], code: grpc.StatusCode, word: str
 ) -> None:
     async def scenario() -> None:
         async with served_cluster(tmp_path, 1) as served:
             leader = await served.leader()
-            call, _ = await attach(leader, *messages)
-            found, trailing = await asyncio.wait_for(failure_of(call.read()), 30)
+            stream = await attach(leader, *messages)
+            found, trailing = await asyncio.wait_for(failure_of(read_all(stream)), 30)
             assert (found, trailing["raftd-error"]) == (code, word)
             assert leader.member.sessions.session("w9") is None
 
     run(scenario())
 
 
-async def attach(node: ServedMember, *messages: AttachUp) -> tuple[Call, Connection]:
-    """Open a connection with Attach as the worker w9, and send these messages."""
+async def attach(node: ServedMember, *messages: pb.AttachUp) -> Stream[pb.AttachUp, pb.AttachDown]:
+    """Open an Attach stream as the worker w9, and send these messages."""
     worker = LocalNode(CLUSTER_ID, 9, "w9", "")
-    call = node.stub.Attach(
-        pb.ConnectRequest(), metadata=call_metadata(worker, RemoteNode("", 0, node.address))
-    )
-    connection = await connect(call, node.address, lambda _: None)
+    stream = Stream(node.stub.Attach(metadata=call_metadata(worker, RemoteNode("", 0, node.address))))
     for message in messages:
-        connection.write(encode(message))
-    return call, connection
+        await stream.write(message)
+    return stream
+
+
+async def read_all(stream: Stream[pb.AttachUp, pb.AttachDown]) -> None:
+    while True:
+        await stream.read()
 
 
 def test_an_executor_that_does_not_read_gets_the_error_when_it_reads(tmp_path: Path) -> None:
-    """The connection is full, so the leader cannot write any more. It must still end the call with an error."""
+    """The stream is full, so the leader cannot write any more. It must still end the call with an error."""
 
     async def scenario() -> None:
         async with served_cluster(tmp_path, 1) as served:
             leader = await served.leader()
-            call, connection = await attach(leader, hello())
-            connection.hold()
+            stream = await attach(leader, HELLO)
             sessions = leader.member.sessions
             await eventually(lambda: sessions.session("w9"), 10, "the session")
             session = sessions.session("w9")
@@ -93,9 +85,10 @@ def test_an_executor_that_does_not_read_gets_the_error_when_it_reads(tmp_path: P
             assignment = Assignment(1, 1, FencingToken(1, 1), 0, "noop", (), b"p" * (900 * 1024))
             for _ in range(40):
                 session.push(AttachDown(start=(assignment,)))
+            assert (await stream.read()).HasField("welcome")
             session.end(NoLeader("this node does not lead any more"))
             await eventually(lambda: sessions.session("w9") is None, 10, "the end of the session")
-            code, trailing = await asyncio.wait_for(failure_of(call.read()), 30)
+            code, trailing = await asyncio.wait_for(failure_of(read_all(stream)), 30)
             assert (code, trailing["raftd-error"]) == (Code.UNAVAILABLE, "no_leader")
 
     run(scenario())
@@ -104,8 +97,8 @@ def test_an_executor_that_does_not_read_gets_the_error_when_it_reads(tmp_path: P
 def test_a_follower_refuses_executors(tmp_path: Path) -> None:
     async def scenario() -> None:
         async with served_cluster(tmp_path, 3) as served:
-            call, _ = await attach(await served.follower(), hello())
-            code, trailing = await asyncio.wait_for(failure_of(call.read()), 30)
+            stream = await attach(await served.follower(), HELLO)
+            code, trailing = await asyncio.wait_for(failure_of(read_all(stream)), 30)
             assert (code, trailing["raftd-error"]) == (Code.UNAVAILABLE, "no_leader")
 
     run(scenario())

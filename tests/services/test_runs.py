@@ -3,8 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-from collections import Counter
-from collections.abc import Awaitable
 from pathlib import Path
 from typing import Any
 
@@ -14,6 +12,7 @@ from msgspec.structs import replace
 
 from raftctl.client import call_core
 from raftctl.client.async_client import AsyncClient
+from raftctl.client.errors import NodeUnreachable
 from raftctl.client.futures import Future
 from raftctl.client.models import Submission
 from raftctl.client.parts import NO_CALL
@@ -24,7 +23,7 @@ from raftd.pb import scheduler_pb2 as pb
 from raftd.scheduler.model import AttemptOutcome
 from raftd.services import runs, submissions
 from raftd.services.status import Context
-from raftd.transport.connection import Call, Connection, connect
+from raftd.transport.stream import Stream
 from tests.blobs.fakes import FakeSmallBlobs
 from tests.node.executors import FakeExecutor
 from tests.node.test_node import run
@@ -35,21 +34,20 @@ from tests.support import eventually
 
 
 class Client:
-    """Opens a connection with Run, and keeps everything that the node sends."""
+    """Opens a Run stream, and keeps everything that the node sends."""
 
     def __init__(self, node: ServedMember) -> None:
-        self.call: Call = node.stub.Run(pb.ConnectRequest())
+        self.call = node.stub.Run()
         self.responses: list[pb.RunResponse] = []
-        self._connecting = asyncio.create_task(connect(self.call, node.address, self._receive))
+        self._stream = Stream(self.call)
+        self._reading = asyncio.create_task(failure_of(self._read()))
 
-    def _receive(self, frame: bytes) -> None:
-        self.responses.append(pb.RunResponse.FromString(frame))
-
-    async def connection(self) -> Connection:
-        return await self._connecting
+    async def _read(self) -> None:
+        while True:
+            self.responses.append(await self._stream.read())
 
     async def send(self, request: pb.RunRequest) -> None:
-        (await self._connecting).write(request.SerializeToString())
+        await self._stream.write(request)
 
     async def submit(self, *submissions: pb.Submission) -> None:
         await self.send(pb.RunRequest(submit=pb.SubmitRequest(submissions=submissions)))
@@ -66,7 +64,7 @@ class Client:
 
     async def failure(self) -> dict[str, str]:
         """Wait until the call has failed; return the trailing metadata."""
-        return (await asyncio.wait_for(failure_of(self.call.read()), 20))[1]
+        return (await asyncio.wait_for(self._reading, 20))[1]
 
 
 def end_all(executor: FakeExecutor) -> None:
@@ -240,7 +238,7 @@ def test_closed_streams_leave_nothing_behind(tmp_path: Path) -> None:
             client.call.cancel()
             await eventually(lambda: not leader.member.awaited._waiters, 10, "it waits no more")
 
-            stream = runs.RunStream(Connection(lambda _: None), leader.member.awaited, FakeSmallBlobs())
+            stream = runs.RunStream(leader.member.awaited, FakeSmallBlobs())
             stream.close()
             stream.wait_for(["late"])  # a request that was being handled when the client left
             assert not leader.member.awaited._waiters
@@ -263,7 +261,7 @@ def test_a_snapshot_ends_the_streams(tmp_path: Path) -> None:
     run(scenario())
 
 
-def test_requests_wait_in_the_connection_while_a_stream_is_busy(
+def test_all_requests_are_handled_although_they_must_wait(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(runs, "SUBMISSIONS_AT_ONCE", 8)
@@ -278,52 +276,59 @@ def test_requests_wait_in_the_connection_while_a_stream_is_busy(
             end_all(executor)
             await eventually(client.ended, 10, "a result")
             client.call.cancel()
-            await asyncio.wait_for((await client.connection()).ended, 10)
             await executor.detach()
 
     run(scenario())
 
 
-def test_a_call_ends_with_its_connection(tmp_path: Path) -> None:
+def test_a_stream_ends_when_the_client_closes_its_side(tmp_path: Path) -> None:
     async def scenario() -> None:
         async with served_cluster(tmp_path, 1) as served:
             leader, executor = await ready(served)
             client = Client(leader)
-            (await client.connection()).close()
+            await client.call.done_writing()
             assert await asyncio.wait_for(client.call.code(), 10) is grpc.StatusCode.OK
             await executor.detach()
 
     run(scenario())
 
 
-def test_clients_beyond_the_limit_are_refused(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Their connections would need more file descriptors than the node can spare."""
-    monkeypatch.setattr(runs, "max_connections", lambda: 2)
+async def is_held_back(stream: Stream[pb.RunRequest, pb.RunResponse], request: pb.RunRequest) -> bool:
+    """Send a request again and again, up to 40 MB. Return whether a write has then not returned for half a second."""
+    for _ in range(40_000_000 // request.ByteSize()):
+        writing = asyncio.create_task(stream.write(request))
+        if not (await asyncio.wait((writing,), timeout=0.5))[0]:
+            writing.cancel()
+            return True
+        writing.result()
+    return False
 
+
+def test_a_client_that_reads_no_responses_is_held_back(tmp_path: Path) -> None:
     async def scenario() -> None:
         async with served_cluster(tmp_path, 1) as served:
             leader, executor = await ready(served)
-            first = Client(leader)
-            await first.connection()
-            code, trailing = await failure_of(leader.stub.Run(pb.ConnectRequest()).read())
-            assert (code, trailing["raftd-error"]) == (grpc.StatusCode.UNAVAILABLE, "unavailable")
-            first.call.cancel()
-            await asyncio.wait_for((await first.connection()).ended, 10)
-
-            async def is_served() -> bool:
-                call = leader.stub.Run(pb.ConnectRequest())
-                try:
-                    return isinstance(await call.read(), pb.Ticket)
-                except grpc.aio.AioRpcError:
-                    return False
-                finally:
-                    call.cancel()
-
-            def served_again() -> bool | Awaitable[bool]:
-                return is_served()
-
-            await eventually(served_again, 10, "the node has noticed the end of the first client")
+            refused = a_task("x" * 500_000, "bad")  # the reply repeats the long request id
+            request = pb.RunRequest(number=1, submit=pb.SubmitRequest(submissions=[refused]))
+            assert await is_held_back(Stream(leader.stub.Run()), request)
             await executor.detach()
+
+    run(scenario())
+
+
+def test_a_client_is_held_back_while_its_requests_are_not_answered(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def never_answer(*_: object) -> None:
+        await asyncio.Event().wait()
+
+    monkeypatch.setattr(submissions.Submissions, "submit", never_answer)
+
+    async def scenario() -> None:
+        async with served_cluster(tmp_path, 1) as served:
+            large = pb.Submission(request_id="a", kind="noop", payload=bytes(1_000_000))
+            request = pb.RunRequest(number=1, submit=pb.SubmitRequest(submissions=[large]))
+            assert await is_held_back(Stream((await served.leader()).stub.Run()), request)
 
     run(scenario())
 
@@ -354,26 +359,17 @@ def test_a_request_with_a_number_is_only_answered(tmp_path: Path) -> None:
 def test_an_overloaded_leader_refuses_further_requests(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(submissions, "REQUESTS_AT_ONCE", 2)
+    monkeypatch.setattr(submissions, "REQUESTS_AT_ONCE", 0)
 
     async def scenario() -> None:
         async with served_cluster(tmp_path, 1) as served:
-            leader, executor = await ready(served)
-            client = Client(leader)
-            connection = await client.connection()
-            for number in range(1, 6):
-                task = a_task(f"r{number}")
-                request = pb.RunRequest(number=number, submit=pb.SubmitRequest(submissions=[task]))
-                connection.write(request.SerializeToString())
-            await eventually(lambda: len(client.answers()) == 5, 20, "all answers")
-            refusals = [
-                one.replies[0].refusal for one in client.answers() if one.replies[0].HasField("refusal")
-            ]
-            assert 1 <= len(refusals) <= 3
-            assert {refusal.code for refusal in refusals} == {"overloaded"}
-            assert all(refusal.retryable and "second" in getattr(refusal, "try") for refusal in refusals)
+            client = Client(await served.leader())
+            await client.send(pb.RunRequest(number=1, submit=pb.SubmitRequest(submissions=[a_task("a")])))
+            await eventually(client.answers, 20, "the answer")
+            refusal = client.answers()[0].replies[0].refusal
+            assert (refusal.code, refusal.retryable) == ("overloaded", True)
+            assert "second" in getattr(refusal, "try")
             client.call.cancel()
-            await executor.detach()
 
     run(scenario())
 
@@ -397,22 +393,30 @@ def test_small_requests_that_arrive_together_are_submitted_together(
     async def scenario() -> None:
         async with served_cluster(tmp_path, 1) as served:
             leader, executor = await ready(served)
-            client, faulty = Client(leader), Client(leader)
-            connection = await client.connection()
+            clients, faulty = [Client(leader) for _ in range(20)], Client(leader)
+            await asyncio.gather(*(client.call.initial_metadata() for client in clients))
 
             async def send(*tasks: pb.Submission) -> dict[int, str]:
-                """Send one request for each task; return the code of each refusal by the number of the request."""
-                client.responses.clear()
+                """Let a client send each task; return the code of each refusal by the number of the request."""
                 counts.clear()
-                for number, task in enumerate(tasks):
-                    request = pb.RunRequest(number=1 + number, submit=pb.SubmitRequest(submissions=[task]))
-                    connection.write(request.SerializeToString())
-                await eventually(lambda: len(client.answers()) == len(tasks), 20, "all answers")
-                for answer in client.answers():
-                    assert [reply.request_id for reply in answer.replies] == [
-                        tasks[answer.number - 1].request_id
-                    ]
-                return {answer.number: answer.replies[0].refusal.code for answer in client.answers()}
+                used = dict(enumerate(zip(clients, tasks, strict=False), 1))
+                for client in clients:
+                    client.responses.clear()
+                await asyncio.gather(
+                    *(
+                        client.send(pb.RunRequest(number=number, submit=pb.SubmitRequest(submissions=[task])))
+                        for number, (client, task) in used.items()
+                    )
+                )
+                await eventually(
+                    lambda: all(client.answers() for client, _ in used.values()), 20, "all answers"
+                )
+                refusals = {}
+                for client, task in used.values():
+                    [answer] = client.answers()
+                    assert [reply.request_id for reply in answer.replies] == [task.request_id]
+                    refusals[answer.number] = answer.replies[0].refusal.code
+                return refusals
 
             assert set((await send(*(a_task(f"a{number}") for number in range(10)))).values()) == {""}
             assert sum(counts) == 10
@@ -426,46 +430,8 @@ def test_small_requests_that_arrive_together_are_submitted_together(
             await faulty.send(without_id)
             assert await send(a_task("f")) == {1: ""}
             assert (await faulty.failure())["raftd-error"] == "invalid_request"
-            client.call.cancel()
-            await executor.detach()
-
-    run(scenario())
-
-
-def test_requests_that_arrive_together_are_handled_in_several_turns_of_the_event_loop(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(runs, "REQUESTS_PER_TURN", 2)
-    monkeypatch.setattr(runs, "UNREAD_MAX", 3)
-
-    async def scenario() -> None:
-        async with served_cluster(tmp_path, 1) as served:
-            leader, executor = await ready(served)
-            client = Client(leader)
-            connection = await client.connection()
-            begin = runs.Runs._begin
-            turn = 0
-            begun_in: Counter[int] = Counter()
-
-            def begin_counted(self: runs.Runs, stream: runs.RunStream, frame: bytes) -> None:
-                begun_in[turn] += 1
-                begin(self, stream, frame)
-
-            def count_turn() -> None:
-                nonlocal turn
-                turn += 1
-                if len(client.answers()) < 20:
-                    asyncio.get_running_loop().call_soon(count_turn)
-
-            monkeypatch.setattr(runs.Runs, "_begin", begin_counted)
-            count_turn()
-            for number in range(1, 21):
-                task = a_task(f"r{number}")
-                request = pb.RunRequest(number=number, submit=pb.SubmitRequest(submissions=[task]))
-                connection.write(request.SerializeToString())
-            await eventually(lambda: len(client.answers()) == 20, 20, "all answers")
-            assert (begun_in.total(), max(begun_in.values())) == (20, 2)
-            client.call.cancel()
+            for client in clients:
+                client.call.cancel()
             await executor.detach()
 
     run(scenario())
@@ -493,7 +459,7 @@ def test_the_sdk_tries_again_while_the_leader_is_overloaded(
     run(scenario())
 
 
-def test_the_sdk_submits_over_a_connection_and_survives_its_loss(tmp_path: Path) -> None:
+def test_the_sdk_survives_the_end_of_its_stream(tmp_path: Path) -> None:
     async def scenario() -> None:
         async with served_cluster(tmp_path, 3) as served:
             _, executor = await ready(served)
@@ -504,8 +470,7 @@ def test_the_sdk_submits_over_a_connection_and_survives_its_loss(tmp_path: Path)
                 again = Submission("noop", request_id="again")
                 asking = asyncio.create_task(client.submit(again))
                 await asyncio.sleep(0)
-                assert client.calls._runs._connection is not None
-                client.calls._runs._connection.close()
+                client.calls._runs.leave(NodeUnreachable("the connection was lost"))
                 accepted = await asking
                 assert (await client.submit(again)).task_id == accepted.task_id == "t2"
 

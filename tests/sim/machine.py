@@ -318,7 +318,6 @@ class SimulatedNode:
                 labels=own_labels(plan.seed, machine.store_id),
                 stop_grace_ms=GRACE_MS,
             ),
-            cluster_id=CLUSTER_ID,
             store_id=machine.store_id,
             name=machine.name,
             kinds=KINDS,

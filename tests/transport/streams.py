@@ -11,21 +11,26 @@ from functools import partial
 from pathlib import Path
 
 import grpc
+from msgspec.structs import replace
 
+from raftd.addresses import node_port
 from raftd.codec.digest import StateDigest
+from raftd.encryption import Encryption
 from raftd.errors import NotLeader, RaftdError
-from raftd.pb.consensus_pb2_grpc import add_ConsensusServicer_to_server
+from raftd.pb import consensus_pb2 as pb
+from raftd.pb.consensus_pb2_grpc import ConsensusStub, add_ConsensusServicer_to_server
 from raftd.raft.messages import AppendEntries, InstallSnapshot, Message, RequestVote
 from raftd.raft.types import Entry, EntryType
 from raftd.services.certified import NodeInterceptor
 from raftd.services.consensus import ConsensusService
 from raftd.services.server import server_options
-from raftd.transport.base import LocalNode, RemoteNode
-from raftd.transport.connection import ConnectionServer
+from raftd.transport.base import RemoteNode, call_metadata, open_channel
 from raftd.transport.network import Network
+from raftd.transport.stream import Stream
+from tests.certificates import member_node
 from tests.services.hosts import FakeStores, no_starts
 from tests.sim.disk import SimulatedDisk
-from tests.support import eventually
+from tests.support import eventually, free_port
 from tests.transport.cuts import OwnFaults
 
 CLUSTER = 0xC1
@@ -166,7 +171,7 @@ class Receiver:
         store_id: int = 2,
     ):
         path.mkdir(exist_ok=True)
-        self.local = LocalNode(cluster, store_id, "n2", "")
+        self.local = replace(member_node(CLUSTER, store_id, "n2"), cluster_id=cluster)
         self.faults = CountingFaults("n2", path / "cuts-n2.json")
         self.stores = FakeStores(members, removed)
         self.disk = SimulatedDisk()
@@ -178,9 +183,9 @@ class Receiver:
         self.idle_s = 30.0
         self.batches: list[Sequence[Message]] = []
         self._server: grpc.aio.Server | None = None
-        self.connections = ConnectionServer("127.0.0.1")
-        self.port = 0
-        self.at_port = 0  # the port to which other nodes connect, if that is not the server's port
+        self.ended: list[int] = []
+        self.port = free_port()
+        self.at_port = 0  # the port in this node's address, if that is not `port`
 
     def deliver(self, messages: Sequence[Message]) -> None:
         self.batches.append(messages)
@@ -219,7 +224,6 @@ class Receiver:
 
     async def start(self) -> None:
         """Start the server. After a restart, it has the same port."""
-        await self.connections.start()
         self._server = grpc.aio.server(
             interceptors=(NodeInterceptor(self.local, self.faults, self.stores),), options=server_options()
         )
@@ -233,19 +237,25 @@ class Receiver:
             snapshots=self,
             reads=self,
             compare=self.compare,
-            connections=self.connections,
+            stream_ended=self.ended.append,
             idle_s=self.idle_s,
         )
         add_ConsensusServicer_to_server(service, self._server)
-        self.port = self._server.add_insecure_port(f"127.0.0.1:{self.port}")
+        assert self.local.encryption is not None
+        credentials = self.local.encryption.server_credentials(for_nodes=True)
+        self._server.add_secure_port(f"127.0.0.1:{node_port(self.port)}", credentials)
         await self._server.start()
+
+    async def reach_by(self, detour: Detour) -> None:
+        """Start a proxy in front of this node, and make it the address in `remote`."""
+        await detour.start(node_port(self.port))
+        self.at_port = detour.port - node_port(0)
 
     async def stop(self) -> None:
         """Stop the server."""
         if self._server is not None:
             await self._server.stop(0)
             self._server = None
-        self.connections.stop()
 
 
 class Sender:
@@ -263,12 +273,19 @@ class Sender:
         start: int = 11,
         earlier_starts: Collection[int] = (),
         linger_s: float = 60.0,
+        encryption: Encryption | None = None,
     ) -> None:
         path.mkdir(exist_ok=True)
         self.faults = OwnFaults(name, path / f"cuts-{name}.json")
-        self.local = LocalNode(
-            cluster, store_id, name, "", address, start, own_starts={start, *earlier_starts}
+        self.local = replace(
+            member_node(CLUSTER, store_id, name),
+            cluster_id=cluster,
+            address=address,
+            start=start,
+            own_starts={start, *earlier_starts},
         )
+        if encryption is not None:
+            self.local = replace(self.local, encryption=encryption)
         self.incarnation = incarnation
         self.network = Network(self.local, lambda: self.incarnation, self.faults, linger_s)
         self.unreachable: list[int] = []
@@ -287,3 +304,16 @@ async def connected(sender: Sender, receiver: Receiver) -> AsyncIterator[None]:
     finally:
         await sender.network.close()
         await receiver.stop()
+
+
+def channel_between(sender: Sender, receiver: Receiver) -> grpc.aio.Channel:
+    """Open a channel on which a test can make any call in the name of the sender."""
+    return open_channel(receiver.remote.address, sender.local.encryption, receiver.remote.store_id)
+
+
+async def open_stream(
+    channel: grpc.aio.Channel, sender: Sender, receiver: Receiver
+) -> tuple[Stream[pb.RaftBatch, pb.KnownStart], int]:
+    """Open a stream on which a test can send any batch. Return it, and the start that the receiver knows."""
+    stream = Stream(ConsensusStub(channel).Stream(metadata=call_metadata(sender.local, receiver.remote)))
+    return stream, (await stream.read()).start

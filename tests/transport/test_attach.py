@@ -3,22 +3,19 @@
 from __future__ import annotations
 
 import asyncio
-from functools import partial
+from collections.abc import AsyncIterator
 from pathlib import Path
 from typing import Any
 
 import grpc
 import pytest
 
-from raftd.codec.attach import decode_up, encode
 from raftd.errors import IncarnationLost, PeerUnreachable, RaftdError
 from raftd.pb import scheduler_pb2 as pb
-from raftd.scheduler.attach import AttachDown, AttachUp, Heartbeat, Renewal
+from raftd.scheduler.attach import AttachUp, Heartbeat, Renewal
 from raftd.services.status import served
 from raftd.transport.attach import AttachStream, AttachTransport
-from raftd.transport.connection import Connection, ConnectionServer
-from tests.certificates import member_node
-from tests.services.hosts import CLUSTER, FakeScheduler, Host, make_host, run, serving
+from tests.services.hosts import FakeScheduler, Host, make_host, run, serving
 from tests.support import eventually, free_port
 
 Context = grpc.aio.ServicerContext[Any, Any]
@@ -36,27 +33,18 @@ class Leader(FakeScheduler):
     leaving = False
 
     @served
-    async def Attach(self, request: pb.ConnectRequest, context: Context) -> None:
-        connections = ConnectionServer("127.0.0.1", encryption=member_node(CLUSTER, 2, "n2").encryption)
-        await connections.start()
+    async def Attach(self, requests: AsyncIterator[pb.AttachUp], context: Context) -> None:
         try:
-            async with connections.accept(context) as connection:
-                connection.receive = partial(self._receive, connection)
-                await connection.ended
-            if self.error is not None:
-                raise self.error
+            async for message in requests:
+                self.leaving = message.leaving
+                if self.error is not None:
+                    raise self.error
+                if message.HasField("heartbeat"):
+                    await context.write(
+                        pb.AttachDown(renewal=pb.Renewal(sequence=message.heartbeat.sequence))
+                    )
         finally:
-            connections.stop()
             self.ended_count += 1
-
-    def _receive(self, connection: Connection, frame: bytes) -> None:
-        message = decode_up(frame)
-        self.leaving = message.leaving
-        if self.error is not None:
-            connection.close()
-        elif message.heartbeat is not None:
-            renewal = AttachDown(renewal=Renewal(message.heartbeat.sequence))
-            connection.write(encode(renewal))
 
 
 def hosts(path: Path) -> tuple[Host, Host, Leader]:
@@ -72,9 +60,7 @@ async def attach(executor: Host, leader: Host) -> AttachStream:
 
 async def renewed(stream: AttachStream, sequence: int) -> None:
     await stream.send(beat(sequence))
-    down = await stream.receive()
-    assert down is not None
-    assert down.renewal == Renewal(sequence)
+    assert (await stream.receive()).renewal == Renewal(sequence)
 
 
 def test_messages_pass_in_both_directions_until_the_stream_is_closed(tmp_path: Path) -> None:
@@ -87,11 +73,8 @@ def test_messages_pass_in_both_directions_until_the_stream_is_closed(tmp_path: P
             assert not service.leaving
             await stream.send(AttachUp(leaving=True))
             await eventually(lambda: service.leaving, 10, "the leader learns that the executor leaves")
-            receiving = asyncio.create_task(stream.receive())
-            await asyncio.sleep(0)
             await stream.close()
             await stream.close()
-            assert await receiving is None
             with pytest.raises(PeerUnreachable):
                 await stream.send(beat(4))
             await eventually(lambda: service.ended_count, 10, "the leader sees the end")
@@ -139,23 +122,24 @@ def test_a_leader_that_does_not_answer_raises_an_error(tmp_path: Path) -> None:
     run(scenario())
 
 
-def test_a_cut_blocks_the_stream_until_its_removal_ends_it(tmp_path: Path) -> None:
+def test_a_failed_write_does_not_hide_the_leaders_reason(tmp_path: Path) -> None:
+    """Whether a write or the status comes first is random, so the test tries it often."""
+
+    async def write_until_refused(stream: AttachStream) -> None:
+        while True:
+            await stream.send(beat(1))
+
     async def scenario() -> None:
         executor, leader, service = hosts(tmp_path)
+        service.error = IncarnationLost("incarnation 4 of n1 counts as lost")
         async with serving(executor, leader):
-            stream = await attach(executor, leader)
-            await renewed(stream, 1)
-            executor.faults.change([("n1", "n2")], [], heal=False)
-            await stream.send(beat(2))
-            receiving = asyncio.create_task(stream.receive())
-            await asyncio.sleep(0)
-            assert not receiving.done()
-            executor.faults.change([], [], heal=True)
-            assert await receiving is None
-            await eventually(lambda: service.ended_count, 10, "the leader sees the end")
-            stream = await attach(executor, leader)
-            await renewed(stream, 3)
-            await stream.close()
+            for _ in range(30):
+                stream = await attach(executor, leader)
+                errors = await asyncio.gather(
+                    stream.receive(), write_until_refused(stream), return_exceptions=True
+                )
+                assert list(map(type, errors)) == [IncarnationLost, IncarnationLost]
+                await stream.close()
 
     run(scenario())
 
@@ -165,7 +149,9 @@ def test_an_isolated_node_cannot_attach(tmp_path: Path) -> None:
         executor, leader, _ = hosts(tmp_path)
         leader.faults.change([("n1", "n2")], [], heal=False)
         async with serving(executor, leader):
+            stream = await attach(executor, leader)
             with pytest.raises(PeerUnreachable, match="cut"):
-                await attach(executor, leader)
+                await stream.receive()
+            await stream.close()
 
     run(scenario())

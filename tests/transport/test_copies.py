@@ -8,17 +8,14 @@ from typing import Any
 import grpc
 import pytest
 
-from raftd.codec.peer import encode_batch
+from raftd.codec.peer import encode_message
 from raftd.errors import OldCopy, PeerUnreachable, RaftdError
-from raftd.pb.consensus_pb2_grpc import ConsensusStub
-from raftd.pb.scheduler_pb2 import ConnectRequest
+from raftd.pb.consensus_pb2 import RaftBatch
 from raftd.storage.starts import Start, Starts
-from raftd.transport.base import call_metadata
-from raftd.transport.connection import Call, Connection, connect
 from raftd.transport.peer import peer_header
 from tests.services.hosts import run
 from tests.support import eventually
-from tests.transport.streams import Receiver, Sender, connected, vote
+from tests.transport.streams import Receiver, Sender, channel_between, connected, open_stream, vote
 
 
 @pytest.mark.parametrize(
@@ -135,26 +132,18 @@ def test_an_open_stream_of_an_old_copy_ends(tmp_path: Path) -> None:
     run(scenario())
 
 
-async def open_connection(
-    channel: grpc.aio.Channel, sender: Sender, receiver: Receiver
-) -> tuple[Call, Connection]:
-    """Open a connection on which the test can send any batch."""
-    call = ConsensusStub(channel).Stream(
-        ConnectRequest(), metadata=call_metadata(sender.local, receiver.remote)
-    )
-    return call, await connect(call, receiver.remote.address, lambda _: None)
-
-
 def test_a_late_batch_of_an_earlier_incarnation_has_no_consequences(tmp_path: Path) -> None:
     """The sender was restarted after it had sent the message. The receiver drops the message without an error."""
 
     async def scenario() -> None:
         sender, receiver = Sender(tmp_path), Receiver(tmp_path)
-        async with connected(sender, receiver), grpc.aio.insecure_channel(receiver.remote.address) as channel:
-            call, connection = await open_connection(channel, sender, receiver)
+        async with connected(sender, receiver), channel_between(sender, receiver) as channel:
+            stream, _ = await open_stream(channel, sender, receiver)
             receiver.stores.incarnations[1] = 2
-            connection.write(encode_batch(peer_header(sender.local, 1, receiver.remote), [vote(1)]))
-            assert await call.code() is grpc.StatusCode.OK
+            await stream.write(
+                RaftBatch(header=peer_header(sender.local, 1), messages=[encode_message(vote(1))])
+            )
+            assert await stream.call.code() is grpc.StatusCode.OK
             assert receiver.terms == []
 
     run(scenario())
@@ -172,63 +161,20 @@ def test_two_starts_that_connect_at_once_are_not_taken_for_copies(tmp_path: Path
         receiver = Receiver(tmp_path)
         receiver.starts.note(1, Start(1, 11))
         await receiver.start()
-        async with grpc.aio.insecure_channel(receiver.remote.address) as channel:
-            opened = {start: await open_connection(channel, one, receiver) for start, one in senders.items()}
+        async with channel_between(senders[12], receiver) as channel:
+            opened = {start: await open_stream(channel, one, receiver) for start, one in senders.items()}
             for start in (first, 25 - first):
-                _, connection = opened[start]
-                header = peer_header(
-                    senders[start].local, start - 10, receiver.remote, connection.known_start
-                )
-                connection.write(encode_batch(header, [vote(start)]))
+                stream, known = opened[start]
+                header = peer_header(senders[start].local, start - 10, known)
+                await stream.write(RaftBatch(header=header, messages=[encode_message(vote(start))]))
                 await eventually(lambda: receiver.terms, 10, "the first message")
-            assert await opened[25 - first][0].code() is grpc.StatusCode.OK
+            assert await opened[25 - first][0].call.code() is grpc.StatusCode.OK
             assert receiver.terms == [first]
-            opened[first][1].close()
         await senders[13].network.set_members([receiver.remote])
         await eventually(lambda: receiver.starts.latest(1) == Start(3, 13), 10, "the later start")
         assert not senders[13].refusals
         await senders[13].network.close()
         await receiver.stop()
-
-    run(scenario())
-
-
-def test_a_node_can_go_back_to_a_version_that_records_no_starts(tmp_path: Path) -> None:
-    """The receiver must not remember the number of this start: the node could not show it after the next upgrade."""
-
-    async def scenario() -> None:
-        sender, receiver = Sender(tmp_path, start=12), Receiver(tmp_path)
-        receiver.starts.note(1, Start(1, 11))
-        await receiver.start()
-        async with grpc.aio.insecure_channel(receiver.remote.address) as channel:
-            _, connection = await open_connection(channel, sender, receiver)
-            header = peer_header(sender.local, 2, receiver.remote)
-            header.ClearField("shown_start")
-            connection.write(encode_batch(header, [vote(1)]))
-            await eventually(lambda: receiver.terms == [1], 10, "the message")
-            assert receiver.starts.latest(1) == Start(2, 11)
-            connection.close()
-        await receiver.stop()
-
-    run(scenario())
-
-
-def test_a_header_without_the_latest_incarnation_is_not_compared(tmp_path: Path) -> None:
-    """Usually, an old incarnation shows that a directory is a copy.
-
-    But nodes of an older version do not always send their latest incarnation. Their messages are accepted.
-    """
-
-    async def scenario() -> None:
-        sender, receiver = Sender(tmp_path), Receiver(tmp_path)
-        receiver.stores.incarnations[1] = 9
-        async with connected(sender, receiver), grpc.aio.insecure_channel(receiver.remote.address) as channel:
-            call, connection = await open_connection(channel, sender, receiver)
-            header = peer_header(sender.local, 1, receiver.remote)
-            header.incarnation_is_latest = False
-            connection.write(encode_batch(header, [vote(1)]))
-            await eventually(lambda: receiver.terms == [1], 10, "the message")
-            call.cancel()
 
     run(scenario())
 

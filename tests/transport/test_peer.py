@@ -4,20 +4,36 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import socket
+from datetime import UTC, datetime, timedelta
+from functools import partial
 from pathlib import Path
 from typing import Any
 
 import pytest
 from msgspec.structs import replace
 
+from raftd.codec.peer import encode_message
+from raftd.encryption import Owner
 from raftd.errors import RaftdError, StoreRemoved, WrongIdentity
+from raftd.pb import consensus_pb2 as pb
 from raftd.transport.base import RemoteNode
-from raftd.transport.connection import ConnectionServer
 from raftd.transport.network import LEARNED_KEPT
-from raftd.transport.peer import BATCH_BYTES, QUEUE_BYTES
-from tests.services.hosts import run
+from raftd.transport.peer import BATCH_BYTES, QUEUE_BYTES, peer_header
+from tests.certificates import certified, signer_of
+from tests.services.hosts import failure_of, run
 from tests.support import eventually, free_port
-from tests.transport.streams import Receiver, Sender, append, connected, vote
+from tests.transport.streams import (
+    CLUSTER,
+    Detour,
+    Receiver,
+    Sender,
+    append,
+    channel_between,
+    connected,
+    open_stream,
+    vote,
+)
 
 
 def test_messages_arrive_in_order_and_in_batches(tmp_path: Path) -> None:
@@ -91,7 +107,6 @@ def test_the_stream_is_opened_again_after_the_peer_has_restarted(tmp_path: Path)
 def test_a_peer_that_starts_later_is_connected(tmp_path: Path) -> None:
     async def scenario() -> None:
         sender, receiver = Sender(tmp_path), Receiver(tmp_path)
-        receiver.port = free_port()
         await sender.network.set_members([receiver.remote])
         sender.network.send([vote(1)])
         await eventually(lambda: sender.unreachable, 10, "the first refusal")
@@ -175,13 +190,11 @@ def test_the_other_direction_is_not_cut(tmp_path: Path) -> None:
 @pytest.mark.parametrize(
     ("wrong", "reason"),
     [
-        ({"cluster": 0xBAD}, "belongs to cluster 0000000000000bad"),
-        ({"store_id": 9}, "calls store 0000000000000002"),
+        ({"cluster": 0xBAD}, "n2 to cluster 0000000000000bad"),
         ({"members": {"n8": 1}}, "which is the store of n8"),
-        ({"sender": 0}, "does not name the node and the store that it comes from"),
         ({"removed": (1,)}, "was removed from cluster"),
     ],
-    ids=["cluster", "receiver", "name", "nobody", "removed"],
+    ids=["cluster", "name", "removed"],
 )
 def test_a_sender_with_a_wrong_receiver_is_refused_and_this_is_logged_once(
     tmp_path: Path, wrong: dict[str, Any], reason: str, caplog: pytest.LogCaptureFixture
@@ -189,9 +202,7 @@ def test_a_sender_with_a_wrong_receiver_is_refused_and_this_is_logged_once(
     caplog.set_level(logging.INFO)
 
     async def scenario() -> None:
-        of_sender = {"cluster": "cluster", "sender": "store_id"}
-        sender = Sender(tmp_path, **{of_sender[key]: wrong[key] for key in wrong if key in of_sender})
-        receiver = Receiver(tmp_path, **{key: wrong[key] for key in wrong if key not in of_sender})
+        sender, receiver = Sender(tmp_path), Receiver(tmp_path, **wrong)
         async with connected(sender, receiver):
 
             def refused_again() -> bool:
@@ -389,7 +400,7 @@ def test_a_store_that_is_not_a_member_is_heard_and_can_be_answered(tmp_path: Pat
         async with connected(sender, receiver):
             sender.network.send([vote(1)])
             await eventually(lambda: receiver.terms == [1], 10, "the message")
-            assert receiver.learned == [RemoteNode("n1", 1, "n1:1")]
+            assert set(receiver.learned) == {RemoteNode("n1", 1, "n1:1")}
 
     run(scenario())
 
@@ -449,6 +460,10 @@ def test_the_latest_unknown_senders_can_be_answered(tmp_path: Path) -> None:
     run(scenario())
 
 
+def has_arrived(receiver: Receiver, term: int) -> bool:
+    return term in receiver.terms
+
+
 def test_a_leader_that_leaves_is_heard_until_it_has_named_its_successor(tmp_path: Path) -> None:
     async def scenario() -> None:
         sender, peer = Sender(tmp_path), Receiver(tmp_path)
@@ -456,8 +471,9 @@ def test_a_leader_that_leaves_is_heard_until_it_has_named_its_successor(tmp_path
             sender.network.send([vote(1)])
             await eventually(lambda: peer.terms == [1], 10, "its message arrives")
             peer.stores.removed.add(1)
-            sender.network.send([vote(2)])
-            await eventually(lambda: peer.terms == [1, 2], 10, "its last message")
+            for last in (2, 3):
+                sender.network.send([vote(last)])
+                await eventually(partial(has_arrived, peer, last), 10, "its last messages")
             await eventually(lambda: sender.refusals, 10, "the refusal")
 
     run(scenario())
@@ -514,22 +530,104 @@ def test_a_probe_tells_a_node_without_messages_that_it_is_refused(
     run(scenario())
 
 
-def test_a_port_that_a_firewall_blocks_is_logged_once(
-    tmp_path: Path, caplog: pytest.LogCaptureFixture
-) -> None:
+def test_messages_that_wait_for_a_write_share_the_next_batch(tmp_path: Path) -> None:
     async def scenario() -> None:
         sender, receiver = Sender(tmp_path), Receiver(tmp_path)
-        receiver.connections = ConnectionServer("127.0.0.1", public_port=(blocked := free_port()))
         async with connected(sender, receiver):
-            await eventually(lambda: len(sender.unreachable) >= 1, 20, "a failure without any message")
+            await eventually(lambda: receiver.batches, 10, "the first batch, which is empty")
+            for term in range(1, 101):
+                sender.network.send([vote(term)])
+            await eventually(lambda: len(receiver.terms) == 100, 10, "all messages")
+            assert len(receiver.batches) == 2
 
-            def failed_again() -> bool:
+    run(scenario())
+
+
+def test_a_peer_that_reads_nothing_holds_its_sender_back(tmp_path: Path) -> None:
+    """The messages stay in the queue, which is limited, and not in the buffers of gRPC."""
+
+    async def scenario() -> None:
+        sender, receiver, detour = Sender(tmp_path), Receiver(tmp_path), Detour()
+        await receiver.reach_by(detour)
+        async with connected(sender, receiver):
+            await eventually(lambda: receiver.batches, 10, "the stream")
+            detour.fall_silent()
+            data, sent_bytes = bytes(BATCH_BYTES), 0
+
+            def is_full() -> bool:
+                nonlocal sent_bytes
+                sender.network.send([append(1, data)])
+                sent_bytes += len(data)
+                return bool(sender.unreachable)
+
+            await eventually(is_full, 30, "messages are dropped")
+            assert sent_bytes <= QUEUE_BYTES + 4 * BATCH_BYTES
+        await detour.stop()
+
+    run(scenario())
+
+
+@pytest.mark.parametrize(
+    ("message", "code"),
+    [(pb.RaftMessage(), "unknown_format"), (encode_message(vote(1, sender=3)), "invalid_request")],
+    ids=["of a newer version", "in the name of another store"],
+)
+def test_a_wrong_message_ends_the_stream(tmp_path: Path, message: pb.RaftMessage, code: str) -> None:
+    async def scenario() -> None:
+        sender, receiver = Sender(tmp_path), Receiver(tmp_path)
+        async with connected(sender, receiver), channel_between(sender, receiver) as channel:
+            stream, _ = await open_stream(channel, sender, receiver)
+            await stream.write(pb.RaftBatch(header=peer_header(sender.local, 1), messages=[message]))
+            assert (await failure_of(stream.read()))[1]["raftd-error"] == code
+            assert receiver.terms == []
+
+    run(scenario())
+
+
+def test_the_next_stream_has_the_renewed_certificate(tmp_path: Path) -> None:
+    async def scenario() -> None:
+        long_ago = datetime.now(UTC) - timedelta(days=3_000)
+        encryption = certified(Owner(1, CLUSTER), signer_of(CLUSTER), long_ago)
+        sender, receiver = Sender(tmp_path, encryption=encryption), Receiver(tmp_path)
+        async with connected(sender, receiver):
+            await eventually(lambda: sender.unreachable, 10, "the expired certificate is refused")
+            encryption.renew(certified(Owner(1, CLUSTER), signer_of(CLUSTER)).own)
+
+            def arrives() -> bool:
                 sender.network.send([vote(1)])
-                return len(sender.unreachable) >= 3
+                return bool(receiver.terms)
 
-            await eventually(failed_again, 20, "three failures")
-        told = [record.getMessage() for record in caplog.records if record.name == "raftd.transport.peer"]
-        assert len(told) == 1
-        assert f"its port {blocked} cannot be reached" in told[0]
+            await eventually(arrives, 10, "a message")
+
+    run(scenario())
+
+
+def test_the_receiver_reports_the_end_of_a_stream(tmp_path: Path) -> None:
+    async def scenario() -> None:
+        sender, receiver = Sender(tmp_path), Receiver(tmp_path)
+        async with connected(sender, receiver):
+            await eventually(lambda: receiver.batches, 10, "the stream")
+            assert receiver.ended == []
+            await sender.network.close()
+            await eventually(lambda: receiver.ended == [1], 10, "its end")
+
+    run(scenario())
+
+
+@pytest.mark.parametrize(("why", "has_ended"), [("killed", True), ("still listens", False), ("cut", False)])
+def test_a_peer_counts_as_ended_only_if_its_port_is_closed(tmp_path: Path, why: str, has_ended: bool) -> None:
+    """Then its followers elect another leader at once. A broken stream alone must not depose a healthy leader."""
+
+    async def scenario() -> None:
+        node, port, ended = Sender(tmp_path), free_port(), list[int]()
+        node.network.on_ended = ended.append
+        node.network.learn(RemoteNode("n2", 2, f"127.0.0.1:{port}"))
+        node.faults.change([("n2", "n1")] if why == "cut" else [], [], heal=False)
+        with socket.create_server(("127.0.0.1", port)) as listening:
+            if why != "still listens":
+                listening.close()
+            node.network.connection_lost(2)
+            await node.network.close()  # this waits for the check of the port
+        assert ended == ([2] if has_ended else [])
 
     run(scenario())

@@ -28,8 +28,7 @@ def test_a_silent_connection_is_replaced_soon(tmp_path: Path) -> None:
             return 2 in receiver.terms
 
         async with connected(sender, receiver):
-            await detour.start(receiver.port)
-            receiver.at_port = detour.port
+            await receiver.reach_by(detour)
             try:
                 await sender.network.set_members([receiver.remote])
                 sender.network.send([vote(1)])

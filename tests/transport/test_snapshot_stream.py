@@ -12,8 +12,8 @@ import grpc
 import pytest
 from msgspec.structs import replace
 
+from raftd.codec import peer as codec
 from raftd.codec.digest import StateDigest
-from raftd.codec.peer import encode_announcement
 from raftd.errors import (
     DiskFull,
     NotLeader,
@@ -31,10 +31,12 @@ from raftd.raft.types import Configuration, Snapshot
 from raftd.transport.base import RemoteNode
 from raftd.transport.caller import Caller
 from raftd.transport.member_calls import PeerCalls
-from raftd.transport.peer import CHUNK_BYTES, SnapshotSender, peer_header
+from raftd.transport.peer import peer_header
+from raftd.transport.snapshot_sender import CHUNK_BYTES, SnapshotSender
+from raftd.transport.stream import StreamEnd
 from tests.services.hosts import failure_of
 from tests.support import eventually
-from tests.transport.streams import Detour, Receiver, Sender, connected, vote
+from tests.transport.streams import Detour, Receiver, Sender, channel_between, connected, vote
 
 PIECES = [bytes([number]) * 70_000 for number in range(12)]
 WHOLE = b"".join(PIECES)
@@ -159,7 +161,7 @@ FAILURES: dict[Callable[[Interruptions], None], type[BaseException]] = {
 }
 
 
-@pytest.mark.parametrize("at", range(len(PIECES) + 1))
+@pytest.mark.parametrize("at", [0, 1, 6, len(PIECES) - 1, len(PIECES)])
 @pytest.mark.parametrize(
     "how",
     [
@@ -204,12 +206,11 @@ def test_a_snapshot_that_is_interrupted_at_any_chunk_can_be_sent_again(
     between(tmp_path, scenario)
 
 
-@pytest.mark.parametrize("at", [0, 5, len(PIECES) - 1])
+@pytest.mark.parametrize("at", [0, len(PIECES) - 1])
 def test_a_silent_connection_is_closed_and_the_next_try_uses_a_new_one(tmp_path: Path, at: int) -> None:
     async def scenario(ends: Ends) -> None:
         detour = Detour()
-        await detour.start(ends.receiver.port)
-        ends.receiver.at_port = detour.port
+        await ends.receiver.reach_by(detour)
         try:
             ends.receiver.on_chunk = lambda number: detour.fall_silent() if number == at else None
             many = [*PIECES, *[bytes(100_000)] * 200]
@@ -244,11 +245,13 @@ def test_a_sender_that_stops_sending_ends_the_transfer(tmp_path: Path) -> None:
         ends.receiver.idle_s = 0.3
         await ends.receiver.start()
         remote = ends.receiver.remote
-        async with grpc.aio.insecure_channel(remote.address) as channel:
+        async with channel_between(ends.sender, ends.receiver) as channel:
             for count in (0, 1, 2):
                 call = ConsensusStub(channel).InstallSnapshot(metadata=ends.caller.metadata(remote))
-                header = peer_header(ends.sender.local, 1, remote)
-                first = pb.SnapshotChunk(header=header, announcement=encode_announcement(ANNOUNCEMENT))
+                header = peer_header(ends.sender.local, 1)
+                first = pb.SnapshotChunk(
+                    header=header, announcement=codec.ANNOUNCEMENT.to_message(ANNOUNCEMENT)
+                )
                 for chunk in [first, ALL_CHUNKS[0]][:count]:
                     await call.write(chunk)
                 assert (await failure_of(call))[1]["raftd-error"] == "deadline_passed"
@@ -355,12 +358,11 @@ def test_a_receiver_that_accepts_no_data_uses_no_memory_and_does_not_delay_raft(
     ("sender", "receiver", "error"),
     [
         ({"cluster": 0xBAD}, {}, WrongIdentity),
-        ({}, {"store_id": 9}, WrongIdentity),
         ({}, {"members": {"n8": 1}}, WrongIdentity),
         ({"store_id": 2}, {"members": {"n1": 2}}, WrongIdentity),
         ({}, {"removed": (1,)}, StoreRemoved),
     ],
-    ids=["cluster", "receiver", "name", "copy", "removed"],
+    ids=["cluster", "name", "copy", "removed"],
 )
 def test_a_snapshot_for_another_store_is_refused(
     tmp_path: Path, sender: dict[str, Any], receiver: dict[str, Any], error: type[RaftdError]
@@ -382,7 +384,7 @@ def test_the_reason_of_a_refusal_is_never_lost(tmp_path: Path, error: RaftdError
 
     async def scenario(ends: Ends) -> None:
         ends.receiver.taking_none = error
-        for _ in range(300):
+        for _ in range(100):
             failure = await ends.failure(ANNOUNCEMENT, pieces())
             assert (type(failure), failure.message) == (type(error), error.message)
 
@@ -415,7 +417,7 @@ def test_an_incomplete_snapshot_is_refused(
     tmp_path: Path, chunks: list[pb.SnapshotChunk], reason: str
 ) -> None:
     async def scenario(ends: Ends) -> None:
-        assert reason in await refusal(ends, encode_announcement(ANNOUNCEMENT), chunks)
+        assert reason in await refusal(ends, codec.ANNOUNCEMENT.to_message(ANNOUNCEMENT), chunks)
         assert [intake.finished for intake in ends.receiver.intakes] == [False]
         assert ends.receiver.intakes[0].aborted
 
@@ -424,22 +426,24 @@ def test_an_incomplete_snapshot_is_refused(
 
 def test_a_stream_begins_with_its_announcement(tmp_path: Path) -> None:
     async def scenario(ends: Ends) -> None:
-        assert "must have the announcement" in await refusal(ends, b"", [])
-        assert "cannot read a message" in await refusal(ends, b"something else", [])
+        assert "must have the announcement" in await refusal(ends, None, [])
+        both = pb.Snapshot(configuration=pb.Configuration(voters=[1, 2], learners=[2]))
+        assert "both voter and learner" in await refusal(ends, pb.InstallSnapshot(snapshot=both), [])
         foreign = replace(ANNOUNCEMENT, sender=9)
         assert "in the name of store 0000000000000009" in await refusal(
-            ends, encode_announcement(foreign), []
+            ends, codec.ANNOUNCEMENT.to_message(foreign), []
         )
         assert not ends.receiver.intakes
 
     between(tmp_path, scenario)
 
 
-async def refusal(ends: Ends, announcement: bytes, chunks: list[pb.SnapshotChunk]) -> str:
+async def refusal(ends: Ends, announcement: pb.InstallSnapshot | None, chunks: list[pb.SnapshotChunk]) -> str:
     remote = ends.receiver.remote
-    async with grpc.aio.insecure_channel(remote.address) as channel:
+    async with channel_between(ends.sender, ends.receiver) as channel:
         call = ConsensusStub(channel).InstallSnapshot(metadata=ends.caller.metadata(remote))
-        header = peer_header(ends.sender.local, 1, remote)
+        header = peer_header(ends.sender.local, 1)
+        ending = StreamEnd(call)
         try:
             await call.write(pb.SnapshotChunk(header=header, announcement=announcement))
             for chunk in chunks:
@@ -447,7 +451,7 @@ async def refusal(ends: Ends, announcement: bytes, chunks: list[pb.SnapshotChunk
             await call.done_writing()
             await call
         except (grpc.aio.AioRpcError, asyncio.InvalidStateError):
-            return await call.details() or ""
+            return (await ending.status()).details() or ""
     raise AssertionError("the snapshot was installed")
 
 

@@ -753,25 +753,6 @@ def test_calls_fail_if_the_stream_is_refused(cluster: FakeCluster, slots: FakeSl
         client.call(add, 1, 2).result(DEADLINE_S)
 
 
-def test_a_firewall_in_front_of_the_leader_does_not_stop_calls(
-    cluster: FakeCluster, slots: FakeSlots, client: Client
-) -> None:
-    cluster.nodes["n1"].blocked = True
-    assert client.gather(client.map(add, range(3), range(3)), timeout_s=DEADLINE_S) == [0, 2, 4]
-
-
-def test_calls_fail_with_the_port_that_a_firewall_blocks(
-    cluster: FakeCluster, slots: FakeSlots, client: Client, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(runs, "BLOCKED_S", 0.1)
-    for node in cluster.nodes.values():
-        node.blocked = True
-    with pytest.raises(errors.PortUnreachable, match=r"answers, but its port \d+ cannot be reached"):
-        client.call(add, 1, 2).result(DEADLINE_S)
-    with pytest.raises(errors.PortUnreachable):
-        client.submit(Submission("noop"))
-
-
 def test_a_failed_call_is_not_sent_with_the_next_one(
     cluster: FakeCluster, slots: FakeSlots, client: Client
 ) -> None:

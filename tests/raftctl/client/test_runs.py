@@ -3,11 +3,9 @@
 import asyncio
 import time
 
-import pytest
-
 from raftctl.client.channel import FIRST_PAUSE_S, Router
-from raftctl.client.errors import NodeUnreachable, PortUnreachable, Unavailable
-from raftctl.client.runs import BLOCKED_S, NodeSearch, Runs
+from raftctl.client.errors import Unavailable
+from raftctl.client.runs import NodeSearch, Runs
 from raftctl.endpoints import Endpoints
 from tests.support import eventually
 
@@ -17,27 +15,14 @@ ALL = ["n1", "n2", "n3"]
 def test_nodes_that_failed_are_tried_last() -> None:
     search = NodeSearch()
     assert search.next(ALL) == "n1"
-    search.on_failure("n1", NodeUnreachable("no answer"), 0)
+    search.on_failure("n1")
     assert search.next(ALL) == "n2"
     search.on_progress()
     assert search.next(ALL) == "n1", "the cluster works again"
     for address in ALL:
-        search.on_failure(address, NodeUnreachable("no answer"), 0)
+        search.on_failure(address)
     assert search.next(ALL) is None
     assert search.next(ALL) == "n1", "after a pause, all are tried again"
-
-
-def test_a_firewall_is_an_error_only_after_some_time() -> None:
-    search = NodeSearch()
-    blocked = PortUnreachable("its port cannot be reached")
-    search.on_failure("n1", blocked, 100)
-    search.on_progress()
-    assert search.next(ALL) == "n2", "n1 leads, but cannot be used"
-    search.on_failure("n2", blocked, 100 + BLOCKED_S / 2)
-    with pytest.raises(PortUnreachable):
-        search.on_failure("n3", blocked, 100 + BLOCKED_S)
-    search.on_connected()
-    search.on_failure("n3", blocked, 100 + BLOCKED_S)
 
 
 class Failures:

@@ -47,7 +47,7 @@ def test_prepare_writes_a_file_for_each_machine(capsys: pytest.CaptureFixture[st
     assert run(["cluster", "prepare", "farm", *HOSTS]) == ExitCode.OK
     said = capsys.readouterr()
     assert said.out == "m1.join  for the machine at m1:7411\nm2.join  for the machine at m2:7411\n"
-    assert "its port and the next two" in said.err
+    assert "its port and the next one" in said.err
     assert "raftd run --join-file m1.join" in said.err
     found = join_file.read(Path("m2.join"))
     assert (found.name, found.cluster, found.allow) == ("m2", "farm", ("all",))

@@ -1,0 +1,124 @@
+"""Sends a snapshot to another node, in chunks with checksums.
+
+Each transfer has a connection of its own, so that heartbeats do not wait behind it. The Raft core decides when a
+snapshot is sent, and what happens after a failure.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator, Callable
+from typing import TypeAlias
+from zlib import crc32
+
+import grpc
+
+from raftd.codec.peer import ANNOUNCEMENT
+from raftd.errors import PeerUnreachable
+from raftd.pb import consensus_pb2 as pb
+from raftd.pb.consensus_pb2_grpc import ConsensusStub
+from raftd.raft.messages import InstallSnapshot
+from raftd.raft.types import NodeId
+from raftd.transport.base import RemoteNode
+from raftd.transport.caller import CONNECT_TIMEOUT_S, Caller, call_failed
+from raftd.transport.peer import peer_header
+from raftd.transport.stream import StreamEnd
+
+CHUNK_BYTES = 256 * 1024
+"""The largest chunk. Neither end keeps more of a snapshot in memory than this and gRPC's own buffers."""
+
+STALL_S = 10.0
+"""If the receiver accepts no data for this long, the transfer fails. The Raft core may start another transfer."""
+
+FINISH_S = 120.0
+"""How long the receiver may take to sync and check the snapshot before it answers."""
+
+SnapshotCall: TypeAlias = "grpc.aio.StreamUnaryCall[pb.SnapshotChunk, pb.SnapshotReceived]"
+
+
+class SnapshotSender:
+    """Sends snapshots (``raftd.node.snapshots.SnapshotTransport``).
+
+    Args:
+        caller: calls other nodes.
+        incarnation: returns the latest incarnation of this node.
+        remote: returns the node of a store id, or None if it is not known.
+        stall_s: how long a receiver may accept no data.
+        finish_s: how long a receiver may take to answer after the last chunk.
+    """
+
+    def __init__(
+        self,
+        caller: Caller,
+        incarnation: Callable[[], int],
+        remote: Callable[[NodeId], RemoteNode | None],
+        stall_s: float = STALL_S,
+        finish_s: float = FINISH_S,
+    ) -> None:
+        self._caller = caller
+        self._incarnation = incarnation
+        self._remote = remote
+        self._stall_s = stall_s
+        self._finish_s = finish_s
+
+    async def send(self, announcement: InstallSnapshot, chunks: AsyncIterator[bytes]) -> None:
+        """Send one snapshot. Return when the receiver has it on disk and has passed it to its Raft core.
+
+        Args:
+            announcement: sent before the data.
+            chunks: the snapshot's bytes.
+
+        Raises:
+            PeerUnreachable: the receiver cannot be reached, or stopped accepting data.
+            RaftdError: the receiver refused the snapshot.
+        """
+        remote = self._remote(announcement.receiver)
+        if remote is None:
+            raise PeerUnreachable(f"the address of store {announcement.receiver:016x} is not known")
+        async with self._caller.connection(remote, CONNECT_TIMEOUT_S) as channel:
+            await self._send(channel, remote, announcement, chunks)
+
+    async def _send(
+        self,
+        channel: grpc.aio.Channel,
+        remote: RemoteNode,
+        announcement: InstallSnapshot,
+        chunks: AsyncIterator[bytes],
+    ) -> None:
+        call: SnapshotCall = ConsensusStub(channel).InstallSnapshot(metadata=self._caller.metadata(remote))
+        ending = StreamEnd(call)
+        try:
+            await self._write_all(call, remote, announcement, chunks)
+            async with asyncio.timeout(self._finish_s):
+                await call
+            self._caller.check(remote)
+        except (grpc.aio.AioRpcError, asyncio.InvalidStateError, grpc.aio.BaseError):
+            raise call_failed(await ending.status()).error() from None
+        except TimeoutError:
+            raise PeerUnreachable(f"{remote.name} stopped accepting a snapshot") from None
+        finally:
+            call.cancel()
+
+    async def _write_all(
+        self,
+        call: SnapshotCall,
+        remote: RemoteNode,
+        announcement: InstallSnapshot,
+        chunks: AsyncIterator[bytes],
+    ) -> None:
+        header = peer_header(self._caller.local, self._incarnation())
+        await self._write(
+            call, pb.SnapshotChunk(header=header, announcement=ANNOUNCEMENT.to_message(announcement))
+        )
+        offset = 0
+        async for data in chunks:
+            self._caller.check(remote)
+            for start in range(0, len(data), CHUNK_BYTES):
+                piece = data[start : start + CHUNK_BYTES]
+                await self._write(call, pb.SnapshotChunk(offset=offset, data=piece, crc32=crc32(piece)))
+                offset += len(piece)
+        await call.done_writing()
+
+    async def _write(self, call: SnapshotCall, chunk: pb.SnapshotChunk) -> None:
+        async with asyncio.timeout(self._stall_s):
+            await call.write(chunk)

@@ -1,0 +1,106 @@
+"""The two ends of a long gRPC stream: that of Raft, that of Attach, and that of a client which submits tasks.
+
+A message over gRPC costs each side 0.1 to 0.2 ms of CPU time, almost whatever its size. So each stream has one task
+that writes, and it sends everything that waited during the last write as one message. A write returns only when the
+receiver has room for the message. So a slow receiver holds its sender back, and gRPC buffers little.
+
+A node ends a stream with a status that says why, for example that the caller was removed from the cluster. The caller
+acts on this reason, but gRPC for Python loses it if a write fails at the same time. This module keeps it.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from contextlib import suppress
+from typing import Any, Generic, TypeVar, cast
+
+import grpc
+from grpc.aio import AioRpcError
+
+Request = TypeVar("Request")
+Response = TypeVar("Response")
+
+WRITE_FAILED = "Internal error from Core"
+"""gRPC's text for a failed write. The status code does not identify it: other nodes also use INTERNAL."""
+
+STATUS_PAUSES_S = (0.0, 0.001, 0.004, 0.02, 0.1, 0.9)
+"""The pauses before each attempt to read the node's status, after a write has failed."""
+
+
+class StreamEnd:
+    """Finds out with which status a node has ended a call to which this process writes.
+
+    After a failed write, gRPC sets a status of its own, before or after that of the node. It reports the first of the
+    two to the callbacks of the call, and silently replaces it with the second. Create this object before the first
+    write.
+    """
+
+    def __init__(self, call: grpc.aio.Call) -> None:
+        self._call = call
+        self._first: AioRpcError | None = None
+        call.add_done_callback(self._note_first)
+
+    async def status(self) -> AioRpcError:
+        """Wait for the end of the call and return its status, which may be OK."""
+        for pause_s in STATUS_PAUSES_S:
+            await asyncio.sleep(pause_s)
+            last = await self._read_status()
+            for status in (self._first, last):
+                if status is not None and status.details() != WRITE_FAILED:
+                    return status
+        none = grpc.aio.Metadata()
+        return AioRpcError(grpc.StatusCode.UNAVAILABLE, none, none, "the connection was lost during a write")
+
+    def _note_first(self, _: object) -> None:
+        reading = self._read_status()
+        try:
+            # The call has ended, so the coroutine returns at its first step. StopIteration contains its result.
+            reading.send(None)
+        except StopIteration as read:
+            self._first = self._first or read.value
+        finally:
+            reading.close()
+
+    async def _read_status(self) -> AioRpcError:
+        call = self._call
+        return AioRpcError(
+            await call.code(), grpc.aio.Metadata(), await call.trailing_metadata(), await call.details()
+        )
+
+
+class Stream(Generic[Request, Response]):
+    """The caller's end of a stream. One task may read while another one writes.
+
+    When the stream has ended, both get an ``AioRpcError`` with its status, even if that is OK. If a task is cancelled
+    while it reads or writes, gRPC cancels the whole call.
+    """
+
+    def __init__(self, call: grpc.aio.StreamStreamCall[Request, Response]) -> None:
+        self.call = call
+        self._end = StreamEnd(call)
+
+    async def write(self, message: Request) -> None:
+        """Send a message. Wait while the node has no room for it."""
+        try:
+            await self.call.write(message)
+        except (AioRpcError, asyncio.InvalidStateError):
+            raise await self._end.status() from None
+
+    async def read(self) -> Response:
+        """Return the next message of the node."""
+        with suppress(AioRpcError):
+            message = await self.call.read()
+            if message is not grpc.aio.EOF:
+                return cast("Response", message)
+        raise await self._end.status()
+
+
+async def respond(context: grpc.aio.ServicerContext[Any, Response], message: Response) -> None:
+    """Send a message on the node's end of a stream. Wait while the caller has no room for it.
+
+    Call ``context.send_initial_metadata`` first. Otherwise the first message contains the metadata, and if its write is
+    cancelled, gRPC tries to send them again with the status, and fails.
+    """
+    # The write fails if the caller has gone. Then gRPC is about to cancel the handler, and nothing is wrong here.
+    with suppress(grpc.aio.InternalError):
+        await context.write(message)
