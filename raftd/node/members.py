@@ -111,8 +111,10 @@ class Members:
 
     def name_of(self, store_id: int) -> str:
         """Return the name of the member with this store id, or an empty string."""
-        member = self.by_store_id(store_id)
-        return "" if member is None else member.name
+        # Do not build the views: this is called for each batch of Raft's messages.
+        return next(
+            (member.name for member in self._machine.state.members if member.store_id == store_id), ""
+        )
 
     def voters(self) -> tuple[MemberView, ...]:
         """Return the voters."""
