@@ -79,7 +79,7 @@ def message_of(submission: Submission) -> pb.Submission:
 
     Raises:
         InvalidRequest: the submission is invalid.
-        PayloadTooLarge: no connection accepts a message of this size. The node would close the connection.
+        PayloadTooLarge: no node accepts a message of this size. The node would end the stream.
     """
     message = wire.submission_to_wire(submission)
     message.request_id = message.request_id or new_request_id()

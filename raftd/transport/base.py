@@ -51,7 +51,7 @@ class LocalNode(Struct, frozen=True):
         start: a random number that this process chose when it started, so that others notice a restart; 0 if unknown.
         encryption: encrypts the connections to other nodes; None if the cluster is not encrypted.
         attempt_key: the key for the tokens of attempts. Empty if this node has the cluster's token, which contains it.
-        own_starts: the numbers of all starts in the data directory of a member; only needed for Raft's connections.
+        own_starts: the numbers of all starts in the data directory of a member; only needed for Raft's streams.
     """
 
     cluster_id: int
