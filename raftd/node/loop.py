@@ -26,7 +26,6 @@ from raftd.errors import (
 from raftd.node.applier import Applier, ApplyQueue
 from raftd.node.clock import Clock, ClusterClock, Passed, Ticks
 from raftd.node.protocols import (
-    DurableView,
     LeaderDuties,
     MemberCalls,
     Peers,
@@ -42,6 +41,7 @@ from raftd.raft.raw_node import RawNode
 from raftd.raft.ready import Ready, Status
 from raftd.scheduler.commands import Command
 from raftd.scheduler.replies import Reply
+from raftd.storage.thread import LogStore
 
 if TYPE_CHECKING:
     from raftd.node.snapshots import Snapshots
@@ -84,7 +84,7 @@ class Loop:
         self,
         raw: RawNode,
         storage: Storage,
-        view: DurableView,
+        view: LogStore,
         peers: Peers,
         applier: Applier,
         clock: Clock,
@@ -96,6 +96,7 @@ class Loop:
     ) -> None:
         self._raw = raw
         self._peers = peers
+        self._observers: list[Callable[[Sequence[Message]], None]] = []
         self._applier = applier
         self._clock = clock
         self._cluster_clock = cluster_clock
@@ -151,8 +152,13 @@ class Loop:
         self._reads.fail_all(error)
         self._leadership.end()
 
+    def on_messages(self, observer: Callable[[Sequence[Message]], None]) -> None:
+        """Call ``observer`` with all messages of Raft that this node sends or receives, except those of snapshots."""
+        self._observers.append(observer)
+
     def deliver(self, messages: Sequence[Message]) -> None:
         """Handle messages from another node."""
+        self._observe(messages)
         self._messages.extend(messages)
         if messages:
             self._heard_ms[messages[-1].sender] = self._clock.monotonic_ms()
@@ -422,7 +428,12 @@ class Loop:
                 if isinstance(message, InstallSnapshot):
                     self._send_snapshot(message)
             messages = [message for message in messages if not isinstance(message, InstallSnapshot)]
+        self._observe(messages)
         self._peers.send(messages)
+
+    def _observe(self, messages: Sequence[Message]) -> None:
+        for observer in self._observers:
+            observer(messages)
 
     def _send_snapshot(self, announcement: InstallSnapshot) -> None:
         if self._snapshots is None:

@@ -5,10 +5,9 @@ from __future__ import annotations
 import time
 from collections import Counter
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass
 
 from raftd.histogram import LATENCIES_S, Histogram
-from raftd.node.protocols import Peers
+from raftd.node.member import Member
 from raftd.raft.messages import AppendEntries, AppendEntriesReply, Message
 from raftd.raft.types import NodeId
 from raftd.scheduler.model import Task, TaskState
@@ -22,7 +21,6 @@ class Measurements:
     """Measures a member while it leads. So the sum over all members is right.
 
     Args:
-        leads: returns whether this node leads.
         now_s: returns monotonic time in seconds.
 
     Attributes:
@@ -33,31 +31,26 @@ class Measurements:
         ended: how many tasks have ended, by kind and state.
     """
 
-    def __init__(self, leads: Callable[[], bool], now_s: Callable[[], float] = time.perf_counter) -> None:
-        self._leads = leads
+    def __init__(self, member: Member, now_s: Callable[[], float] = time.perf_counter) -> None:
+        self._member = member
         self._now_s = now_s
         self.round_trips_s: dict[NodeId, Histogram] = {}
         self.start_delays_s = Histogram(START_DELAYS_S)
         self.ended: Counter[tuple[str, TaskState]] = Counter()
         self._sent: dict[NodeId, tuple[int, float]] = {}
         """For each follower, the term and the time of the first heartbeat that it has not answered."""
+        member.node.on_messages(self._on_messages)
+        member.applier.on_effects(self._on_effects)
 
     # --- heartbeats ---------------------------------------------------------------------------------------------
 
-    def observing(self, peers: Peers) -> Peers:
-        """Return an object that sends messages like ``peers``, and notes when heartbeats are sent."""
-        return _ObservedPeers(peers, self._on_heartbeat)
-
-    def delivering(self, deliver: Callable[[Sequence[Message]], None]) -> Callable[[Sequence[Message]], None]:
-        """Return a function that delivers messages like ``deliver``, and notes when heartbeats are answered."""
-
-        def observed(messages: Sequence[Message]) -> None:
-            for message in messages:
-                if type(message) is AppendEntriesReply and message.heartbeat:
-                    self._on_answer(message)
-            deliver(messages)
-
-        return observed
+    def _on_messages(self, messages: Sequence[Message]) -> None:
+        for message in messages:
+            if type(message) is AppendEntries and message.heartbeat:
+                if message.sender == self._member.local.store_id:
+                    self._on_heartbeat(message)
+            elif type(message) is AppendEntriesReply and message.heartbeat:
+                self._on_answer(message)
 
     def _on_heartbeat(self, message: AppendEntries) -> None:
         before = self._sent.get(message.receiver)
@@ -77,9 +70,9 @@ class Measurements:
 
     # --- tasks --------------------------------------------------------------------------------------------------
 
-    def on_effects(self, _index: int, effects: Sequence[Effect]) -> None:
+    def _on_effects(self, _index: int, effects: Sequence[Effect]) -> None:
         """Count the starts and ends of tasks in an applied entry."""
-        if not self._leads():
+        if not self._member.node.leads:
             return
         for effect in effects:
             if type(effect) is not TaskChanged:
@@ -96,16 +89,3 @@ class Measurements:
             return  # the task has started before
         may_start_ms = task.not_before_ms or task.submitted_at_ms
         self.start_delays_s.add((attempts[-1].occupied_at_ms - may_start_ms) / 1000)
-
-
-@dataclass(frozen=True, slots=True)
-class _ObservedPeers:
-    peers: Peers
-    on_heartbeat: Callable[[AppendEntries], None]
-
-    def send(self, messages: Sequence[Message]) -> None:
-        """Send the messages."""
-        for message in messages:
-            if type(message) is AppendEntries and message.heartbeat:
-                self.on_heartbeat(message)
-        self.peers.send(messages)

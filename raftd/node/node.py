@@ -6,9 +6,8 @@ Each call queues something for the loop (``loop``) and waits for the result.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
-from typing import TypeVar
 
 from raftd.errors import DeadlinePassed, DiskFull, InvalidChange, OutcomeUnknown
 from raftd.node.loop import Loop
@@ -16,8 +15,6 @@ from raftd.node.requests import Proposal, ProposedChange, Waiter
 from raftd.raft import types as raft
 from raftd.scheduler.commands import Command, MembershipChange, Retry, Submit, SubmitGraph
 from raftd.scheduler.replies import Reply
-
-T = TypeVar("T")
 
 LAST_ENTRIES_BYTES = 4 * 1024 * 1024
 """The limit of ``Node.last_entries``, so that a request for the log cannot block a node."""
@@ -106,8 +103,8 @@ class Node(Loop):
             raise InvalidChange(error.message) from None
         self.wake()
 
-    async def read(self, read: Callable[[], T], *, timeout: float) -> T:
-        """Call ``read`` once the applied state contains everything committed before this call; return its result.
+    async def read_barrier(self, *, timeout: float) -> int:
+        """Wait until the applied state contains everything committed before this call; return the last applied index.
 
         A leader asks a quorum to confirm that it leads. Another node asks the leader for an index and waits until it
         has applied that entry (thesis §6.4).
@@ -120,15 +117,11 @@ class Node(Loop):
         try:
             async with asyncio.timeout(timeout):
                 if self.leads or self._leader_reads is None or self._stopping:
-                    return await self._read_as_leader(read)
+                    return await self._read_as_leader()
                 await self._until_applied(await self._leader_reads.read_index(self._known_leader(), timeout))
-                return read()
+                return self._applier.last_applied
         except TimeoutError:
             raise DeadlinePassed("a majority of the voters did not confirm the read in time") from None
-
-    async def read_barrier(self, *, timeout: float) -> int:
-        """Wait until the applied state is up to date; return the last applied index. Raises the errors of ``read``."""
-        return await self.read(lambda: self._applier.last_applied, timeout=timeout)
 
     async def catch_up(self, *, timeout: float) -> None:
         """Wait until this leader has applied its whole current log, and a quorum has confirmed that it still leads.
@@ -142,7 +135,7 @@ class Node(Loop):
         try:
             async with asyncio.timeout(timeout):
                 await self._until_applied(self._raw.state.log.last_index)
-                await self._read_as_leader(lambda: None)
+                await self._read_as_leader()
         except TimeoutError:
             raise DeadlinePassed("a majority of the voters did not answer in time") from None
 
@@ -151,7 +144,7 @@ class Node(Loop):
     ) -> int:
         """Return an index for another node. The state of that node is up to date as soon as it has applied this index.
 
-        Only a leader answers. Raises the errors of ``read``.
+        Only a leader answers. Raises the errors of ``read_barrier``.
 
         Args:
             timeout: seconds.
@@ -161,7 +154,7 @@ class Node(Loop):
         """
         try:
             async with asyncio.timeout(timeout):
-                index = await self._read_as_leader(lambda: self._applier.last_applied, urgent=urgent)
+                index = await self._read_as_leader(urgent=urgent)
         except TimeoutError:
             raise DeadlinePassed("a majority of the voters did not confirm the read in time") from None
         if reader != raft.NO_NODE:
@@ -199,14 +192,14 @@ class Node(Loop):
         self._raw.watch(self._watchers > 0)
         self.wake()
 
-    async def _read_as_leader(self, read: Callable[[], T], *, urgent: bool = True) -> T:
+    async def _read_as_leader(self, *, urgent: bool = True) -> int:
         self._check_leads()
         waiter: Waiter = self._loop.create_future()
         self._reads.add(waiter, urgent=urgent)
         if urgent:
             self.wake()
         await waiter
-        return read()
+        return self._applier.last_applied
 
     async def _until_applied(self, index: int) -> None:
         waiter: Waiter = self._loop.create_future()

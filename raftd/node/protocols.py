@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Collection, Iterable, Sequence
 from dataclasses import dataclass
-from typing import Any, Protocol
+from typing import Protocol
 
 from raftd.codec.digest import StateDigest
 from raftd.errors import RaftdError
@@ -13,6 +13,7 @@ from raftd.raft.messages import InstallSnapshot, Message
 from raftd.scheduler.commands import Command
 from raftd.scheduler.model import BlobRef
 from raftd.scheduler.state import State
+from raftd.storage.snapshots import SnapshotWriter
 from raftd.transport.base import RemoteNode
 
 
@@ -25,7 +26,7 @@ class Storage(Protocol):
         hard_state: raft.HardState | None,
         entries: Sequence[raft.Entry],
         must_sync: bool,
-        install: Any = None,
+        install: SnapshotWriter | None = None,
         acknowledges: bool = False,
     ) -> None:
         """Queue the writes of one output of the core (a ``Ready``). When they are complete, ``Node.durable`` is called.
@@ -43,26 +44,6 @@ class Storage(Protocol):
         """Queue the removal of entries up to this index. Some may stay, because only whole files are deleted."""
 
 
-class DurableView(Protocol):
-    """A copy in memory of the log entries that are on disk (``raftd.storage.thread.LogStore``)."""
-
-    @property
-    def first_index(self) -> int:
-        """The lowest index in the log."""
-
-    def append(self, entries: Sequence[raft.Entry]) -> None:
-        """Add entries that are durable now."""
-
-    def compaction_index(self, index: int, kept_entries: int, kept_bytes: int) -> int:
-        """Return the index up to which entries can be deleted; see ``LogStore.compaction_index``."""
-
-    def compact(self, index: int) -> None:
-        """Remove the entries up to this index."""
-
-    def restore(self, index: int, term: int) -> None:
-        """Replace the whole log by a snapshot that ends at this index."""
-
-
 class Peers(Protocol):
     """Sends messages to the other members (``raftd.transport.network.Network``)."""
 
@@ -70,28 +51,12 @@ class Peers(Protocol):
         """Queue messages. Never blocks."""
 
 
-class SnapshotFile(Protocol):
-    """A snapshot's file under a temporary name (``raftd.storage.snapshots.SnapshotWriter``)."""
-
-    def write(self, data: bytes) -> None:
-        """Write the next bytes."""
-
-    def finish(self) -> None:
-        """Sync the complete file."""
-
-    def abort(self) -> None:
-        """Delete the file. Allowed after ``finish``, too."""
-
-    def open(self) -> Any:
-        """Open a finished file for reading."""
-
-
 @dataclass(frozen=True, slots=True)
 class Received:
     """A snapshot that has arrived completely: its message, its synced file, and the decoded state."""
 
     announcement: InstallSnapshot
-    file: SnapshotFile
+    file: SnapshotWriter
     state: State
 
 

@@ -16,7 +16,6 @@ from dataclasses import dataclass, replace
 from enum import StrEnum
 from typing import TypeAlias
 
-from raftd.node.protocols import Peers
 from raftd.raft.messages import Message, RequestVoteReply
 from raftd.raft.ready import Transition
 from raftd.raft.types import NO_NODE, Configuration, Event, NodeId, Role
@@ -178,6 +177,7 @@ class RaftEvents:
         """
         self._said: set[tuple[Kind, int, tuple[str, ...]]] = set()
         """The events of ``_REPEATED`` that were recorded since the last other event."""
+        self._own: NodeId = NO_NODE
         self._term = 0
         self._role = Role.FOLLOWER
         self._leader: NodeId = NO_NODE
@@ -213,7 +213,7 @@ class RaftEvents:
         led, before = self._role is Role.LEADER, self._configuration
         leader, term = self._leader, self._term
         self._role, self._configuration = now.role, now.configuration
-        self._leader, self._term = now.leader, now.term
+        self._own, self._leader, self._term = now.node, now.leader, now.term
         if now.event is Event.PRE_VOTE_STARTED:
             if leader != NO_NODE:
                 self._add(Kind.LEADER_SILENT, leader)
@@ -228,9 +228,11 @@ class RaftEvents:
         if before is not None and before != now.configuration:
             self._compare(before, now.configuration)
 
-    def observing(self, peers: Peers) -> Peers:
-        """Return an object that sends messages like ``peers``, and records the answers to requests for votes."""
-        return _ObservedPeers(peers, self._answers)
+    def on_messages(self, messages: Sequence[Message]) -> None:
+        """Record the answers of this node to requests for votes. A vote is on disk when its answer is sent."""
+        for message in messages:
+            if type(message) is RequestVoteReply and message.sender == self._own:
+                self._answers(message)
 
     def on_new_term(self, term: int, index: int) -> None:
         """Record that this node applies the first entry of a term, which shows that the entry is committed.
@@ -306,16 +308,3 @@ class RaftEvents:
         self._events.append(RaftEvent(self._count, self._now_us(), term, kind, peers, index))
         self._changed.set()
         self._changed = asyncio.Event()
-
-
-@dataclass(frozen=True, slots=True)
-class _ObservedPeers:
-    peers: Peers
-    answers: Callable[[RequestVoteReply], None]
-
-    def send(self, messages: Sequence[Message]) -> None:
-        """Send the messages. They are sent when the data that they promise is on disk, so a vote counts from now on."""
-        for message in messages:
-            if type(message) is RequestVoteReply:
-                self.answers(message)
-        self.peers.send(messages)

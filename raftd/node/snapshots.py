@@ -19,7 +19,7 @@ from raftd.errors import RaftdError, ShuttingDown, StorageError, Unavailable, Un
 from raftd.node.applier import Applier, OfflineCore
 from raftd.node.clock import ClusterClock, SystemClock
 from raftd.node.members import MemberView, members_of
-from raftd.node.protocols import Received, SnapshotFile
+from raftd.node.protocols import Received
 from raftd.pauses import GrowingPause
 from raftd.raft.messages import InstallSnapshot
 from raftd.raft.types import Configuration, Entry, EntryType, NodeId, Snapshot
@@ -27,6 +27,7 @@ from raftd.scheduler.machine import StateMachine
 from raftd.scheduler.state import State
 from raftd.storage.directory import DataDirectory
 from raftd.storage.errors import DamagedLog
+from raftd.storage.snapshots import SnapshotReader, SnapshotWriter
 
 log = logging.getLogger(__name__)
 
@@ -52,16 +53,6 @@ Blocking = Callable[..., Awaitable[Any]]
 """Runs a function in another thread (``asyncio.to_thread``), so that it does not block the event loop."""
 
 
-class SnapshotReader(Protocol):
-    """An open snapshot. It stays readable when its file is deleted."""
-
-    def read(self, max_bytes: int) -> bytes:
-        """Return the next bytes; empty at the end. Raises ``StorageError`` if they are damaged."""
-
-    def close(self) -> None:
-        """Close the file."""
-
-
 class SnapshotFiles(Protocol):
     """The snapshots on disk (``raftd.storage.snapshots.SnapshotStore``). Its calls block."""
 
@@ -69,10 +60,10 @@ class SnapshotFiles(Protocol):
     def newest(self) -> Snapshot | None:
         """The newest complete snapshot."""
 
-    def begin(self, index: int, term: int, configuration: Configuration, *, received: bool) -> SnapshotFile:
+    def begin(self, index: int, term: int, configuration: Configuration, *, received: bool) -> SnapshotWriter:
         """Create a file under a temporary name."""
 
-    def publish(self, file: Any, /) -> Snapshot:
+    def publish(self, file: SnapshotWriter, /) -> Snapshot:
         """Rename the file to its final name, with fsync. Raises ``ValueError`` if there is a newer snapshot."""
 
     def open(self, snapshot: Snapshot) -> SnapshotReader:
@@ -239,7 +230,7 @@ class Snapshots:
         self, place: tuple[int, int, Configuration], slices: Iterator[bytes], kept_entries: int
     ) -> Snapshot:
         index, term, configuration = place
-        file: SnapshotFile | None = None
+        file: SnapshotWriter | None = None
         try:
             file = await _run_to_end(
                 self._blocking, self._files.begin, index, term, configuration, received=False
@@ -353,11 +344,11 @@ class Snapshots:
         if self._tasks:
             await asyncio.wait(tuple(self._tasks), timeout=CLOSE_S)
 
-    def discard(self, file: SnapshotFile) -> None:
+    def discard(self, file: SnapshotWriter) -> None:
         """Delete a file that was not needed."""
         self._spawn(self._discard(file))
 
-    async def _discard(self, file: SnapshotFile) -> None:
+    async def _discard(self, file: SnapshotWriter) -> None:
         try:
             await _run_to_end(self._blocking, file.abort)
         except (OSError, StorageError) as error:
@@ -380,7 +371,7 @@ class IncomingSnapshot:
         self._core = core
         self._blocking = blocking
         self._announcement = announcement
-        self._file: SnapshotFile | None = None
+        self._file: SnapshotWriter | None = None
         self._given_away = False
 
     async def write(self, data: bytes) -> None:
@@ -422,7 +413,7 @@ class IncomingSnapshot:
             await _run_to_end(self._blocking, file.abort)
 
 
-def _decode(file: SnapshotFile) -> State:
+def _decode(file: SnapshotWriter) -> State:
     reader = file.open()
     try:
         return decode_snapshot(iter(lambda: reader.read(CHUNK_BYTES), b""))

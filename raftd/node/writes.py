@@ -9,10 +9,11 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Callable, Sequence
 
-from raftd.node.protocols import DurableView, Received, Storage
+from raftd.node.protocols import Received, Storage
 from raftd.raft.messages import Message
 from raftd.raft.ready import Ready
 from raftd.raft.types import HardState
+from raftd.storage.thread import LogStore
 
 
 class Writes:
@@ -28,7 +29,7 @@ class Writes:
     def __init__(
         self,
         storage: Storage,
-        view: DurableView,
+        view: LogStore,
         send: Callable[[Sequence[Message]], None],
         now_ms: Callable[[], int],
     ) -> None:

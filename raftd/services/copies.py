@@ -12,12 +12,13 @@ import zlib
 from bisect import bisect
 from collections.abc import Callable, Sequence
 from contextlib import suppress
-from typing import Protocol
 
 from raftd.errors import PeerUnreachable, RaftdError
 from raftd.executor.copies import Outbox
+from raftd.node.members import MemberView
 from raftd.pauses import until_next_multiple_s
 from raftd.pb import scheduler_pb2 as pb
+from raftd.scheduler.members import Member
 from raftd.transport.base import RemoteNode
 from raftd.transport.caller import Caller, CallFailed, Purpose
 
@@ -36,26 +37,6 @@ RETRY_S = 5.0
 
 FINISH_S = 2.0
 """How long a node that stops may take to copy its latest output."""
-
-
-class Member(Protocol):
-    """A member of the cluster."""
-
-    @property
-    def name(self) -> str:
-        """The name of the node."""
-
-    @property
-    def store_id(self) -> int:
-        """The id of its data directory."""
-
-    @property
-    def address(self) -> str:
-        """Its address for other nodes."""
-
-    @property
-    def voter(self) -> bool:
-        """Whether it votes."""
 
 
 def choose_holders(name: str, voters: Sequence[str]) -> list[str]:
@@ -90,7 +71,7 @@ class OutputCopier:
     def __init__(
         self,
         outbox: Outbox,
-        members: Callable[[], Sequence[Member]],
+        members: Callable[[], Sequence[Member | MemberView]],
         caller: Caller,
         *,
         check_s: float = CHECK_S,

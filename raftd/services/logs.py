@@ -8,10 +8,8 @@ from __future__ import annotations
 
 import asyncio
 import errno
-import math
 from collections.abc import AsyncGenerator, AsyncIterator, Sequence
-from contextlib import aclosing, nullcontext, suppress
-from functools import partial
+from contextlib import aclosing, suppress
 
 import grpc
 
@@ -33,12 +31,12 @@ from raftd.pauses import GrowingPause
 from raftd.pb import scheduler_pb2 as pb
 from raftd.raft.types import NodeId
 from raftd.scheduler.model import Attempt, Health
+from raftd.services.own_attempts import answer
 from raftd.services.serving_member import MemberService
 from raftd.services.status import Context, remaining_s
 from raftd.transport.base import hex_id
 from raftd.transport.caller import CallFailed, Purpose
 
-CHUNK_BYTES = 256 * 1024
 LOOKUP_TIMEOUT_S = 5.0
 
 FIRST_ANSWER_S = 1.5
@@ -47,48 +45,6 @@ FIRST_ANSWER_S = 1.5
 FIRST_PAUSE_S = 0.005
 LONGEST_PAUSE_S = 0.5
 """How long to wait before looking again for the output of an attempt that has not begun. The pause doubles."""
-
-
-STREAMS = (("stdout", pb.LOG_STREAM_STDOUT), ("stderr", pb.LOG_STREAM_STDERR))
-
-
-async def answer(
-    output: AttemptLogs, node: str, attempt: int, request: pb.LogsRequest
-) -> AsyncIterator[pb.LogsResponse]:
-    """Yield the output for a request. If the client wants the complete output, it counts as present meanwhile."""
-    with output.reading() if request.consume else nullcontext():
-        async for response in read_kept(output, node, attempt, request.follow):
-            yield response
-
-
-async def read_kept(
-    output: AttemptLogs, node: str, attempt: int, follow: bool
-) -> AsyncIterator[pb.LogsResponse]:
-    """Yield the output so far; with ``follow``, also new output until the attempt ends."""
-    offsets = {name: 0 for name, _ in STREAMS}
-    # Without `follow`, stop at the current end of the output: a task may write faster than the client reads.
-    ends = {name: math.inf if follow else output.end(name) for name, _ in STREAMS}
-    while True:
-        ended = output.ended
-        more = False
-        # Send a piece of stdout, then a piece of stderr, and so on. So neither stream waits for the end of the other.
-        for name, stream in STREAMS:
-            offset = offsets[name]
-            if offset >= ends[name]:
-                continue
-            start, data = output.read(name, offset, CHUNK_BYTES)
-            offsets[name] = start + len(data)
-            more = more or offsets[name] > offset
-            piece = partial(pb.LogsResponse, stream=stream, node=node, attempt=attempt)
-            if start > offset:
-                yield piece(offset=offset, left_out_bytes=start - offset)
-            if data:
-                yield piece(offset=start, data=data)
-        if more:
-            continue  # more output may have been written while the last piece was sent
-        if ended or not follow:
-            return
-        await output.changed()
 
 
 class LogsControl(MemberService):

@@ -41,12 +41,12 @@ from raftd.scheduler.model import Job, Task
 from raftd.scheduler.replies import Affected, Refused, Reply
 from raftd.services.attach import serve_executor
 from raftd.services.attempt_list import list_attempts
-from raftd.services.attempts import AttemptCalls, AttemptRouter
+from raftd.services.attempts import AttemptCalls
 from raftd.services.cluster_view import ClusterView
 from raftd.services.logs import LogsControl
 from raftd.services.proved_caller import known_caller, proved_caller
 from raftd.services.runs import Runs
-from raftd.services.serving_member import MemberService, ServingMember, on_leader
+from raftd.services.serving_member import ServingMember, on_leader
 from raftd.services.status import Context, remaining_s, served
 from raftd.services.submissions import Submissions
 
@@ -64,12 +64,11 @@ def _is_stale(request: pb.StatusRequest | pb.ExplainRequest) -> bool:
     return request.options.stale
 
 
-class SchedulerService(MemberService, AttemptCalls, SchedulerServicer):
+class SchedulerService(AttemptCalls, SchedulerServicer):
     """Serves clients and executors on one member."""
 
     def __init__(self, member: ServingMember) -> None:
-        MemberService.__init__(self, member)
-        AttemptCalls.__init__(self, member, AttemptRouter(member))
+        super().__init__(member)
         self._view = ClusterView(member)
         self._logs = LogsControl(member)
         self._submissions = Submissions(member)

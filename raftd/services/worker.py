@@ -16,8 +16,7 @@ from raftd.pb import admin_pb2, scheduler_pb2
 from raftd.pb.admin_pb2_grpc import AdminServicer
 from raftd.pb.blobs_pb2_grpc import BlobsServicer
 from raftd.pb.scheduler_pb2_grpc import SchedulerServicer
-from raftd.services.attempts import AttemptCalls
-from raftd.services.logs import answer
+from raftd.services.own_attempts import OwnAttemptCalls, answer
 from raftd.services.serving import ServingNode
 from raftd.services.status import Context, served
 from raftd.transport.base import hex_id
@@ -52,14 +51,14 @@ def _refusing(service: type) -> Any:
     return type(f"Refusing{service.__name__}", (service,), dict.fromkeys(calls, _refuse))
 
 
-class WorkerScheduler(AttemptCalls, _refusing(SchedulerServicer)):  # type: ignore[misc]  # methods known at runtime
+class WorkerScheduler(OwnAttemptCalls, _refusing(SchedulerServicer)):  # type: ignore[misc]  # made at runtime
     """Answers calls from tasks on this worker, and sends the output of its tasks to clients.
 
     Refuses all other calls and names the leader.
     """
 
     def __init__(self, worker: ServingWorker) -> None:
-        super().__init__(worker, None)
+        super().__init__(worker)
         self._worker = worker
 
     @served

@@ -14,7 +14,6 @@ from raftd.blobs.cleanup import Cleanup
 from raftd.blobs.replicate import Upkeep
 from raftd.blobs.small import SmallBlobs
 from raftd.config import Config, parse_member
-from raftd.errors import ConfigError
 from raftd.executor.copies import CopyStore
 from raftd.node.applier import Applier
 from raftd.node.backup import Backups, ClusterBlobs
@@ -29,7 +28,6 @@ from raftd.node.members import Members
 from raftd.node.membership import Membership
 from raftd.node.node import Node
 from raftd.node.own_membership import OwnMembership
-from raftd.node.protocols import Peers
 from raftd.node.raft_events import RaftEvents
 from raftd.node.results import Directory, ResultBlobs
 from raftd.node.slow_votes import SlowVotes
@@ -41,7 +39,7 @@ from raftd.raft.types import Config as RaftConfig
 from raftd.raft.types import NodeId
 from raftd.scheduler.machine import StateMachine
 from raftd.services.admin import AdminService
-from raftd.services.attempts import AttemptRouter
+from raftd.services.attempts import AttemptCalls
 from raftd.services.blobs import BlobsService
 from raftd.services.consensus import ConsensusService
 from raftd.services.forwarding import Forwarder
@@ -104,28 +102,30 @@ class Server:
         self._parts = parts = Parts(config, directory, fatal)
         self._local = replace(parts.local, own_starts=directory.starts.own)
         self._network = Network(self._local, self._incarnation, parts.faults)
-        self._trace = self._make_trace()
+        self._machine = StateMachine(self._start.state)
+        self._members = Members(self._machine, self._local.store_id, self._network.remote)
+        self._trace = None if config.trace is None else TraceWriter(config.trace, self._name_of)
         self._raft_events = RaftEvents(self._name_of, is_first_start=directory.incarnation == 1)
-        self._measured = Measurements(lambda: self.member.node.leads)
         self._storage = StorageThread(directory.log, self._on_durable, fatal, on_full=self._on_full)
         self.member: ServingMember = self._with_duties(self._make_member())
         self._own_membership = OwnMembership(self.member, directory, self._network.set_members)
         self._copier = parts.copier(self.member.executor, self.member.members.all)
+        self._measured = Measurements(self.member)
         self._subscribe()
         self._host = ServerHost(config.listen, self._local, parts.faults, self.member.node, self._services())
 
     def _make_member(self) -> Member:
         parts, start, clock = self._parts, self._start, SystemClock()
         cluster_clock = ClusterClock(clock)
-        applier = Applier(StateMachine(start.state), cluster_clock, start.applied)
-        members = Members(applier.machine, self._local.store_id, self._network.remote)
+        applier = Applier(self._machine, cluster_clock, start.applied)
+        members = self._members
         calls = PeerCalls(parts.caller, members.remote)
-        view = _log_in_memory(self._directory, self._config)
+        view, delay_ms = _log_in_memory(self._directory, self._config), self._config.vote_delay_ms
         node = Node(
             raw=self._core(view, start),
             storage=self._storage,
             view=view,
-            peers=self._measured.observing(self._raft_events.observing(self._peers())),
+            peers=SlowVotes(self._network, delay_ms) if delay_ms else self._network,
             applier=applier,
             clock=clock,
             cluster_clock=cluster_clock,
@@ -236,7 +236,7 @@ class Server:
         self._on_cuts()
         member.faults.on_change(self._on_cuts)
         member.applier.on_new_term(self._raft_events.on_new_term)
-        member.applier.on_effects(self._measured.on_effects)
+        member.node.on_messages(self._raft_events.on_messages)
         member.history.listen_to(member.applier)
 
     def _services(self) -> Services:
@@ -250,7 +250,7 @@ class Server:
                 stores=Facts(member, registered_incarnations(self._directory.recovered.entries)),
                 starts=self._directory.starts,
                 faults=member.faults,
-                deliver=self._measured.delivering(member.node.deliver),
+                deliver=member.node.deliver,
                 learn=self._network.learn,
                 snapshots=member.snapshots,
                 reads=member.node,
@@ -260,7 +260,7 @@ class Server:
             ),
             blobs=self._blobs_service,
             stores=member.members,
-            is_running=AttemptRouter(member).is_running,
+            is_running=AttemptCalls(member).is_running,
             is_invited=admin.is_invited,
             relay=RelayInterceptor(member),
         )
@@ -368,7 +368,7 @@ class Server:
     def _on_transition(self, transition: Transition) -> None:
         self._raft_events.on_transition(transition)
         if self._trace is not None:
-            self._trace(transition)
+            self._trace.on_transition(transition)
 
     def _on_durable(self, number: int) -> None:
         # The storage thread needs this callback when it is created. At that time, the node does not exist yet.
@@ -384,19 +384,7 @@ class Server:
         """Return the name of a store. If this node has not applied the log yet, use the names in its data directory."""
         known = {member.store_id: member.name for member in self._start.members}
         known[self._local.store_id] = self._local.name
-        return self.member.members.name_of(store_id) or known.get(store_id, "")
-
-    def _make_trace(self) -> TraceWriter | None:
-        if self._config.trace is None:
-            return None
-        try:
-            return TraceWriter(self._config.trace, self._name_of, SystemClock())
-        except OSError as error:
-            raise ConfigError(f"cannot write the trace {self._config.trace}: {error.strerror}") from None
-
-    def _peers(self) -> Peers:
-        delay_ms = self._config.vote_delay_ms
-        return SlowVotes(self._network, delay_ms) if delay_ms else self._network
+        return self._members.name_of(store_id) or known.get(store_id, "")
 
     def _core(self, view: LogStore, start: InitialState) -> RawNode:
         config = self._config

@@ -6,6 +6,7 @@ docs/monitoring.md explains how to use the metrics.
 
 from __future__ import annotations
 
+import asyncio
 import shutil
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Mapping
@@ -67,8 +68,8 @@ def serve_metrics(
         yield from of_member()
 
     server = MetricsServer(parts.config.metrics, on_loop, lambda: machine_metrics(parts))
-    started.push_async_callback(server.stop)
-    server.start()
+    started.callback(server.close)
+    parts.watch(asyncio.create_task(server.run()), started)
 
 
 def executor_metrics(parts: Parts, executor: Executor) -> Iterator[Metric]:

@@ -7,7 +7,6 @@ import logging
 import time
 from collections.abc import Callable, Sequence
 from contextlib import AsyncExitStack
-from typing import Protocol
 
 from raftd.blobs.disk import DiskBlobs
 from raftd.blobs.local import BlobDirectory, Fetcher, LocalBlobs
@@ -20,11 +19,13 @@ from raftd.executor.config import BlobStore, ExecutorConfig, LeaderWatch, Result
 from raftd.executor.copies import Outbox
 from raftd.executor.executor import Executor
 from raftd.filesystem import RealFileSystem
+from raftd.node.members import MemberView
 from raftd.raft.types import LostEntries
-from raftd.services.copies import Member, OutputCopier
+from raftd.scheduler.members import Member
+from raftd.services.copies import OutputCopier
 from raftd.services.tokens import AttemptTokens
+from raftd.storage.directory import DataDirectory, WorkerDirectory
 from raftd.storage.errors import StorageFailed, WrongState
-from raftd.storage.identity import Identity
 from raftd.tasks import registry
 from raftd.transport.attach import AttachTransport
 from raftd.transport.base import RemoteNode
@@ -44,37 +45,6 @@ Fatal = Callable[[BaseException], None]
 nothing more is acknowledged."""
 
 
-class Directory(Protocol):
-    """The open data directory of a member or a worker."""
-
-    @property
-    def identity(self) -> Identity:
-        """Cluster id, store id and name of the node."""
-
-    @property
-    def incarnation(self) -> int:
-        """The current incarnation: a number that grows at each start, and each time this node's lease has run out."""
-
-    @property
-    def start(self) -> int:
-        """The random number of this start."""
-
-    def next_incarnation(self) -> int:
-        """Increase the incarnation by one, durably, and return it."""
-
-    def mark_stopped(self) -> None:
-        """Record that nothing more will be written here.
-
-        ``raftd run --moved`` accepts a copy of the directory only if the copy contains this record.
-        """
-
-    def condemn(self, reason: str) -> None:
-        """Record that this node must never start again, and the reason."""
-
-    def close(self) -> None:
-        """Release the lock on the directory."""
-
-
 class Parts:
     """The parts of one node, connected but not started.
 
@@ -87,7 +57,7 @@ class Parts:
         ConfigError: the token cannot be read, or ``config.allow`` names an unknown task kind.
     """
 
-    def __init__(self, config: Config, directory: Directory, fatal: Fatal) -> None:
+    def __init__(self, config: Config, directory: DataDirectory | WorkerDirectory, fatal: Fatal) -> None:
         identity = directory.identity
         self.config = config
         self.directory = directory
@@ -146,7 +116,9 @@ class Parts:
             fatal=self.halt,
         )
 
-    def copier(self, executor: Executor, members: Callable[[], Sequence[Member]]) -> OutputCopier:
+    def copier(
+        self, executor: Executor, members: Callable[[], Sequence[Member | MemberView]]
+    ) -> OutputCopier:
         """Return a new ``OutputCopier`` for the attempts of this executor."""
         return OutputCopier(Outbox(executor.logs), members, self.caller)
 

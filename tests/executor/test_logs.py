@@ -14,7 +14,7 @@ from hypothesis import strategies as st
 from raftd.errors import LogsGone
 from raftd.executor.logs import AttemptLogs, LogStore, last_line, last_lines
 from raftd.pb import scheduler_pb2 as pb
-from raftd.services.logs import read_kept
+from raftd.services.own_attempts import read_kept
 
 LIMIT = 2048
 

@@ -12,7 +12,7 @@ import random
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import Self
+from typing import Self, cast
 
 from raftd.codec.digest import StateDigest
 from raftd.codec.log import encode_genesis
@@ -29,7 +29,7 @@ from raftd.node.members import Members
 from raftd.node.membership import Membership
 from raftd.node.node import Node
 from raftd.node.protocols import MemberCalls
-from raftd.node.snapshots import IncomingSnapshot, Policy, Snapshots
+from raftd.node.snapshots import IncomingSnapshot, Policy, SnapshotFiles, Snapshots
 from raftd.raft.messages import InstallSnapshot, Message
 from raftd.raft.raw_node import RawNode
 from raftd.raft.types import Config, Configuration, Entry, EntryType, HardState
@@ -219,7 +219,9 @@ class Member:
         self.history.listen_to(self.applier)
         self.applier.on_effects(self._on_effects)
         self.awaited = AwaitedTasks(self.applier)
-        self.snapshots = Snapshots(files, wire.streams, self.applier, self.node, policy)
+        self.snapshots = Snapshots(
+            cast("SnapshotFiles", files), wire.streams, self.applier, self.node, policy
+        )
         self.membership = Membership(self.parts)
         self._promoting: asyncio.Task[None] | None = None
 

@@ -2,12 +2,16 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
+from types import SimpleNamespace
+from typing import Any, cast
 
 from raftd.histogram import Histogram
+from raftd.node.applier import EffectsListener
 from raftd.node.measurements import Measurements
 from raftd.raft.messages import AppendEntries, AppendEntriesReply, Message
 from raftd.scheduler.model import AttemptOutcome, TaskState
+from raftd.transport.base import LocalNode
 from tests.scheduler.world import World
 
 
@@ -23,22 +27,25 @@ class Leader:
 
     def __init__(self) -> None:
         self.now_s = 0.0
-        self.sent: list[Message] = []
-        self.delivered: list[Message] = []
-        self.measured = Measurements(lambda: True, lambda: self.now_s)
-        self._peers = self.measured.observing(self)
-        self._deliver = self.measured.delivering(self.delivered.extend)
+        self.leads = True
+        self.measured = Measurements(
+            cast("Any", SimpleNamespace(node=self, applier=self, local=LocalNode(1, 1, "n1", ""))),
+            lambda: self.now_s,
+        )
 
-    def send(self, messages: Sequence[Message]) -> None:
-        self.sent += messages
+    def on_messages(self, observer: Callable[[Sequence[Message]], None]) -> None:
+        self.observe = observer
+
+    def on_effects(self, listener: EffectsListener) -> None:
+        self.apply = listener
 
     def append(self, at_s: float, term: int = 1, *, heartbeat: bool = True) -> None:
         self.now_s = at_s
-        self._peers.send((AppendEntries(1, 2, term, 0, 0, (), 0, heartbeat=heartbeat),))
+        self.observe((AppendEntries(1, 2, term, 0, 0, (), 0, heartbeat=heartbeat),))
 
     def answer(self, at_s: float, term: int = 1, *, heartbeat: bool = True) -> None:
         self.now_s = at_s
-        self._deliver((AppendEntriesReply(2, 1, term, True, heartbeat=heartbeat),))
+        self.observe((AppendEntriesReply(2, 1, term, True, heartbeat=heartbeat),))
 
     def round_trips(self) -> tuple[int, float]:
         """The number of measured round trips, and their sum in seconds."""
@@ -46,7 +53,7 @@ class Leader:
         return (0, 0.0) if found is None else (sum(found.counts), found.total)
 
 
-def test_only_heartbeats_are_measured_and_all_messages_arrive() -> None:
+def test_only_heartbeats_are_measured() -> None:
     leader = Leader()
     leader.append(1, heartbeat=False)
     leader.answer(2, heartbeat=False)
@@ -54,7 +61,6 @@ def test_only_heartbeats_are_measured_and_all_messages_arrive() -> None:
     leader.append(3)
     leader.answer(3.25)
     assert leader.round_trips() == (1, 0.25)
-    assert (len(leader.sent), len(leader.delivered)) == (2, 2)
 
 
 def test_a_lost_heartbeat_counts_until_the_follower_answers_the_next_one() -> None:
@@ -76,11 +82,13 @@ def test_a_heartbeat_of_an_earlier_leadership_does_not_count() -> None:
 
 def test_starts_and_ends_of_tasks_are_counted_by_the_leader_only() -> None:
     world = World(["n1"])
-    leader, follower = Measurements(lambda: True), Measurements(lambda: False)
+    nodes = Leader(), Leader()
+    nodes[1].leads = False
+    leader, follower = (node.measured for node in nodes)
 
     def count() -> None:
-        for measured in (leader, follower):
-            measured.on_effects(world.state.applied_index, world.effects)
+        for node in nodes:
+            node.apply(world.state.applied_index, world.effects)
 
     task_id = world.submit(retries=1)
     count()

@@ -84,7 +84,8 @@ def test_a_follower_refuses_proposals_and_answers_reads() -> None:
             await leader.node.propose([register()], timeout=10)
             reply = await submit(leader, "b")
             assert isinstance(reply, Accepted)
-            fresh = await follower.node.read(lambda: reply.first_task_id in follower.state.tasks, timeout=10)
+            await follower.node.read_barrier(timeout=10)
+            fresh = reply.first_task_id in follower.state.tasks
             assert fresh, "a read contains everything that was acknowledged before it"
             with pytest.raises(Unavailable):
                 await follower.node.read_index(timeout=1)

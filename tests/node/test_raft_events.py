@@ -29,23 +29,13 @@ def recorder(*, is_first_start: bool = True, events_kept: int = 100) -> RaftEven
     )
 
 
-class Network:
-    """Collects the messages of a node."""
-
-    def __init__(self) -> None:
-        self.sent: list[Message] = []
-
-    def send(self, messages: Sequence[Message]) -> None:
-        self.sent += messages
-
-
 class Member:
     """The core of n1 in a cluster of three nodes, with its recorder. Every write is on disk at once."""
 
     def __init__(self, term: int = 4) -> None:
         self.events = recorder()
-        self.network = Network()
-        self.peers = self.events.observing(self.network)
+        self.sent: list[Message] = []
+        self._said = 0
         self.log = MemoryLog()
         self.raw = RawNode(
             Config(id=1, jitter=lambda _: 0),
@@ -54,7 +44,10 @@ class Member:
             self.log,
             on_transition=self.events.on_transition,
         )
-        self._said = 0
+
+    def send(self, messages: Sequence[Message]) -> None:
+        self.events.on_messages(messages)
+        self.sent += messages
 
     def step(self, *messages: Message) -> list[str]:
         """Handle messages, and return what the recorder says about it."""
@@ -80,9 +73,9 @@ class Member:
         while self.raw.has_ready():
             ready = self.raw.ready()
             self.log.write(ready.entries)
-            self.peers.send(ready.messages)
+            self.send(ready.messages)
             self.raw.persisted(ready.number)
-            self.peers.send(ready.messages_after_persist)
+            self.send(ready.messages_after_persist)
 
 
 def test_every_kind_of_event_has_a_sentence() -> None:
@@ -97,15 +90,12 @@ def test_a_voter_says_for_whom_it_votes() -> None:
     assert member.step(RequestVote(2, 1, 5, 0, 0)) == ["n1 does not vote for n2 in term 5"]
     assert member.step(AppendEntries(3, 1, 5, 0, 0, (), 0)) == ["n1 follows n3 in term 5"]
     assert not member.step(AppendEntries(3, 1, 5, 0, 0, (), 0)), "a heartbeat is not an event"
-    assert len(member.network.sent) >= 4, "the messages are sent, too"
 
 
 def test_a_node_without_a_leader_becomes_the_leader_and_steps_down() -> None:
     member = Member()
     member.step(AppendEntries(2, 1, 4, 0, 0, (), 0))
-    asked = member.wait(
-        lambda: bool(member.network.sent) and isinstance(member.network.sent[-1], RequestVote)
-    )
+    asked = member.wait(lambda: bool(member.sent) and isinstance(member.sent[-1], RequestVote))
     assert asked == ["n1 no longer hears the leader n2", "n1 asks who would vote for it in term 5"]
     assert member.step(RequestVoteReply(3, 1, 5, True, pre_vote=True)) == ["n1 asks for votes in term 5"]
     assert member.step(RequestVoteReply(3, 1, 5, True)) == ["n1 leads in term 5"]
@@ -120,12 +110,12 @@ def test_a_node_that_is_cut_off_for_long_does_not_fill_the_list() -> None:
     asks = [0]
 
     def has_asked_often() -> bool:
-        asks[0] = sum(isinstance(message, RequestVote) for message in member.network.sent)
+        asks[0] = sum(isinstance(message, RequestVote) for message in member.sent)
         return asks[0] >= 20
 
     assert member.wait(has_asked_often) == ["n1 starts in term 4", "n1 asks who would vote for it in term 5"]
     member.events.on_peer_ended(2)
-    member.wait(lambda: sum(isinstance(one, RequestVote) for one in member.network.sent) > asks[0])
+    member.wait(lambda: sum(isinstance(one, RequestVote) for one in member.sent) > asks[0])
     assert member.events.after(0)[-1].kind is RaftEventKind.ASKS_FOR_PRE_VOTES, (
         "after another event, it is new"
     )

@@ -3,11 +3,21 @@
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Sequence
 
 from raftd.node.slow_votes import SlowVotes
 from raftd.raft.messages import AppendEntries, Message, RequestVote, RequestVoteReply
-from tests.node.test_raft_events import Network
 from tests.support import eventually
+
+
+class Network:
+    """Collects the messages of a node."""
+
+    def __init__(self) -> None:
+        self.sent: list[Message] = []
+
+    def send(self, messages: Sequence[Message]) -> None:
+        self.sent += messages
 
 
 def test_only_the_messages_of_an_election_are_held_back() -> None:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncIterator, Callable
-from typing import Any
+from typing import Any, cast
 
 import pytest
 
@@ -13,7 +13,7 @@ from raftd.errors import StorageError
 from raftd.node.applier import Applier
 from raftd.node.clock import ClusterClock, SystemClock
 from raftd.node.protocols import Received
-from raftd.node.snapshots import Blocking, IncomingSnapshot, Policy, Snapshots
+from raftd.node.snapshots import Blocking, IncomingSnapshot, Policy, SnapshotFiles, Snapshots
 from raftd.raft.messages import InstallSnapshot
 from raftd.raft.types import Configuration, NodeId, Snapshot
 from raftd.scheduler.machine import StateMachine
@@ -65,7 +65,9 @@ class Arrival:
         self.files = MemoryFiles()
         self.core = ToldCore()
         self.announcement = InstallSnapshot(2, 1, 7, Snapshot(4, 6, CONFIGURATION, 100))
-        self.intake = IncomingSnapshot(self.files, self.core, blocking, self.announcement)
+        self.intake = IncomingSnapshot(
+            cast("SnapshotFiles", self.files), self.core, blocking, self.announcement
+        )
 
     def arrive(self, *pieces: bytes) -> None:
         run(self.stream(*pieces))
@@ -151,7 +153,7 @@ def test_a_new_stream_to_a_follower_ends_the_previous_one() -> None:
         files.newest = Snapshot(4, 1, CONFIGURATION)
         files.published[files.newest] = b"state"
         applier = Applier(StateMachine(), ClusterClock(SystemClock()), (0, 0))
-        snapshots = Snapshots(files, streams, applier, core, Policy(), at_once)
+        snapshots = Snapshots(cast("SnapshotFiles", files), streams, applier, core, Policy(), at_once)
         unneeded, other, new = (
             InstallSnapshot(1, to, term, files.newest) for to, term in ((3, 1), (2, 1), (3, 2))
         )

@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import Any
+from typing import Any, cast
 
 from raftd.node.writes import Writes
 from raftd.raft.messages import Message, RequestVoteReply
 from raftd.raft.ready import Ready
 from raftd.raft.types import Entry, EntryType, HardState
+from raftd.storage.thread import LogStore
 
 REPLY = RequestVoteReply(sender=1, receiver=2, term=1, granted=True, pre_vote=False)
 
@@ -76,7 +77,7 @@ def a_ready(number: int, *, commit: int = 0, entry: int = 0, held: bool = False,
 
 def made() -> tuple[Writes, Fakes]:
     around = Fakes()
-    return Writes(around, around, around.send, lambda: 0), around
+    return Writes(around, cast("LogStore", around), around.send, lambda: 0), around
 
 
 def test_a_commit_index_alone_waits_for_the_next_write() -> None:

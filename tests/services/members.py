@@ -28,7 +28,7 @@ from raftd.pb.admin_pb2_grpc import AdminStub
 from raftd.pb.scheduler_pb2_grpc import SchedulerStub
 from raftd.scheduler.model import FencingToken
 from raftd.services.admin import AdminService
-from raftd.services.attempts import AttemptRouter
+from raftd.services.attempts import AttemptCalls
 from raftd.services.consensus import ConsensusService
 from raftd.services.forwarding import Forwarder
 from raftd.services.scheduler import SchedulerService
@@ -200,7 +200,7 @@ class ServedCluster:
             SchedulerService(serving),
             admin,
             FakeStores(),
-            AttemptRouter(serving).is_running,
+            AttemptCalls(serving).is_running,
             consensus,
             FakeBlobs(),
             admin.is_invited,

@@ -13,7 +13,7 @@ from google.protobuf import descriptor_pool
 from msgspec.structs import replace
 
 from raftd.scheduler.model import FencingToken
-from raftd.services.attempts import AttemptRouter
+from raftd.services.attempts import AttemptCalls
 from raftd.services.tokens import AttemptId, AttemptTokens
 from raftd.transport.base import Metadata
 from raftd.transport.stream import WRITE_FAILED
@@ -133,7 +133,7 @@ def test_a_node_with_an_old_log_waits_for_the_start_of_an_attempt(tmp_path: Path
         host.node.confirm_read = confirm_read
         executor = SimpleNamespace(slots=SimpleNamespace(is_running=lambda _: False))
         member = SimpleNamespace(state=world.state, forwarder=host.forwarder, executor=executor)
-        attempts = AttemptRouter(cast("Any", member))
+        attempts = AttemptCalls(cast("Any", member))
         counter = world.state.token_counter
         attempt = AttemptId(task_id, FencingToken(world.state.epoch, counter + 1))
         assert await attempts.is_running(attempt)

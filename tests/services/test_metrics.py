@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import socket
 import urllib.error
 import urllib.request
 from collections.abc import AsyncIterator, Callable
@@ -19,7 +18,7 @@ from raftd.histogram import Histogram
 from raftd.services import metrics
 from raftd.services.metrics import Metrics, MetricsServer, gauge, histograms
 from raftd.wiring.metrics import KINDS_SHOWN, OTHER, certificate_metrics, shown_kinds
-from tests.support import eventually, free_port
+from tests.support import free_port
 
 
 @asynccontextmanager
@@ -29,11 +28,13 @@ async def serving(
     """Serve metrics, and yield the address."""
     address = f"127.0.0.1:{free_port()}"
     server = MetricsServer(address, on_loop, in_thread)
-    server.start()
+    running = asyncio.create_task(server.run())
     try:
         yield address
     finally:
-        await server.stop()
+        running.cancel()
+        await asyncio.gather(running, return_exceptions=True)
+        server.close()
 
 
 async def scrape(address: str) -> str:
@@ -69,46 +70,21 @@ def test_each_request_reads_the_current_values() -> None:
     asyncio.run(scenario())
 
 
-def test_a_silent_client_does_not_block_others_for_ever(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(metrics._Handler, "timeout", metrics._Handler.timeout / 50)
-
-    async def scenario() -> None:
-        async with serving(lambda: [gauge("a", "First.", 1)]) as address:
-            host, port = address.split(":")
-            with socket.create_connection((host, int(port))):
-                assert "\na 1.0\n" in await scrape(address)
-
-    asyncio.run(scenario())
-
-
-def test_a_client_that_sends_single_bytes_blocks_others_only_for_a_while(
-    monkeypatch: pytest.MonkeyPatch,
+@pytest.mark.parametrize(
+    "sent", [b"", b"GET /metr", b"x" * (metrics.REQUEST_BYTES + 1)], ids=["nothing", "half", "long"]
+)
+def test_a_client_without_a_whole_request_blocks_others_only_for_a_while(
+    monkeypatch: pytest.MonkeyPatch, sent: bytes
 ) -> None:
-    """Each byte begins the time of ``_Handler.timeout`` again."""
-    monkeypatch.setattr(metrics._Handler, "timeout", 60.0)
-    monkeypatch.setattr(metrics, "LONGEST_REQUEST_S", 0.1)
-
     async def scenario() -> None:
         async with serving(lambda: [gauge("a", "First.", 1)]) as address:
-            host, port = address.split(":")
-            with socket.create_connection((host, int(port))):
-                assert "\na 1.0\n" in await scrape(address)
-
-    asyncio.run(scenario())
-
-
-def test_such_a_client_does_not_keep_a_node_from_stopping(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(metrics._Handler, "timeout", 60.0)
-    monkeypatch.setattr(metrics, "LONGEST_REQUEST_S", 60.0)
-    monkeypatch.setattr(metrics, "STOP_S", 0.1)
-
-    async def scenario() -> None:
-        port = free_port()
-        server = MetricsServer(f"127.0.0.1:{port}", lambda: (), lambda: ())
-        server.start()
-        with socket.create_connection(("127.0.0.1", port)):
-            await eventually(lambda: server._server.current is not None, 30, "the request begins")
-            await asyncio.wait_for(server.stop(), 30)
+            monkeypatch.setattr(metrics, "REQUEST_S", 0.1)
+            reader, writer = await asyncio.open_connection(*address.split(":"))
+            writer.write(sent)
+            assert await asyncio.wait_for(reader.read(), 30) == b""
+            writer.close()
+            monkeypatch.undo()
+            assert "\na 1.0\n" in await scrape(address)
 
     asyncio.run(scenario())
 

@@ -235,9 +235,7 @@ class Client:
 
         async def work(called: Host) -> tuple[int, int]:
             host = cast("SimulatedNode", called)
-            return await host.node.read(
-                lambda: (host.state.applied_index, host.raw.state.term), timeout=CALL_TIMEOUT_S
-            )
+            return await host.node.read_barrier(timeout=CALL_TIMEOUT_S), host.raw.state.term
 
         try:
             # Any node may be asked. Old leaders matter most, because they may not know yet that they were replaced.
