@@ -140,8 +140,7 @@ class ExecutorSetup:
 
     def add_to(self, main: MainProgram) -> MainProgram:
         """Return the main program with this setup. Raises what pickling the initializer raises."""
-        modules = (one for one in main.extensions if isinstance(one, str))
-        main = replace(main, extensions=(*modules, self.sent[0]))
+        main = replace(main, setup=self.sent[0])
         return replace(main, definitions={}, stamps={}) if self._source else main
 
 

@@ -16,7 +16,6 @@ from collections.abc import Callable, Collection, Coroutine, Sequence
 from dataclasses import dataclass
 from typing import Any
 
-from raftd import __version__
 from raftd.errors import (
     DiskFull,
     IncarnationLost,
@@ -38,7 +37,6 @@ from raftd.executor.config import (
     NextIncarnation,
 )
 from raftd.executor.slot_core import SlotCore
-from raftd.formats import FORMAT
 from raftd.pauses import GrowingPause, until_next_multiple_s
 from raftd.scheduler.attach import (
     Assignment,
@@ -313,8 +311,6 @@ class AttachLoop:
             running=tuple(sorted(self._attempts.tokens())),
             pid=os.getpid(),
             start=config.start,
-            version=__version__,
-            format=FORMAT,
         )
         try:
             async with asyncio.timeout(self._answer_timeout_ms / 1000):

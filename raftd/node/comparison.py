@@ -82,8 +82,6 @@ class Comparison:
             await asyncio.sleep(self._member.config.comparison_s)
             if not self._member.node.leads or len(self._member.node.configuration.members()) == 1:
                 continue
-            if self._member.state.format < 4:
-                continue  # a node with an older version does not know the command
             if self._is_computing:
                 continue  # the next comparison would end this one, and none would ever be complete
             try:

@@ -91,7 +91,7 @@ class Directory:
 
     async def add_copies(self, ref: BlobRef, holders: Sequence[str]) -> None:
         """Record further holders of a blob. Only the leader can do this. Raises ``RaftdError``."""
-        command = RecordBlob(ref, tuple(holders), is_copy=self._state().format >= 5)
+        command = RecordBlob(ref, tuple(holders), is_copy=True)
         await self._node.propose([command], timeout=ASK_TIMEOUT_S, can_wait=True)
 
     async def refresh(self) -> None:

@@ -476,7 +476,7 @@ class Submission(_message.Message):
     """
     path_parts: _builtins.bool
     """If true, {.}, {/}, {//} and {/.} stand for parts of the value in an array, as in GNU parallel, and ${NAME} stays
-    as it is. Set it only if the task uses one of them: a cluster with nodes of version 0.2.0 refuses it.
+    as it is. Set it if the task uses one of them.
     """
     @_builtins.property
     def args(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...

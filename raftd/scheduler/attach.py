@@ -22,7 +22,8 @@ from __future__ import annotations
 from collections.abc import Collection, Iterable, Mapping
 from dataclasses import dataclass
 
-from raftd.formats import FIRST_FORMAT
+from raftd import __version__
+from raftd.formats import FORMAT
 from raftd.scheduler.model import AttemptOutcome, BlobRef, FencingToken, JobId, Record, StopReason, TaskId
 
 MAX_ATTEMPT_LEASE_MS = 600_000
@@ -59,8 +60,8 @@ class Hello(Message):
     running: tuple[FencingToken, ...]
     pid: int
     start: int = 0
-    version: str = "0.1.0"
-    format: int = FIRST_FORMAT
+    version: str = __version__
+    format: int = FORMAT
 
 
 class AttemptProgress(Message):
@@ -96,7 +97,7 @@ class AttemptEnded(Message):
 
     Attributes:
         blob_holders: the nodes that have the result. Empty if the log lists them already, as it does for a result that
-            the executor has stored. Executors of version 0.2.0 name them only here.
+            the executor has stored.
         started_at_ms, ended_at_ms: on the executor's monotonic clock; 0 if the attempt was not started.
         exit_status: as in ``Attempt``.
     """

@@ -253,6 +253,7 @@ class ReturnedFiles:
         if len(received) > limit:
             raise _Unusable(f"its inputs are {len(received)} files, the limit is {limit}")
         for one in received.values():
+            # Format 3 had no such check, and ``recover`` still applies its logs.
             if self._state.format >= 4 and is_not_in_backup(self._state, one.digest):
                 raise _Unusable(
                     f"the file {one.name!r} of t{one.task_id} is not in the backup from which the cluster was made: "

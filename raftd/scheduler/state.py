@@ -16,7 +16,7 @@ from typing import Any, TypeVar
 
 from msgspec.structs import replace
 
-from raftd.formats import FIRST_FORMAT
+from raftd.formats import BASE_FORMAT, FIRST_FORMAT
 from raftd.scheduler.dates import Dates
 from raftd.scheduler.indexes import Indexes, blob_key, blobs_of, has_blobs
 from raftd.scheduler.members import Genesis, MemberRecord
@@ -147,7 +147,7 @@ class State:
         self.cluster_time_ms = 0
         self.dates = Dates()
         self.invitations: tuple[Invitation, ...] = ()
-        self.format = FIRST_FORMAT
+        self.format = BASE_FORMAT
         self.token_counter = 0
         self.next_task_id = 1
         self.next_job_id = 1

@@ -501,8 +501,8 @@ def refuse_new(state: State, command: Submit | SubmitGraph | Retry) -> Refused |
 def _refuse_retry_before_log(ctx: ApplyContext, command: Retry) -> Refused | None:
     """Return why a retry is refused, also if the environment of its task was left out of a backup.
 
-    Only the leader checks the environment, before it proposes the command. The state machine must not, because older
-    versions would apply the same command. This is safe: a task never loses its environment in a running cluster.
+    Only the leader checks the environment, before it proposes the command. The state machine must not, because a
+    log of 0.2.0 can contain such a command. This is safe: a task never loses its environment in a running cluster.
     """
     tasks = _check_retry(ctx, command)
     if isinstance(tasks, Refused):

@@ -23,7 +23,7 @@ from raftd.scheduler.replies import NodeSet
 from raftd.scheduler.settings import LIMITS
 from raftd.services.certified import required_keys
 from raftd.services.invitations import InvitationCalls
-from raftd.services.proved_caller import known_caller
+from raftd.services.proved_caller import proved_caller
 from raftd.services.raft_view import RaftCalls
 from raftd.services.serving_member import on_leader
 from raftd.services.status import Context, remaining_s, served
@@ -157,7 +157,7 @@ class AdminService(InvitationCalls, RaftCalls, AdminServicer):
             learner=request.learner,
             replaces=request.replaces,
             timeout=remaining_s(context),
-            by=known_caller(self._member.state),
+            by=proved_caller().user,
         )
         return pb.AddMemberResponse(index=index)
 
@@ -168,7 +168,7 @@ class AdminService(InvitationCalls, RaftCalls, AdminServicer):
     ) -> pb.PromoteMemberResponse:
         """Make a learner a voter as soon as it has caught up; see admin.proto."""
         index = await self._member.membership.promote(
-            request.name, timeout=remaining_s(context), by=known_caller(self._member.state)
+            request.name, timeout=remaining_s(context), by=proved_caller().user
         )
         return pb.PromoteMemberResponse(index=index)
 
@@ -182,7 +182,7 @@ class AdminService(InvitationCalls, RaftCalls, AdminServicer):
             request.name,
             force=request.force,
             timeout=remaining_s(context),
-            by=known_caller(self._member.state),
+            by=proved_caller().user,
         )
         return pb.RemoveMemberResponse(index=index)
 
@@ -209,7 +209,7 @@ class AdminService(InvitationCalls, RaftCalls, AdminServicer):
         if request.deadline_ms > MAX_DURATION_MS:
             raise InvalidRequest("the deadline is more than ten years away", try_="0 waits forever")
         deadline_ms = self._member.cluster_clock.now_ms() + request.deadline_ms if request.deadline_ms else 0
-        command = SetEligibility(request.node, eligibility, deadline_ms, known_caller(self._member.state))
+        command = SetEligibility(request.node, eligibility, deadline_ms, proved_caller().user)
         reply = await self._execute(command, context)
         running = reply.running if isinstance(reply, NodeSet) else 0
         return pb.SetEligibilityResponse(index=self._member.state.applied_index, running=running)
@@ -219,9 +219,7 @@ class AdminService(InvitationCalls, RaftCalls, AdminServicer):
     async def SetLabels(self, request: pb.SetLabelsRequest, context: Context) -> pb.SetLabelsResponse:
         """Set and remove labels of a node; see admin.proto."""
         labels, removed = tuple(sorted(request.set.items())), tuple(sorted(request.remove))
-        await self._execute(
-            SetLabels(request.node, labels, removed, known_caller(self._member.state)), context
-        )
+        await self._execute(SetLabels(request.node, labels, removed, proved_caller().user), context)
         state = self._member.state
         node = state.nodes.get(request.node)  # its record may have been deleted in the meantime
         return pb.SetLabelsResponse(
@@ -232,14 +230,14 @@ class AdminService(InvitationCalls, RaftCalls, AdminServicer):
     @on_leader()
     async def DeclareDead(self, request: pb.DeclareDeadRequest, context: Context) -> pb.DeclareDeadResponse:
         """Start the tasks of an unreachable node elsewhere at once; see admin.proto."""
-        await self._execute(DeclareDead(request.node, known_caller(self._member.state)), context)
+        await self._execute(DeclareDead(request.node, proved_caller().user), context)
         return pb.DeclareDeadResponse(index=self._member.state.applied_index)
 
     @served
     @on_leader()
     async def ForgetNode(self, request: pb.ForgetNodeRequest, context: Context) -> pb.ForgetNodeResponse:
         """Delete the record of a worker that will not come back; see admin.proto."""
-        await self._execute(ForgetNode(request.node, known_caller(self._member.state)), context)
+        await self._execute(ForgetNode(request.node, proved_caller().user), context)
         return pb.ForgetNodeResponse(index=self._member.state.applied_index)
 
     @served

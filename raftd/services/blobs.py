@@ -194,8 +194,7 @@ class BlobsService(BlobsServicer):
         ref = BlobRef(check_digest(request.blob.digest), request.blob.size_bytes)
 
         async def local() -> pb.RecordBlobResponse:
-            task_id = request.task_id if self._state().format >= 5 else 0
-            reply = await self._propose(RecordBlob(ref, tuple(request.holders), task_id), context)
+            reply = await self._propose(RecordBlob(ref, tuple(request.holders), request.task_id), context)
             assert isinstance(reply, Recorded), f"unexpected reply to RecordBlob: {reply!r}"
             if request.holders and not reply.holders:
                 raise Unavailable(f"the nodes that have stored blob {ref.digest[:12]} have left the cluster")

@@ -18,7 +18,7 @@ from raftd.services.tokens import AttemptId
 from raftd.transport.base import USER_KEY
 
 if TYPE_CHECKING:  # Workers do not need this module, and importing it takes time.
-    from raftd.scheduler.state import State
+    pass
 
 MAX_USER_CHARS = 64
 """The longest name of a user that the log contains."""
@@ -61,8 +61,3 @@ def named_user(metadata: Mapping[str, str | bytes]) -> str:
     forwards a call names the user that it has proved.
     """
     return unquote(str(metadata.get(USER_KEY, "")))[:MAX_USER_CHARS]
-
-
-def known_caller(state: State) -> str:
-    """Return who makes a change, for its command; empty until all nodes know this field, which format 4 has added."""
-    return proved_caller().user if state.format >= 4 else ""

@@ -44,7 +44,7 @@ from raftd.services.attempt_list import list_attempts
 from raftd.services.attempts import AttemptCalls
 from raftd.services.cluster_view import ClusterView
 from raftd.services.logs import LogsControl
-from raftd.services.proved_caller import known_caller, proved_caller
+from raftd.services.proved_caller import proved_caller
 from raftd.services.runs import Runs
 from raftd.services.serving_member import ServingMember, on_leader
 from raftd.services.status import Context, remaining_s, served
@@ -112,7 +112,7 @@ class SchedulerService(AttemptCalls, SchedulerServicer):
     @on_leader()
     async def Cancel(self, request: pb.CancelRequest, context: Context) -> pb.CancelResponse:
         """Cancel tasks and jobs; see scheduler.proto."""
-        by = known_caller(self._member.state)
+        by = proved_caller().user
         wanted = {name: commands.Cancel(*found, by=by) for name, found in _named(request.ids).items()}
         # The first entry can free a slot or end a dependency, and so start a task that a later entry cancels.
         with self._member.leadership.placing_nothing():

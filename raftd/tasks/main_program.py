@@ -78,7 +78,7 @@ def enter(program: MainProgram, before: MainProgram, directory: Path | None) -> 
         import decimal  # not at the top, because few programs need it
 
         decimal.setcontext(pickle.loads(program.decimal_context))
-    for name in (one for one in program.extensions if isinstance(one, str)):
+    for name in program.extensions:
         with suppress(ImportError):  # this node lacks the package, so functions that need it will fail anyway
             import_module(name)
     _variables.pop("__file__", None)

@@ -29,7 +29,7 @@ from raftd.scheduler.files import SURROUNDINGS_VARIABLE, split_surroundings
 from raftd.tasks.context import NotStarted, TaskFailed
 
 
-class Setup(Struct):
+class Setup(Struct, frozen=True):
     """What each interpreter of an executor does before its first call.
 
     Attributes:
@@ -58,10 +58,9 @@ class MainProgram(Struct):
         decimal_context: the pickled ``decimal.getcontext()``, if the program has changed the precision, for example.
         extensions: modules that the program has imported and that add something to other packages. No function refers
             to them, so they must be imported first. For example, ``raftctl.joblib`` adds a backend to joblib.
-            The `Setup` of an executor follows them. A node of version 0.2.0 would ignore a new field, and run calls
-            without their initializer. But it cannot read this field then, and gives the task back.
         stamps: see ``raftd.tasks.pickles.stamp``; those of the definitions, by name.
         authkey: the secret with which ``multiprocessing`` connects to the managers of the program, if any.
+        setup: what an interpreter of an executor does before its first call.
     """
 
     argv: tuple[bytes, ...] = (b"",)
@@ -73,14 +72,10 @@ class MainProgram(Struct):
     definitions: dict[str, bytes] = {}
     recursion_limit: int = 1000
     decimal_context: bytes = b""
-    extensions: tuple[str | Setup, ...] = ()
+    extensions: tuple[str, ...] = ()
     stamps: dict[str, str] = {}
     authkey: bytes = b""
-
-    @property
-    def setup(self) -> Setup:
-        """What an interpreter does before its first call."""
-        return next((one for one in self.extensions if isinstance(one, Setup)), Setup())
+    setup: Setup = Setup()
 
 
 class Surroundings(Struct):

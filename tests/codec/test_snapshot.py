@@ -187,6 +187,7 @@ def test_snapshots_of_older_builds_are_readable() -> None:
     state = decode_snapshot([(Path(__file__).parent / "golden" / "snapshot-3").read_bytes()])
     invariants.check(state)
     expected = busy_world().state
+    expected.format = 3
     for record in list(expected.blobs.values()):
         expected.put_blob(replace(record, used_at_ms=0))  # a field that the first build did not have
     for node in list(expected.nodes.values()):

@@ -12,9 +12,8 @@ from msgspec.structs import replace
 
 from raftd.codec.digest import StateDigest
 from raftd.errors import Unavailable
-from raftd.formats import FORMAT
 from raftd.node.comparison import Comparison
-from raftd.scheduler.commands import Command, CompareStates, UseFormat
+from raftd.scheduler.commands import Command, CompareStates
 from raftd.storage.errors import WrongState
 from tests.node.cluster import Cluster, Member
 from tests.node.test_node import propose_somewhere, run
@@ -57,7 +56,6 @@ async def compared(
             if member.store_id not in but:
                 comparisons.start(member, every_s)
         await propose_somewhere(cluster, "task")
-        await propose(cluster, UseFormat(FORMAT))
         await cluster.agree()
         yield cluster, comparisons
         comparisons.stop()

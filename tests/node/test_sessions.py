@@ -21,7 +21,7 @@ from raftd.errors import (
     VersionTooOld,
     WrongIdentity,
 )
-from raftd.formats import FIRST_FORMAT, FORMAT
+from raftd.formats import FORMAT
 from raftd.node.session import (
     MAX_PROGRESS_CHARS,
     MAX_QUEUED_MESSAGES,
@@ -531,22 +531,23 @@ def test_the_cluster_uses_a_new_format_when_all_members_know_it() -> None:
     async def scenario() -> None:
         async with Cluster(3) as cluster:
             leader = await cluster.leader()
+            for member in cluster.members:
+                member.state.format = FORMAT - 1
             executors = [FakeExecutor(f"n{number}", number) for number in (1, 2, 3)]
+            executors[2].hello = replace(executors[2].hello, version="0.0.7", format=FORMAT - 1)
             for executor in executors[:2]:
-                executor.hello = replace(executor.hello, version=__version__, format=FORMAT)
                 executor.attach(leader)
             old = executors[2].attach(leader)
             await eventually(lambda: all(executor.renewals for executor in executors), 10, "all are attached")
-            assert leader.sessions.newest_format() == FIRST_FORMAT
+            assert leader.sessions.newest_format() == FORMAT - 1
             await leader.node.propose([a_submit("a")], timeout=10)
-            assert leader.state.format == FIRST_FORMAT
+            assert leader.state.format == FORMAT - 1
 
             await old.detach()
             assert leader.sessions.newest_format() == 0, (
                 "a member that is down may still have the old version"
             )
             executors[2] = new = FakeExecutor("n3", 3, incarnation=2)
-            new.hello = replace(new.hello, version=__version__, format=FORMAT)
             new.attach(leader)
             await eventually(
                 lambda: all(member.state.format == FORMAT for member in cluster.members),
@@ -556,7 +557,7 @@ def test_the_cluster_uses_a_new_format_when_all_members_know_it() -> None:
             await new.detach()
             error = await refusal(leader, replace(old.hello, incarnation=3))
             assert isinstance(error, VersionTooOld)
-            assert error.message.startswith("n3 has raftd 0.1.0")
+            assert error.message.startswith("n3 has raftd 0.0.7")
             assert error.message.endswith(f"the cluster uses format {FORMAT} of raftd {__version__}")
             for executor in executors[:2]:
                 await executor.detach()
@@ -568,21 +569,21 @@ def test_a_new_format_waits_for_workers_that_are_not_connected_at_the_moment() -
     async def scenario() -> None:
         async with Cluster(1) as cluster:
             leader = await cluster.leader()
-            worker = FakeExecutor("w1", 101)  # it has the old version
-            worker.hello = replace(worker.hello, role="worker")
+            leader.state.format = FORMAT - 1
+            worker = FakeExecutor("w1", 101)
+            worker.hello = replace(worker.hello, role="worker", format=FORMAT - 1)
             worker.attach(leader)
             await eventually(lambda: worker.renewals, 10, "a renewal")
             await running(leader, worker)
             await worker.detach()
             member = FakeExecutor("n1", 1)
-            member.hello = replace(member.hello, version=__version__, format=FORMAT)
             member.attach(leader)
             await eventually(lambda: member.renewals, 10, "a renewal")
             assert leader.sessions.newest_format() == 0, "the worker runs a task, and would be refused"
             worker.renewals.clear()
             worker.attach(leader)
             await eventually(lambda: worker.renewals, 10, "a renewal")
-            assert leader.sessions.newest_format() == FIRST_FORMAT
+            assert leader.sessions.newest_format() == FORMAT - 1
             for executor in (worker, member):
                 await executor.detach()
 

@@ -9,7 +9,7 @@ from typing import Any
 from hypothesis import given
 from hypothesis import strategies as st
 
-from raftd.formats import FIRST_FORMAT
+from raftd.formats import BASE_FORMAT
 from raftd.scheduler import queries
 from raftd.scheduler.commands import Batch, Cancel, Command, Header, MarkStopping, NodeLost, Occupy, UseFormat
 from raftd.scheduler.indexes import class_of
@@ -370,12 +370,12 @@ def test_a_task_does_not_return_to_a_node_that_has_given_it_back() -> None:
 def test_the_newest_format_that_all_nodes_know_is_used_from_one_entry_on() -> None:
     world, in_flight = World(["n1", "n2"]), InFlight()
     view = PlanningView(world.state, in_flight)
-    assert plan(view, Observations(format=FIRST_FORMAT), world.now_ms) == ()
-    wanted = (UseFormat(FIRST_FORMAT + 1),)
-    assert plan(view, Observations(format=FIRST_FORMAT + 1), world.now_ms) == wanted
+    assert plan(view, Observations(format=BASE_FORMAT), world.now_ms) == ()
+    wanted = (UseFormat(BASE_FORMAT + 1),)
+    assert plan(view, Observations(format=BASE_FORMAT + 1), world.now_ms) == wanted
     in_flight.proposed(wanted)
-    assert plan(view, Observations(format=FIRST_FORMAT + 1), world.now_ms) == (), "it is proposed only once"
+    assert plan(view, Observations(format=BASE_FORMAT + 1), world.now_ms) == (), "it is proposed only once"
     world.do(*wanted)
     in_flight.settled(wanted)
-    assert world.state.format == FIRST_FORMAT + 1
+    assert world.state.format == BASE_FORMAT + 1
     assert plan(view, Observations(format=0), world.now_ms) == ()

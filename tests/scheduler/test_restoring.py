@@ -112,7 +112,9 @@ def test_a_blob_that_is_not_in_the_backup_can_be_stored_again() -> None:
 
 
 def test_a_restored_cluster_uses_the_newest_format() -> None:
-    assert restore(World(["n1"])).state.format == FORMAT, "0.1.0 would make another state of the backup"
+    world = World(["n1"])
+    world.state.format = FIRST_FORMAT
+    assert restore(world).state.format == FORMAT, "an older version would make another state of the backup"
 
 
 def test_new_tasks_cannot_get_files_that_were_left_out_of_the_backup() -> None:
@@ -128,4 +130,4 @@ def test_new_tasks_cannot_get_files_that_were_left_out_of_the_backup() -> None:
     assert isinstance(reply, Refused)
     assert f"raftctl task retry t{task_id}" in reply.message
     world.state.format = FIRST_FORMAT
-    world.accept(later)  # version 0.1.0 accepts it, so all nodes must
+    world.accept(later)  # it was accepted in this format, so `recover` must accept it, too

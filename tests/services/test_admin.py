@@ -13,7 +13,6 @@ import pytest
 from msgspec import structs
 
 from raftd.codec.log import encode_batch, encode_conf_change
-from raftd.formats import FORMAT
 from raftd.pb import admin_pb2 as pb
 from raftd.raft.types import Entry, EntryType
 from raftd.scheduler.commands import (
@@ -25,7 +24,6 @@ from raftd.scheduler.commands import (
     MembershipChange,
     MembershipChangeKind,
     NodeLost,
-    UseFormat,
 )
 from raftd.scheduler.model import Eligibility, NodeRole, Settings
 from raftd.scheduler.replies import NodeChanged
@@ -42,9 +40,7 @@ from tests.support import eventually
 async def add_lost_worker(leader: ServedMember) -> None:
     """Let the cluster use the newest format, and give it the lost worker w9."""
     worker = structs.replace(registration("n9"), name="w9", store_id=99, role=NodeRole.WORKER)
-    await leader.member.node.propose(
-        [UseFormat(FORMAT), worker, NodeLost("w9", worker.incarnation)], timeout=20
-    )
+    await leader.member.node.propose([worker, NodeLost("w9", worker.incarnation)], timeout=20)
 
 
 def test_node_info_contains_identity_and_raft_status(tmp_path: Path) -> None:

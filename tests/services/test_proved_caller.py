@@ -5,16 +5,12 @@ from __future__ import annotations
 from pathlib import Path
 from urllib.parse import quote
 
-from raftd.formats import FORMAT
 from raftd.pb import admin_pb2 as pb
 from raftd.pb.admin_pb2_grpc import AdminServicer, AdminStub
-from raftd.scheduler.state import State
 from raftd.services.proved_caller import (
     MAX_USER_CHARS,
     ProvedCaller,
-    known_caller,
     proved_caller,
-    set_proved_caller,
 )
 from raftd.services.status import Context
 from raftd.services.tokens import AttemptTokens, InvitationTokens
@@ -67,16 +63,5 @@ def test_a_node_names_the_user_whose_call_it_forwards(tmp_path: Path) -> None:
             metadata = (*peer_metadata(), (USER_KEY, "anna"))
             await AdminStub(channel).NodeInfo(pb.NodeInfoRequest(), metadata=metadata)
         assert admin.caller == ProvedCaller("anna", "n2", 2)
-
-    run(scenario())
-
-
-def test_no_name_is_written_while_a_node_has_an_older_version() -> None:
-    async def scenario() -> None:
-        set_proved_caller(ProvedCaller("anna"))
-        state = State()
-        assert known_caller(state) == ""
-        state.format = FORMAT
-        assert known_caller(state) == "anna"
 
     run(scenario())

@@ -17,7 +17,7 @@ from raftd.blobs.local import Fetcher, LocalBlobs
 from raftd.blobs.packs import SMALL_BYTES, Packs
 from raftd.blobs.replicate import Replicator, Upkeep
 from raftd.blobs.small import SmallBlobs
-from raftd.errors import InvalidRequest, NoLeader, Unavailable
+from raftd.errors import NoLeader, Unavailable
 from raftd.node.results import ASK_TIMEOUT_S, Directory, ResultBlobs
 from raftd.scheduler.commands import Command, ForgetBlobs, RecordBlob
 from raftd.scheduler.indexes import blob_key
@@ -102,8 +102,6 @@ class NodeBlobs:
     # Methods for the slots.
 
     async def put(self, data: bytes, task_id: int) -> BlobRef:
-        if self._host.state.format < 5:
-            raise InvalidRequest("older formats do not keep the blobs of attempts")
         return await self._results.put(data, task_id)
 
     async def put_file(self, path: Path, task_id: int) -> BlobRef:
