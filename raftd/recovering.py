@@ -30,7 +30,7 @@ from raftd.raft.quorum import has_quorum
 from raftd.raft.types import Configuration
 from raftd.scheduler import queries
 from raftd.scheduler.indexes import blob_key, blobs_of
-from raftd.scheduler.model import BlobRecord
+from raftd.scheduler.model import BlobRecord, BlobRef
 from raftd.scheduler.state import State
 from raftd.storage.choice import ChosenLog, choose_log
 from raftd.storage.directory import LOCK_FILE, check_initialised, take_lock
@@ -323,7 +323,7 @@ def _apply(
 
 
 class _Blobs:
-    """Reads inputs and results from the data directories (``raftd.node.backup.BlobSource``).
+    """Reads inputs and results from the data directories.
 
     Args:
         converted: further blobs by digest (``raftd.old_environments``).
@@ -343,31 +343,27 @@ class _Blobs:
                 self._packs.append(Packs(fs, f"{directory}/packs", read_only=True))
         self.missing: set[int] = set()
 
-    async def read_small(self, records: Sequence[BlobRecord]) -> Mapping[str, bytes]:
-        """See ``BlobSource``."""
-        found: dict[str, bytes] = {}
-        for packs in self._packs:
-            found.update(packs.read([one.ref.digest for one in records if one.ref.digest not in found]))
-        for record in records:
-            # A copy that a node has fetched for its own use is a file, even if it is small.
-            if record.ref.digest not in found and (frames := await self.open_large(record)) is not None:
-                found[record.ref.digest] = b"".join([frame async for frame in frames])
-        return found
+    async def open_group(self, group: Sequence[BlobRecord]) -> list[Frames]:
+        """See ``raftd.node.backup.OpenGroup``."""
+        return [frames for record in group if (frames := self._open(record.ref)) is not None]
 
-    async def open_large(self, record: BlobRecord) -> Frames | None:
-        """See ``BlobSource``."""
-        if (data := self._converted.get(record.ref.digest)) is not None:
-            return Frames(data)
+    def _open(self, ref: BlobRef) -> Frames | None:
+        if (data := self._converted.get(ref.digest)) is not None:
+            return Frames(ref, data)
+        for packs in self._packs:
+            for data in packs.read([ref.digest]).values():
+                return Frames(ref, data)
+        # A copy that a node has fetched for its own use is a file, even if it is small.
         for directory in self._directories:
-            if (download := open_left(directory, record.ref.digest)) is not None:
-                return Frames(download.read(), download)
-        self.missing.add(blob_key(record.ref.digest))
+            if (download := open_left(directory, ref.digest)) is not None:
+                return Frames(ref, download.read(), download)
+        self.missing.add(blob_key(ref.digest))
         return None
 
 
 async def _write(state: State, blobs: _Blobs, into: Path | None) -> Checked | None:
     """Write the backup and return what is in it; or only read everything for it, to find what is missing."""
-    backups = Backups(lambda: state, _nothing, lambda: blobs, one_machine=False)
+    backups = Backups(lambda: state, _nothing, blobs.open_group, one_machine=False)
     async with aclosing(backups.make(allow_missing=True)) as pieces:
         if into is None:
             async for _ in pieces:

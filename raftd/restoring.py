@@ -16,9 +16,9 @@ from pathlib import Path
 from raftd import backup_file
 from raftd.backup_file import Restoration
 from raftd.blobs.disk import DiskBlobs
+from raftd.blobs.local import GROUP_BYTES
 from raftd.blobs.packs import SMALL_BYTES, Packs
 from raftd.blobs.ref import check_content, ref_of
-from raftd.blobs.small import GROUP_BYTES
 from raftd.codec.snapshot import decode_snapshot, encode_snapshot
 from raftd.filesystem import FileSystem
 from raftd.old_environments import as_blobs

@@ -6,14 +6,12 @@ import asyncio
 from collections.abc import Iterable
 from pathlib import Path
 
-from raftd.blobs.local import Fetcher
 from raftd.blobs.ref import ref_of
-from raftd.blobs.small import SmallBlobs
-from raftd.node.backup import Backups, ClusterBlobs
+from raftd.node.backup import Backups
 from raftd.scheduler.commands import RecordBlob
 from raftd.scheduler.machine import StateMachine
 from raftd.scheduler.state import State
-from tests.blobs.fakes import FakeDirectory, FakeNetwork
+from tests.blobs.fakes import FakeDirectory, FakeNetwork, hold
 from tests.scheduler.world import World
 
 NODES = ("n1", "n2", "n3")
@@ -30,15 +28,11 @@ class Source:
         self.world = World(NODES)
         self.network = FakeNetwork(path / "source", NODES)
         self.late: list[RecordBlob] = []
-        directory, network = FakeDirectory(NODES), self.network
+        blobs = self.network.blobs("n1", FakeDirectory(NODES, self.world))
         self.backups = Backups(
             lambda: self.world.state,
             self._refresh,
-            lambda: ClusterBlobs(
-                directory,
-                lambda one: SmallBlobs("n1", network.nodes["n1"], network.peers("n1"), one),
-                lambda one: Fetcher("n1", network.nodes["n1"], network.peers("n1"), one),
-            ),
+            blobs.open_group,
             one_machine=True,
         )
 
@@ -52,7 +46,7 @@ class Source:
         """Store a blob on these nodes, and return its digest."""
         ref = ref_of(data)
         for name in holders:
-            await self.network.nodes[name].put_bytes(data)
+            await hold(self.network.nodes[name], data)
         self.world.do(RecordBlob(ref, tuple(holders)))
         return ref.digest
 

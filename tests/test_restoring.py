@@ -71,8 +71,8 @@ def blobs_in(data: Path, begun: InitialState) -> list[bytes]:
 
     async def read() -> list[bytes]:
         blobs = local_blobs(data / BLOBS_DIRECTORY)
-        digests = [record.ref.digest for record in begun.state.blobs.values()]
-        return sorted([b"".join([frame async for frame in await blobs.open(digest)]) for digest in digests])
+        found = await blobs.load(record.ref.digest for record in begun.state.blobs.values())
+        return sorted([b"".join([frame async for frame in await blobs.open(blob)]) for blob in found])
 
     return asyncio.run(read())
 

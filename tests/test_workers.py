@@ -181,14 +181,15 @@ def test_a_worker_reads_blobs_from_members_and_stores_results_there(tmp_path: Pa
                 request = blobs_pb2.StatBlobRequest(digest=ref.digest)
                 _, trailing = await failure_of(BlobsStub(of_worker).Stat(request, timeout=20))
                 assert trailing["raftd-error"] == "not_leader", "clients then ask the leader"
-            got = [frame.data async for frame in BlobsStub(channel).Get(_local(ref.digest), timeout=20)]
+            got = [
+                frame.data
+                async for frame in BlobsStub(channel).Get(
+                    blobs_pb2.GetBlobRequest(digest=ref.digest), timeout=20
+                )
+            ]
             assert b"".join(got) == b"result" * 100_000
 
     run(scenario())
-
-
-def _local(digest: str) -> blobs_pb2.GetBlobRequest:
-    return blobs_pb2.GetBlobRequest(digest=digest, local_only=True)
 
 
 def test_a_second_worker_with_the_same_name_ends(tmp_path: Path) -> None:

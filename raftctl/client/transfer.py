@@ -225,9 +225,7 @@ class Transfers:
         blob = scheduler_pb2.BlobRef(digest=ref.digest, size_bytes=ref.size_bytes)
         try:
             await self._router.call(lambda s: s.blobs.Record, pb.RecordBlobRequest(blob=blob), timeout_s)
-        except (errors.BlobNotFound, errors.Refused):
-            # If this program runs in a task, nodes refuse the call `Record`. Then return False, too: `put` sends the
-            # blob again, which has the same effect.
+        except errors.BlobNotFound:
             return False
         return True
 

@@ -9,23 +9,20 @@ from __future__ import annotations
 import asyncio
 import hashlib
 import time
-from collections.abc import AsyncGenerator, Awaitable, Callable, Iterator, Mapping, Sequence
+from collections.abc import AsyncGenerator, Awaitable, Callable, Iterator, Sequence
 from contextlib import aclosing
 from dataclasses import replace
 from itertools import chain
-from typing import Protocol
+from typing import TypeAlias
 
 from msgspec.structs import replace as replace_record
 
 import raftd
 from raftd import backup_file
 from raftd.backup_file import About
-from raftd.blobs.local import BlobDirectory, Fetcher, Frames
-from raftd.blobs.packs import SMALL_BYTES
-from raftd.blobs.replicate import small_groups
-from raftd.blobs.small import SmallBlobs
+from raftd.blobs.local import Frames, in_groups
 from raftd.codec.snapshot import encode_snapshot
-from raftd.errors import BlobNotFound, DiskFull, Unavailable
+from raftd.errors import BlobNotFound
 from raftd.scheduler import queries
 from raftd.scheduler.indexes import results_of
 from raftd.scheduler.model import BlobRecord
@@ -37,80 +34,8 @@ STATE_PART_BYTES = 1024 * 1024
 """The size of the parts of the state. The format needs the size of a part before its data."""
 
 
-class PastDirectory:
-    """The blob directory as it was when a backup began (``raftd.blobs.local.BlobDirectory``).
-
-    If a task ends during the backup, the present directory does not list its input any more. But the backup contains
-    the task as it was before, and needs the input. The nodes keep it for at least a minute (``raftd.blobs.cleanup``).
-
-    Attributes:
-        records: the blobs that are being read now, by digest.
-    """
-
-    def __init__(self, present: BlobDirectory) -> None:
-        self._present = present
-        self.records: dict[str, BlobRecord] = {}
-
-    def record(self, digest: str) -> BlobRecord | None:
-        """Return the nodes that had this blob."""
-        return self.records.get(digest)
-
-    async def latest_record(self, digest: str) -> BlobRecord | None:
-        """Return the nodes that have this blob now, as the leader knows them."""
-        return await self._present.latest_record(digest)
-
-    def voters(self) -> Sequence[str]:
-        """Return the names of the voters."""
-        return self._present.voters()
-
-    def is_up(self, node: str) -> bool:
-        """Return whether a node can probably be reached."""
-        return self._present.is_up(node)
-
-
-class BlobSource(Protocol):
-    """Reads the inputs and results for one backup."""
-
-    async def read_small(self, records: Sequence[BlobRecord]) -> Mapping[str, bytes]:
-        """Return the bytes of small blobs, by digest. Leave out those that cannot be read."""
-
-    async def open_large(self, record: BlobRecord) -> Frames | None:
-        """Open another blob; None if it cannot be read."""
-
-
-class ClusterBlobs:
-    """Reads blobs from this node, or from others that have them.
-
-    Args:
-        directory: the present blob directory.
-        small: returns the part that reads small blobs, for a blob directory.
-        fetcher: returns the part that reads other blobs.
-    """
-
-    def __init__(
-        self,
-        directory: BlobDirectory,
-        small: Callable[[BlobDirectory], SmallBlobs],
-        fetcher: Callable[[BlobDirectory], Fetcher],
-    ) -> None:
-        self._past = PastDirectory(directory)
-        self._small = small(self._past)
-        self._fetcher = fetcher(self._past)
-
-    async def read_small(self, records: Sequence[BlobRecord]) -> Mapping[str, bytes]:
-        """See ``BlobSource``."""
-        self._past.records = {record.ref.digest: record for record in records}
-        return await self._small.read(self._past.records)
-
-    async def open_large(self, record: BlobRecord) -> Frames | None:
-        """See ``BlobSource``."""
-        self._past.records = {record.ref.digest: record}
-        try:
-            return await self._fetcher.open(record.ref.digest)
-        except DiskFull:
-            raise  # this node has no space for a copy, so another node must make the backup
-        except (BlobNotFound, Unavailable):
-            return None
+OpenGroup: TypeAlias = Callable[[Sequence[BlobRecord]], Awaitable[Sequence[Frames]]]
+"""Opens those blobs of a group that can be read (``raftd.blobs.cluster.Blobs.open_group``)."""
 
 
 class Backups:
@@ -119,20 +44,19 @@ class Backups:
     Args:
         state: returns the applied state.
         refresh: waits until this node has applied all entries that are committed now. Raises ``RaftdError``.
-        blobs: returns what reads the inputs and results for one backup.
         one_machine: whether this is a local cluster.
     """
 
     def __init__(
         self,
         state: Callable[[], State],
-        refresh: Callable[[], Awaitable[None]],
-        blobs: Callable[[], BlobSource],
+        refresh: Callable[[], Awaitable[object]],
+        open_group: OpenGroup,
         one_machine: bool,
     ) -> None:
         self._state = state
         self._refresh = refresh
-        self._source = blobs
+        self._open_group = open_group
         self._one_machine = one_machine
 
     async def make(
@@ -197,27 +121,19 @@ class Backups:
 
     async def _blobs(self, frozen: FrozenState, missing: list[str]) -> AsyncGenerator[bytes, None]:
         """Yield all blobs. Add the digests of those that no node can send to ``missing``."""
-        source = self._source()
-        # Begin with the small ones: the inputs of tasks that end meanwhile are among them, and are deleted soon.
-        for group in small_groups(_records(frozen)):
-            found = await source.read_small(group)
-            for digest in (record.ref.digest for record in group):
-                if digest in found:
-                    yield backup_file.encode_member(f"{backup_file.BLOBS}/{digest}", found[digest])
-                else:
-                    missing.append(digest)
-        for record in _records(frozen):
-            digest, size_bytes = record.ref.digest, record.ref.size_bytes
-            if size_bytes <= SMALL_BYTES:
-                continue
-            if (frames := await source.open_large(record)) is None:
-                missing.append(digest)
-                continue
-            yield backup_file.encode_header(f"{backup_file.BLOBS}/{digest}", size_bytes)
-            async with aclosing(frames):
-                async for frame in frames:
-                    yield frame
-            yield backup_file.padding(size_bytes)
+        # The small ones come first. The inputs of tasks that end meanwhile are among them, and the nodes keep these
+        # only for another minute (``raftd.node.blob_cleanup``).
+        for group in in_groups(_records(frozen)):
+            opened = await self._open_group(group)
+            found = {frames.ref for frames in opened}
+            missing += [record.ref.digest for record in group if record.ref not in found]
+            for frames in opened:
+                async with aclosing(frames):
+                    name, size_bytes = f"{backup_file.BLOBS}/{frames.ref.digest}", frames.ref.size_bytes
+                    yield backup_file.encode_header(name, size_bytes)
+                    async for frame in frames:
+                        yield frame
+                yield backup_file.padding(size_bytes)
 
 
 def _about(state: State, *, without_results: bool) -> About:

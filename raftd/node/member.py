@@ -4,12 +4,13 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
+from raftd.blobs.cluster import Blobs
 from raftd.config import Config
 from raftd.node.applier import Applier
 from raftd.node.clock import Clock, ClusterClock
 from raftd.node.members import Members
 from raftd.node.node import Node
-from raftd.node.protocols import MemberCalls, SmallStore
+from raftd.node.protocols import MemberCalls
 from raftd.scheduler.state import State
 from raftd.transport.base import LocalNode
 
@@ -39,7 +40,7 @@ class Member:
     applier: Applier
     members: Members
     calls: MemberCalls
-    blobs: SmallStore
+    blobs: Blobs
     clock: Clock
     cluster_clock: ClusterClock
 

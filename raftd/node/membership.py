@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import logging
 
-from raftd.blobs.replicate import Upkeep
 from raftd.errors import (
     DeadlinePassed,
     InvalidChange,
@@ -13,6 +12,7 @@ from raftd.errors import (
     RaftdError,
     TransferFailed,
 )
+from raftd.node.blob_upkeep import Upkeep
 from raftd.node.member import Member
 from raftd.node.members import MemberView
 from raftd.raft.types import NO_NODE, NodeId, Role

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterable, Sequence
+from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Protocol
 
@@ -11,7 +11,6 @@ from raftd.errors import RaftdError
 from raftd.raft import types as raft
 from raftd.raft.messages import InstallSnapshot, Message
 from raftd.scheduler.commands import Command
-from raftd.scheduler.model import BlobRef
 from raftd.scheduler.state import State
 from raftd.storage.snapshots import SnapshotWriter
 from raftd.transport.base import RemoteNode
@@ -112,18 +111,3 @@ class LeaderDuties(Protocol):
 
     def stalled(self, stall_ms: int) -> None:
         """Called after the event loop was blocked for this long and received no messages of other nodes."""
-
-
-class SmallStore(Protocol):
-    """Stores and reads small blobs in the cluster (``raftd.blobs.small.SmallBlobs``)."""
-
-    async def store(self, blobs: Iterable[bytes]) -> tuple[list[BlobRef], tuple[str, ...]]:
-        """Store blobs on a majority of the voters. Return their references, and the nodes that have all of them.
-
-        Raises ``RaftdError``.
-        """
-        ...
-
-    async def read(self, digests: Collection[str]) -> dict[str, bytes]:
-        """Return the bytes of small blobs, by digest. Leave out what cannot be read now."""
-        ...

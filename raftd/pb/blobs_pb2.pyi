@@ -28,26 +28,22 @@ class PutHeader(_message.Message):
     DIGEST_FIELD_NUMBER: _builtins.int
     SIZE_BYTES_FIELD_NUMBER: _builtins.int
     REPLICAS_FIELD_NUMBER: _builtins.int
-    REPLICA_ONLY_FIELD_NUMBER: _builtins.int
     digest: _builtins.str
     """may be empty if size_bytes is given; the node then computes it"""
     size_bytes: _builtins.int
     """0 = unknown"""
     replicas: _builtins.int
     """0 = a majority of the voters"""
-    replica_only: _builtins.bool
-    """only between nodes: store one copy, and do not record it in the replicated state"""
     def __init__(
         self,
         *,
         digest: _builtins.str = ...,
         size_bytes: _builtins.int = ...,
         replicas: _builtins.int = ...,
-        replica_only: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["digest", b"digest", "replica_only", b"replica_only", "replicas", b"replicas", "size_bytes", b"size_bytes"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["digest", b"digest", "replicas", b"replicas", "size_bytes", b"size_bytes"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -107,19 +103,15 @@ class GetBlobRequest(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
     DIGEST_FIELD_NUMBER: _builtins.int
-    LOCAL_ONLY_FIELD_NUMBER: _builtins.int
     digest: _builtins.str
-    local_only: _builtins.bool
-    """only between nodes: do not fetch the blob from another node"""
     def __init__(
         self,
         *,
         digest: _builtins.str = ...,
-        local_only: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["digest", b"digest", "local_only", b"local_only"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["digest", b"digest"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -444,50 +436,54 @@ class RecordBlobResponse(_message.Message):
 Global___RecordBlobResponse: _TypeAlias = RecordBlobResponse  # noqa: Y015
 
 @_typing.final
-class SmallBlob(_message.Message):
+class Copies(_message.Message):
+    """A group of blobs is either one message with many blobs of up to 256 KiB, or one larger blob with 256 KiB in each
+    message.
+    """
+
     DESCRIPTOR: _descriptor.Descriptor
 
-    DIGEST_FIELD_NUMBER: _builtins.int
-    DATA_FIELD_NUMBER: _builtins.int
-    digest: _builtins.str
-    data: _builtins.bytes
-    """up to 256 KiB"""
+    COPIES_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def copies(self) -> _containers.RepeatedCompositeFieldContainer[Global___Copy]: ...
     def __init__(
         self,
         *,
-        digest: _builtins.str = ...,
+        copies: _abc.Iterable[Global___Copy] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["copies", b"copies"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___Copies: _TypeAlias = Copies  # noqa: Y015
+
+@_typing.final
+class Copy(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    BLOB_FIELD_NUMBER: _builtins.int
+    DATA_FIELD_NUMBER: _builtins.int
+    data: _builtins.bytes
+    @_builtins.property
+    def blob(self) -> _scheduler_pb2.BlobRef: ...
+    def __init__(
+        self,
+        *,
+        blob: _scheduler_pb2.BlobRef | None = ...,
         data: _builtins.bytes = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["blob", b"blob"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["data", b"data", "digest", b"digest"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["blob", b"blob", "data", b"data"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___SmallBlob: _TypeAlias = SmallBlob  # noqa: Y015
+Global___Copy: _TypeAlias = Copy  # noqa: Y015
 
 @_typing.final
-class SmallBlobs(_message.Message):
-    DESCRIPTOR: _descriptor.Descriptor
-
-    BLOBS_FIELD_NUMBER: _builtins.int
-    @_builtins.property
-    def blobs(self) -> _containers.RepeatedCompositeFieldContainer[Global___SmallBlob]: ...
-    def __init__(
-        self,
-        *,
-        blobs: _abc.Iterable[Global___SmallBlob] | None = ...,
-    ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
-    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["blobs", b"blobs"]  # noqa: Y015
-    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    def WhichOneof(self, oneof_group: _Never) -> None: ...
-
-Global___SmallBlobs: _TypeAlias = SmallBlobs  # noqa: Y015
-
-@_typing.final
-class PutSmallResponse(_message.Message):
+class PutCopiesResponse(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
     def __init__(
@@ -499,10 +495,10 @@ class PutSmallResponse(_message.Message):
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___PutSmallResponse: _TypeAlias = PutSmallResponse  # noqa: Y015
+Global___PutCopiesResponse: _TypeAlias = PutCopiesResponse  # noqa: Y015
 
 @_typing.final
-class GetSmallRequest(_message.Message):
+class GetCopiesRequest(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
     DIGESTS_FIELD_NUMBER: _builtins.int
@@ -519,4 +515,4 @@ class GetSmallRequest(_message.Message):
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___GetSmallRequest: _TypeAlias = GetSmallRequest  # noqa: Y015
+Global___GetCopiesRequest: _TypeAlias = GetCopiesRequest  # noqa: Y015

@@ -74,15 +74,15 @@ class BlobsStub(object):
                 request_serializer=raftd_dot_pb_dot_blobs__pb2.RecordBlobRequest.SerializeToString,
                 response_deserializer=raftd_dot_pb_dot_blobs__pb2.RecordBlobResponse.FromString,
                 _registered_method=True)
-        self.PutSmall = channel.unary_unary(
-                '/raftd.v1.Blobs/PutSmall',
-                request_serializer=raftd_dot_pb_dot_blobs__pb2.SmallBlobs.SerializeToString,
-                response_deserializer=raftd_dot_pb_dot_blobs__pb2.PutSmallResponse.FromString,
+        self.PutCopies = channel.stream_unary(
+                '/raftd.v1.Blobs/PutCopies',
+                request_serializer=raftd_dot_pb_dot_blobs__pb2.Copies.SerializeToString,
+                response_deserializer=raftd_dot_pb_dot_blobs__pb2.PutCopiesResponse.FromString,
                 _registered_method=True)
-        self.GetSmall = channel.unary_unary(
-                '/raftd.v1.Blobs/GetSmall',
-                request_serializer=raftd_dot_pb_dot_blobs__pb2.GetSmallRequest.SerializeToString,
-                response_deserializer=raftd_dot_pb_dot_blobs__pb2.SmallBlobs.FromString,
+        self.GetCopies = channel.unary_stream(
+                '/raftd.v1.Blobs/GetCopies',
+                request_serializer=raftd_dot_pb_dot_blobs__pb2.GetCopiesRequest.SerializeToString,
+                response_deserializer=raftd_dot_pb_dot_blobs__pb2.Copies.FromString,
                 _registered_method=True)
 
 
@@ -140,21 +140,22 @@ class BlobsServicer(object):
         raise NotImplementedError('Method not implemented!')
 
     def Record(self, request, context):
-        """Records which nodes have a blob. Forwarded to the leader.
+        """Records which nodes have a blob. Forwarded to the leader. Clients may name neither holders nor a task: their call
+        only restarts the time after which an unused blob is deleted.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
-    def PutSmall(self, request, context):
-        """Only between nodes: stores small blobs on this node. Answers when all of them are on its disk.
+    def PutCopies(self, request_iterator, context):
+        """Only between nodes: stores a group of blobs on this node, without recording them. Answers when all are on its disk.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
-    def GetSmall(self, request, context):
-        """Only between nodes: returns those of these small blobs that this node has.
+    def GetCopies(self, request, context):
+        """Only between nodes: sends those blobs of a group that this node has.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -203,15 +204,15 @@ def add_BlobsServicer_to_server(servicer, server):
                     request_deserializer=raftd_dot_pb_dot_blobs__pb2.RecordBlobRequest.FromString,
                     response_serializer=raftd_dot_pb_dot_blobs__pb2.RecordBlobResponse.SerializeToString,
             ),
-            'PutSmall': grpc.unary_unary_rpc_method_handler(
-                    servicer.PutSmall,
-                    request_deserializer=raftd_dot_pb_dot_blobs__pb2.SmallBlobs.FromString,
-                    response_serializer=raftd_dot_pb_dot_blobs__pb2.PutSmallResponse.SerializeToString,
+            'PutCopies': grpc.stream_unary_rpc_method_handler(
+                    servicer.PutCopies,
+                    request_deserializer=raftd_dot_pb_dot_blobs__pb2.Copies.FromString,
+                    response_serializer=raftd_dot_pb_dot_blobs__pb2.PutCopiesResponse.SerializeToString,
             ),
-            'GetSmall': grpc.unary_unary_rpc_method_handler(
-                    servicer.GetSmall,
-                    request_deserializer=raftd_dot_pb_dot_blobs__pb2.GetSmallRequest.FromString,
-                    response_serializer=raftd_dot_pb_dot_blobs__pb2.SmallBlobs.SerializeToString,
+            'GetCopies': grpc.unary_stream_rpc_method_handler(
+                    servicer.GetCopies,
+                    request_deserializer=raftd_dot_pb_dot_blobs__pb2.GetCopiesRequest.FromString,
+                    response_serializer=raftd_dot_pb_dot_blobs__pb2.Copies.SerializeToString,
             ),
     }
     generic_handler = grpc.method_handlers_generic_handler(
@@ -441,7 +442,7 @@ class Blobs(object):
             _registered_method=True)
 
     @staticmethod
-    def PutSmall(request,
+    def PutCopies(request_iterator,
             target,
             options=(),
             channel_credentials=None,
@@ -451,12 +452,12 @@ class Blobs(object):
             wait_for_ready=None,
             timeout=None,
             metadata=None):
-        return grpc.experimental.unary_unary(
-            request,
+        return grpc.experimental.stream_unary(
+            request_iterator,
             target,
-            '/raftd.v1.Blobs/PutSmall',
-            raftd_dot_pb_dot_blobs__pb2.SmallBlobs.SerializeToString,
-            raftd_dot_pb_dot_blobs__pb2.PutSmallResponse.FromString,
+            '/raftd.v1.Blobs/PutCopies',
+            raftd_dot_pb_dot_blobs__pb2.Copies.SerializeToString,
+            raftd_dot_pb_dot_blobs__pb2.PutCopiesResponse.FromString,
             options,
             channel_credentials,
             insecure,
@@ -468,7 +469,7 @@ class Blobs(object):
             _registered_method=True)
 
     @staticmethod
-    def GetSmall(request,
+    def GetCopies(request,
             target,
             options=(),
             channel_credentials=None,
@@ -478,12 +479,12 @@ class Blobs(object):
             wait_for_ready=None,
             timeout=None,
             metadata=None):
-        return grpc.experimental.unary_unary(
+        return grpc.experimental.unary_stream(
             request,
             target,
-            '/raftd.v1.Blobs/GetSmall',
-            raftd_dot_pb_dot_blobs__pb2.GetSmallRequest.SerializeToString,
-            raftd_dot_pb_dot_blobs__pb2.SmallBlobs.FromString,
+            '/raftd.v1.Blobs/GetCopies',
+            raftd_dot_pb_dot_blobs__pb2.GetCopiesRequest.SerializeToString,
+            raftd_dot_pb_dot_blobs__pb2.Copies.FromString,
             options,
             channel_credentials,
             insecure,

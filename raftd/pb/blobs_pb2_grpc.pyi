@@ -34,11 +34,13 @@ class BlobsStub:
     Verify: _aio.UnaryUnaryMultiCallable[_blobs_pb2.VerifyBlobRequest, _blobs_pb2.VerifyBlobResponse]
     """Reads the copy on this node and compares it with the digest. A damaged or missing copy is replaced."""
     Record: _aio.UnaryUnaryMultiCallable[_blobs_pb2.RecordBlobRequest, _blobs_pb2.RecordBlobResponse]
-    """Records which nodes have a blob. Forwarded to the leader."""
-    PutSmall: _aio.UnaryUnaryMultiCallable[_blobs_pb2.SmallBlobs, _blobs_pb2.PutSmallResponse]
-    """Only between nodes: stores small blobs on this node. Answers when all of them are on its disk."""
-    GetSmall: _aio.UnaryUnaryMultiCallable[_blobs_pb2.GetSmallRequest, _blobs_pb2.SmallBlobs]
-    """Only between nodes: returns those of these small blobs that this node has."""
+    """Records which nodes have a blob. Forwarded to the leader. Clients may name neither holders nor a task: their call
+    only restarts the time after which an unused blob is deleted.
+    """
+    PutCopies: _aio.StreamUnaryMultiCallable[_blobs_pb2.Copies, _blobs_pb2.PutCopiesResponse]
+    """Only between nodes: stores a group of blobs on this node, without recording them. Answers when all are on its disk."""
+    GetCopies: _aio.UnaryStreamMultiCallable[_blobs_pb2.GetCopiesRequest, _blobs_pb2.Copies]
+    """Only between nodes: sends those blobs of a group that this node has."""
 
 class BlobsServicer(metaclass=_abc_1.ABCMeta):
     @_abc_1.abstractmethod
@@ -106,22 +108,24 @@ class BlobsServicer(metaclass=_abc_1.ABCMeta):
         request: _blobs_pb2.RecordBlobRequest,
         context: _aio.ServicerContext[_blobs_pb2.RecordBlobRequest, _abc.Awaitable[_blobs_pb2.RecordBlobResponse]],
     ) -> _abc.Awaitable[_blobs_pb2.RecordBlobResponse]:
-        """Records which nodes have a blob. Forwarded to the leader."""
+        """Records which nodes have a blob. Forwarded to the leader. Clients may name neither holders nor a task: their call
+        only restarts the time after which an unused blob is deleted.
+        """
 
     @_abc_1.abstractmethod
-    def PutSmall(
+    def PutCopies(
         self,
-        request: _blobs_pb2.SmallBlobs,
-        context: _aio.ServicerContext[_blobs_pb2.SmallBlobs, _abc.Awaitable[_blobs_pb2.PutSmallResponse]],
-    ) -> _abc.Awaitable[_blobs_pb2.PutSmallResponse]:
-        """Only between nodes: stores small blobs on this node. Answers when all of them are on its disk."""
+        request_iterator: _abc.AsyncIterator[_blobs_pb2.Copies],
+        context: _aio.ServicerContext[_abc.AsyncIterator[_blobs_pb2.Copies], _abc.Awaitable[_blobs_pb2.PutCopiesResponse]],
+    ) -> _abc.Awaitable[_blobs_pb2.PutCopiesResponse]:
+        """Only between nodes: stores a group of blobs on this node, without recording them. Answers when all are on its disk."""
 
     @_abc_1.abstractmethod
-    def GetSmall(
+    def GetCopies(
         self,
-        request: _blobs_pb2.GetSmallRequest,
-        context: _aio.ServicerContext[_blobs_pb2.GetSmallRequest, _abc.Awaitable[_blobs_pb2.SmallBlobs]],
-    ) -> _abc.Awaitable[_blobs_pb2.SmallBlobs]:
-        """Only between nodes: returns those of these small blobs that this node has."""
+        request: _blobs_pb2.GetCopiesRequest,
+        context: _aio.ServicerContext[_blobs_pb2.GetCopiesRequest, _abc.AsyncIterator[_blobs_pb2.Copies]],
+    ) -> _abc.AsyncIterator[_blobs_pb2.Copies]:
+        """Only between nodes: sends those blobs of a group that this node has."""
 
 def add_BlobsServicer_to_server(servicer: BlobsServicer, server: _aio.Server) -> None: ...

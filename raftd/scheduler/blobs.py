@@ -97,6 +97,12 @@ def is_unused(state: State, record: BlobRecord, now_ms: int) -> bool:
     )
 
 
+def is_needed_on(state: State, digest: str, node: str) -> bool:
+    """Return whether a node must keep its copy of a blob: it is a holder, or something refers to the blob."""
+    record = state.blob(digest)
+    return blob_key(digest) in state.indexes.blob_users or (record is not None and node in record.holders)
+
+
 def forget_blobs(ctx: ApplyContext, command: ForgetBlobs) -> Reply:
     """Delete the records of unused blobs, and reply how many. The nodes then delete the bytes."""
     state = ctx.state

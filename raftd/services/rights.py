@@ -22,9 +22,8 @@ _NODE_CALLS = frozenset(
     {
         ATTACH,
         "/raftd.v1.Scheduler/StoreLogs",
-        "/raftd.v1.Blobs/Record",
-        "/raftd.v1.Blobs/PutSmall",
-        "/raftd.v1.Blobs/GetSmall",
+        "/raftd.v1.Blobs/PutCopies",
+        "/raftd.v1.Blobs/GetCopies",
     }
 )
 

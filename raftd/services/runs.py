@@ -10,12 +10,12 @@ from collections.abc import AsyncIterator, Coroutine, Iterable, Mapping, Sequenc
 from itertools import islice
 from typing import Any, TypeAlias
 
+from raftd.blobs.cluster import Blobs
 from raftd.blobs.packs import SMALL_BYTES
 from raftd.codec.api import encode_end, encode_refusal
 from raftd.codec.mirror import parse_id
 from raftd.errors import InvalidRequest, RaftdError, TaskNotFound, Unavailable
 from raftd.node.history import AwaitedTasks
-from raftd.node.protocols import SmallStore
 from raftd.pb import scheduler_pb2 as pb
 from raftd.scheduler.model import Task
 from raftd.services.serving_member import ServingMember
@@ -60,7 +60,7 @@ class RunStream:
         small_blobs: reads the results that are not in the records of their tasks.
     """
 
-    def __init__(self, awaited: AwaitedTasks, small_blobs: SmallStore) -> None:
+    def __init__(self, awaited: AwaitedTasks, small_blobs: Blobs) -> None:
         self._awaited = awaited
         self._small_blobs = small_blobs
         self._unanswered_count = 0

@@ -5,18 +5,19 @@ from __future__ import annotations
 import asyncio
 import logging
 import random
+from collections.abc import Sequence
 from contextlib import AsyncExitStack
 from functools import partial
 
 from msgspec.structs import replace
 
-from raftd.blobs.cleanup import Cleanup
-from raftd.blobs.replicate import Upkeep
-from raftd.blobs.small import SmallBlobs
+from raftd.blobs.cluster import Blobs
 from raftd.config import Config, parse_member
 from raftd.executor.copies import CopyStore
 from raftd.node.applier import Applier
-from raftd.node.backup import Backups, ClusterBlobs
+from raftd.node.backup import Backups
+from raftd.node.blob_cleanup import Cleanup
+from raftd.node.blob_upkeep import Upkeep
 from raftd.node.clock import ClusterClock, SystemClock
 from raftd.node.comparison import Comparison
 from raftd.node.facts import Facts
@@ -29,7 +30,7 @@ from raftd.node.membership import Membership
 from raftd.node.node import Node
 from raftd.node.own_membership import OwnMembership
 from raftd.node.raft_events import RaftEvents
-from raftd.node.results import Directory, ResultBlobs
+from raftd.node.results import ASK_TIMEOUT_S, Directory
 from raftd.node.slow_votes import SlowVotes
 from raftd.node.snapshots import InitialState, Policy, Snapshots, load_initial_state, registered_incarnations
 from raftd.node.trace import TraceWriter
@@ -38,6 +39,7 @@ from raftd.raft.ready import Transition
 from raftd.raft.types import Config as RaftConfig
 from raftd.raft.types import NodeId
 from raftd.scheduler.machine import StateMachine
+from raftd.scheduler.model import BlobRef
 from raftd.services.admin import AdminService
 from raftd.services.attempts import AttemptCalls
 from raftd.services.blobs import BlobsService
@@ -50,6 +52,7 @@ from raftd.services.serving_member import ServingMember
 from raftd.storage.directory import DataDirectory
 from raftd.storage.thread import LogStore, StorageThread
 from raftd.transport.base import RemoteNode
+from raftd.transport.blobs import GrpcPeerBlobs
 from raftd.transport.member_calls import PeerCalls
 from raftd.transport.network import Network
 from raftd.transport.snapshot_sender import SnapshotSender
@@ -133,9 +136,8 @@ class Server:
             on_fatal=parts.halt,
             leader_reads=calls,
         )
-        self._blob_directory = Directory(lambda: applier.machine.state, members, node)
-        self._peer_blobs = parts.peer_blobs(members.remote_named)
-        self._small_blobs: SmallBlobs = parts.small_blobs(self._peer_blobs, self._blob_directory)
+        peers = GrpcPeerBlobs(parts.caller, members.remote_named)
+        blob_directory = Directory(lambda: applier.machine.state, members, node)
         return Member(
             config=self._config,
             local=self._local,
@@ -143,7 +145,7 @@ class Server:
             applier=applier,
             members=members,
             calls=calls,
-            blobs=self._small_blobs,
+            blobs=Blobs(self._local.name, parts.blobs, peers, blob_directory, self._enter_blob),
             clock=clock,
             cluster_clock=cluster_clock,
         )
@@ -151,11 +153,11 @@ class Server:
     def _with_duties(self, member: Member) -> ServingMember:
         config, parts = self._config, self._parts
         forwarder = Forwarder(member.node, member.members, parts.caller)
-        results = self._make_blobs(member, forwarder)
+        self._upkeep = Upkeep(member)
         keys = signing_keys(config, parts.caller, member.members.remotes)
         return ServingMember(
             **vars(member),
-            executor=parts.executor("voter", MemberLeaderWatch(member), results, results),
+            executor=parts.executor("voter", MemberLeaderWatch(member), member.blobs, member.blobs),
             caller=parts.caller,
             faults=parts.faults,
             started_at_ms=parts.started_at_ms,
@@ -182,50 +184,9 @@ class Server:
             sign_worker=partial(Issuer(config).sign_worker, keys),
         )
 
-    def _make_blobs(self, member: Member, forwarder: Forwarder) -> ResultBlobs:
-        parts, name, directory, small = (
-            self._parts,
-            member.local.name,
-            self._blob_directory,
-            self._small_blobs,
-        )
-        replicator = parts.replicator(self._peer_blobs, directory)
-        fetcher = parts.fetcher(self._peer_blobs, directory)
-        self._blobs_service = BlobsService(
-            local=member.local,
-            blobs=parts.blobs,
-            small=small,
-            replicator=replicator,
-            fetcher=fetcher,
-            directory=directory,
-            node=member.node,
-            state=lambda: member.state,
-            forwarder=forwarder,
-        )
-        self._upkeep = Upkeep(name, directory, small, fetcher, replicator, lambda: member.node.leads)
-        self._cleanup = Cleanup(
-            name,
-            parts.blobs,
-            directory,
-            small,
-            fetcher,
-            self._blobs_service.write_barrier,
-            lambda: member.node.leads,
-        )
-        return ResultBlobs(parts.blobs, small, replicator, fetcher, directory, self._blobs_service)
-
     def _backups(self, member: Member) -> Backups:
-        parts, peers = self._parts, self._peer_blobs
-        return Backups(
-            lambda: member.state,
-            self._blob_directory.refresh,
-            lambda: ClusterBlobs(
-                self._blob_directory,
-                lambda directory: parts.small_blobs(peers, directory),
-                lambda directory: parts.fetcher(peers, directory),
-            ),
-            self._config.one_machine,
-        )
+        refresh = partial(member.node.read_barrier, timeout=ASK_TIMEOUT_S)
+        return Backups(lambda: member.state, refresh, member.blobs.open_group, self._config.one_machine)
 
     def _subscribe(self) -> None:
         """Let the network and the applier call the parts that were made after them."""
@@ -258,7 +219,7 @@ class Server:
                 signing_keys=member.signing_keys,
                 stream_ended=self._network.connection_lost,
             ),
-            blobs=self._blobs_service,
+            blobs=BlobsService(member),
             stores=member.members,
             is_running=AttemptCalls(member).is_running,
             is_invited=admin.is_invited,
@@ -287,7 +248,7 @@ class Server:
                 self._own_membership.run(),
                 member.membership.run(),
                 self._upkeep.run(),
-                self._cleanup.run(),
+                Cleanup(member, BlobsService(member).write_barrier).run(),
                 member.comparison.run(),
                 member.comparison.propose(),
                 finding,
@@ -373,6 +334,10 @@ class Server:
     def _on_durable(self, number: int) -> None:
         # The storage thread needs this callback when it is created. At that time, the node does not exist yet.
         self.member.node.durable(number)
+
+    async def _enter_blob(self, ref: BlobRef, holders: Sequence[str], task_id: int) -> None:
+        # The same is true here: the service needs the member, which contains the blobs.
+        await BlobsService(self.member).enter(ref, holders, task_id)
 
     def _on_full(self, full: bool) -> None:
         self.member.node.storage_full(full)

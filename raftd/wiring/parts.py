@@ -9,10 +9,8 @@ from collections.abc import Callable, Sequence
 from contextlib import AsyncExitStack
 
 from raftd.blobs.disk import DiskBlobs
-from raftd.blobs.local import BlobDirectory, Fetcher, LocalBlobs
+from raftd.blobs.local import LocalBlobs
 from raftd.blobs.packs import Packs
-from raftd.blobs.replicate import Replicator
-from raftd.blobs.small import SmallBlobs
 from raftd.config import ALLOW_ALL, Config
 from raftd.errors import DiskFull, OldCopy, StorageError, StoreTwice
 from raftd.executor.config import BlobStore, ExecutorConfig, LeaderWatch, ResultStore
@@ -28,8 +26,6 @@ from raftd.storage.directory import DataDirectory, WorkerDirectory
 from raftd.storage.errors import StorageFailed, WrongState
 from raftd.tasks import registry
 from raftd.transport.attach import AttachTransport
-from raftd.transport.base import RemoteNode
-from raftd.transport.blobs import GrpcPeerBlobs
 from raftd.transport.caller import Caller
 from raftd.transport.faults import FaultTable
 from raftd.wiring.local import client_variables, local_node
@@ -75,22 +71,6 @@ class Parts:
         self.caller = Caller(self.local, self.faults)
         blobs = config.data_dir / BLOBS_DIRECTORY
         self.blobs = LocalBlobs(DiskBlobs(blobs), Packs(RealFileSystem(), str(blobs / "packs")))
-
-    def peer_blobs(self, remote: Callable[[str], RemoteNode | None]) -> GrpcPeerBlobs:
-        """Make the client for blobs on other nodes; ``remote`` finds a node by its name."""
-        return GrpcPeerBlobs(self.caller, self.blobs, remote)
-
-    def small_blobs(self, peers: GrpcPeerBlobs, directory: BlobDirectory) -> SmallBlobs:
-        """Make the part that stores small blobs in the cluster."""
-        return SmallBlobs(self.local.name, self.blobs, peers, directory)
-
-    def replicator(self, peers: GrpcPeerBlobs, directory: BlobDirectory) -> Replicator:
-        """Make the part that copies local blobs to other nodes."""
-        return Replicator(self.local.name, self.blobs, peers, directory.is_up)
-
-    def fetcher(self, peers: GrpcPeerBlobs, directory: BlobDirectory) -> Fetcher:
-        """Make the part that fetches blobs from other nodes."""
-        return Fetcher(self.local.name, self.blobs, peers, directory)
 
     def executor(self, role: str, leaders: LeaderWatch, results: ResultStore, blobs: BlobStore) -> Executor:
         """Make the executor, which runs attempts for the current leader."""

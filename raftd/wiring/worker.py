@@ -9,15 +9,17 @@ import asyncio
 import logging
 from contextlib import AsyncExitStack
 
+from raftd.blobs.cluster import Blobs
 from raftd.config import Config
 from raftd.errors import ConfigError, Unauthenticated
 from raftd.node.discovery import Discovery
-from raftd.node.results import RemoteDirectory, ResultBlobs
+from raftd.node.results import RemoteDirectory
 from raftd.services.server import ServerHost, Services
 from raftd.services.tokens import AttemptId
 from raftd.services.worker import ServingWorker, WorkerAdmin, WorkerBlobs, WorkerScheduler
 from raftd.storage.directory import WorkerDirectory
 from raftd.transport.base import RemoteNode
+from raftd.transport.blobs import GrpcPeerBlobs
 from raftd.transport.member_calls import GrpcMemberReports, ask_cluster_id
 from raftd.wiring.local import worker_renewal
 from raftd.wiring.parts import SERVER_GRACE_S, Fatal, Parts
@@ -49,19 +51,9 @@ class WorkerServer:
                 try_="add --join HOST:PORT[,HOST:PORT...]",
             )
         self.members = Discovery(GrpcMemberReports(parts.caller), config.join, known, directory.remember)
-        peers = parts.peer_blobs(self.members.remote)
+        peers = GrpcPeerBlobs(parts.caller, self.members.remote)
         asked = RemoteDirectory(self.members, peers)
-        # A worker can disappear for good at any time. So a copy of a blob on this worker does not count as one of the
-        # copies that the cluster needs.
-        self.blobs = ResultBlobs(
-            parts.blobs,
-            parts.small_blobs(peers, asked),
-            parts.replicator(peers, asked),
-            parts.fetcher(peers, asked),
-            asked,
-            asked,
-            counts=False,
-        )
+        self.blobs = Blobs(parts.local.name, parts.blobs, peers, asked, asked.enter, is_worker=True)
         self.executor = parts.executor("worker", self.members, self.blobs, self.blobs)
         self._copier = parts.copier(self.executor, self.members.members)
         self._worker = worker = ServingWorker(

@@ -10,22 +10,29 @@ from collections.abc import (
     Callable,
     Collection,
     Iterable,
-    Iterator,
-    Mapping,
     Sequence,
 )
 from contextlib import aclosing
 from functools import partial
 from pathlib import Path
-from typing import Any
+from types import SimpleNamespace
+from typing import TYPE_CHECKING, Any, cast
 
+from raftd.blobs.cluster import Blobs
 from raftd.blobs.disk import DiskBlobs
-from raftd.blobs.local import LocalBlobs
+from raftd.blobs.local import LocalBlobs, Piece
 from raftd.blobs.packs import Packs
 from raftd.blobs.ref import BlobRef, ref_of
 from raftd.errors import PeerUnreachable, RaftdError
 from raftd.filesystem import RealFileSystem
+from raftd.scheduler.commands import Command, RecordBlob
 from raftd.scheduler.model import BlobRecord
+from raftd.scheduler.replies import Reply
+from raftd.scheduler.state import State
+from tests.scheduler.world import World
+
+if TYPE_CHECKING:
+    from raftd.node.member import Member
 
 
 async def stream(frames: Iterable[bytes]) -> AsyncIterator[bytes]:
@@ -50,6 +57,13 @@ class FakeFiles(RealFileSystem):
 def local_blobs(path: Path, is_full: Callable[[], bool] = lambda: False, **options: Any) -> LocalBlobs:
     """Return a blob store in this directory. The options are those of ``DiskBlobs``."""
     return LocalBlobs(DiskBlobs(path, **options), Packs(FakeFiles(is_full), f"{path}/packs"))
+
+
+async def hold(local: LocalBlobs, data: bytes) -> BlobRef:
+    """Store a replica on one node."""
+    blob = await local.take(data)
+    await local.write([blob])
+    return blob.ref
 
 
 class FakeNetwork:
@@ -82,47 +96,37 @@ class FakeNetwork:
         if self._is_full(name):
             raise OSError(errno.ENOSPC, "no space")
 
-    def peers(self, local_name: str) -> FakePeers:
-        return FakePeers(self, local_name)
+    def blobs(self, name: str, directory: FakeDirectory, **options: Any) -> Blobs:
+        """Return the blobs of the cluster as this node sees them. The options are those of ``Blobs``."""
+        options = {"hedge_s": 60, "stall_s": 60, **options}
+        return Blobs(name, self.nodes[name], FakePeers(self), directory, directory.enter, **options)
+
+    def holders(self, data: bytes) -> set[str]:
+        """Return the nodes that really have a replica, which the cache does not delete."""
+        digest = ref_of(data).digest
+        return {name for name, node in self.nodes.items() if (stat := node.stat(digest)) and stat.pinned}
 
 
 class FakePeers:
-    """The ``PeerBlobs`` of one node."""
+    """The ``PeerBlobs`` of any node."""
 
-    def __init__(self, network: FakeNetwork, local_name: str) -> None:
+    def __init__(self, network: FakeNetwork) -> None:
         self._network = network
-        self._local_name = local_name
 
-    async def push(self, node: str, digest: str) -> None:
+    async def push(self, node: str, pieces: AsyncIterator[Piece]) -> None:
         self._network.pushes.append(node)
         await self._reach(node)
-        async with aclosing(await self._network.nodes[self._local_name].open(digest)) as frames:
-            await self._network.nodes[node].put(frames, digest=digest)
+        other = self._network.nodes[node]
+        await other.write(await other.receive_group(pieces))
 
-    async def pull(self, node: str, digest: str) -> AsyncGenerator[bytes, None]:
-        self._network.pulls.append(node)
-        await self._network.pull_gate.wait()
-        if node in self._network.cut:
-            raise PeerUnreachable(f"{node} cannot be reached")
-        async with aclosing(await self._network.nodes[node].open(digest)) as frames:
-            async for frame in frames:
-                await self._reach(node)
-                yield bytes(len(frame)) if node in self._network.lying else frame
-
-    async def push_small(self, node: str, blobs: Mapping[str, bytes]) -> None:
-        self._network.pushes.append(node)
-        await self._reach(node)
-        await self._network.nodes[node].put_small(blobs)
-
-    async def pull_small(self, node: str, digests: Sequence[str]) -> dict[str, bytes]:
+    async def pull(self, node: str, digests: Sequence[str]) -> AsyncGenerator[Piece, None]:
         self._network.pulls.append(node)
         await self._network.pull_gate.wait()
         await self._reach(node)
-        found = await self._network.nodes[node].read_small(digests)
-        return {
-            digest: bytes(len(data)) if node in self._network.lying else data
-            for digest, data in found.items()
-        }
+        other, lies = self._network.nodes[node], node in self._network.lying
+        async with aclosing(other.send(await other.load(digests))) as pieces:
+            async for piece in pieces:
+                yield {ref: bytes(len(data)) if lies else data for ref, data in piece.items()}
 
     async def _reach(self, node: str) -> None:
         if node in self._network.cut:
@@ -132,52 +136,38 @@ class FakePeers:
 
 
 class FakeDirectory:
-    """A ``BlobDirectory`` with content set by the test."""
+    """A ``BlobDirectory`` on a real state, whose voters the test sets.
 
-    def __init__(self, voters: Iterable[str]) -> None:
-        self.records: dict[str, BlobRecord] = {}
+    Attributes:
+        older: by digest, the outdated record that a follower still has, or None if it has no record yet.
+        entry_count: how many entries the nodes have added to the log.
+    """
+
+    def __init__(self, voters: Sequence[str], world: World | None = None) -> None:
+        self.world = world or World(voters)
         self.older: dict[str, BlobRecord | None] = {}
-        """By digest: the outdated record that a follower still has, or None if it has no record yet."""
         self.down: set[str] = set()
-        self.unused_digests: set[str] = set()
-        self.input_digests: set[str] = set()
+        self.entry_count = 0
         self._voters = tuple(voters)
 
-    async def forget(self, digests: Sequence[str]) -> None:
-        """Remove these blobs from the directory."""
-        for digest in digests:
-            self.unused_digests.discard(digest)
-            del self.records[digest]
+    async def propose(self, commands: Sequence[Command], **_: object) -> tuple[Reply, ...]:
+        self.entry_count += 1
+        return tuple(self.world.apply(*commands).replies)
+
+    async def enter(self, ref: BlobRef, holders: Sequence[str], task_id: int) -> None:
+        await self.propose([RecordBlob(ref, tuple(holders), task_id)])
 
     def note(self, ref: BlobRef, *holders: str) -> None:
-        self.records[ref.digest] = BlobRecord(ref, holders)
+        """Record that exactly these nodes have a blob."""
+        state = self.world.state
+        state.put_blob(BlobRecord(ref, holders, state.cluster_time_ms))
 
     def record(self, digest: str) -> BlobRecord | None:
-        return self.older[digest] if digest in self.older else self.records.get(digest)
+        return self.older[digest] if digest in self.older else self.world.state.blob(digest)
 
     async def latest_record(self, digest: str) -> BlobRecord | None:
         self.older.clear()
-        return self.records.get(digest)
-
-    def unused(self, records: Sequence[BlobRecord]) -> list[str]:
-        return [record.ref.digest for record in records if record.ref.digest in self.unused_digests]
-
-    async def refresh(self) -> None:
-        self.older.clear()
-
-    def is_needed(self, digest: str, node: str) -> bool:
-        record = self.record(digest)
-        return record is not None and node in record.holders
-
-    def inputs(self) -> Collection[str]:
-        return self.input_digests
-
-    def slices(self) -> Iterator[tuple[BlobRecord, ...]]:
-        return iter([tuple(self.records.values())])
-
-    async def add_copies(self, ref: BlobRef, holders: Sequence[str]) -> None:
-        known = self.records.get(ref.digest, BlobRecord(ref, ()))
-        self.note(ref, *sorted({*known.holders, *holders}))
+        return self.record(digest)
 
     def voters(self) -> tuple[str, ...]:
         return self._voters
@@ -190,19 +180,38 @@ class FakeDirectory:
         return node not in self.down
 
 
-class FakeSmallBlobs:
-    """A ``SmallStore`` in memory, which all nodes of a test share."""
+class FakeMember:
+    """The parts of a ``Member`` that the duties for blobs use. It is also its own ``node``.
+
+    Attributes:
+        state: what this member has applied. A test can replace it, to let the member lag.
+    """
+
+    def __init__(self, name: str, network: FakeNetwork, directory: FakeDirectory, *, leads: bool) -> None:
+        self.local = SimpleNamespace(name=name)
+        self.blobs = network.blobs(name, directory)
+        self.state: State = directory.world.state
+        self.node = self
+        self.leads = leads
+        self.propose = directory.propose
+
+    def as_member(self) -> Member:
+        return cast("Member", self)
+
+
+class FakeSmallBlobs(Blobs):
+    """Stores and reads blobs in memory, which all nodes of a test share."""
 
     def __init__(self) -> None:
         self.blobs: dict[str, bytes] = {}
         self.refusal: RaftdError | None = None
 
-    async def store(self, blobs: Iterable[bytes]) -> tuple[list[BlobRef], tuple[str, ...]]:
+    async def store(self, many: Iterable[bytes]) -> tuple[list[BlobRef], tuple[str, ...]]:
         await asyncio.sleep(0)
         if self.refusal is not None:
             raise self.refusal
         refs = []
-        for blob in blobs:
+        for blob in many:
             refs.append(ref_of(blob))
             self.blobs[refs[-1].digest] = blob
         return refs, ("n1", "n2")

@@ -9,41 +9,38 @@ from pathlib import Path
 
 import pytest
 
-from raftd.blobs import local
-from raftd.blobs.local import Fetcher
+from raftd.blobs import cluster
+from raftd.blobs.cluster import Blobs
 from raftd.blobs.ref import FRAME_BYTES, BadDigest, BlobRef, ref_of
-from raftd.blobs.replicate import Replicator
 from raftd.errors import BlobNotFound, DiskFull, PeerUnreachable
 from raftd.scheduler.model import BlobRecord
-from tests.blobs.fakes import FakeDirectory, FakeNetwork, stream
+from tests.blobs.fakes import FakeDirectory, FakeNetwork, hold
 from tests.support import eventually
 
 NAMES = ("n1", "n2", "n3", "n4", "n5")
 DATA = bytes(range(256)) * (FRAME_BYTES // 100)
 
-Scenario = Callable[[FakeNetwork, FakeDirectory, Fetcher, BlobRef], Awaitable[None]]
+Scenario = Callable[[FakeNetwork, FakeDirectory, Blobs, BlobRef], Awaitable[None]]
 
 
-def run(path: Path, scenario: Scenario, *, stall_ms: int = 60_000) -> None:
+def run(path: Path, scenario: Scenario, *, stall_s: float = 60) -> None:
     """Run a scenario in which n2, n3 and n4 have the blob, and n1 fetches it."""
 
     async def main() -> None:
         network, directory = FakeNetwork(path, NAMES), FakeDirectory(NAMES)
         for name in ("n2", "n3", "n4"):
-            await network.nodes[name].put_bytes(DATA)
+            await hold(network.nodes[name], DATA)
         directory.note(ref_of(DATA), "n2", "n3", "n4")
-        fetcher = Fetcher("n1", network.nodes["n1"], network.peers("n1"), directory, stall_ms=stall_ms)
-        await asyncio.wait_for(scenario(network, directory, fetcher, ref_of(DATA)), 30)
+        blobs = network.blobs("n1", directory, stall_s=stall_s)
+        await asyncio.wait_for(scenario(network, directory, blobs, ref_of(DATA)), 30)
 
     asyncio.run(main())
 
 
 def test_a_fetched_blob_is_kept_as_a_cached_copy(tmp_path: Path) -> None:
-    async def scenario(
-        network: FakeNetwork, directory: FakeDirectory, fetcher: Fetcher, ref: BlobRef
-    ) -> None:
-        assert (await fetcher.fetch(ref.digest)).read_bytes() == DATA
-        assert (await fetcher.fetch(ref.digest)).read_bytes() == DATA
+    async def scenario(network: FakeNetwork, directory: FakeDirectory, blobs: Blobs, ref: BlobRef) -> None:
+        assert (await blobs.fetch(ref.digest)).read_bytes() == DATA
+        assert (await blobs.fetch(ref.digest)).read_bytes() == DATA
         assert network.pulls == ["n2"]
         stat = network.nodes["n1"].stat(ref.digest)
         assert stat is not None
@@ -53,22 +50,18 @@ def test_a_fetched_blob_is_kept_as_a_cached_copy(tmp_path: Path) -> None:
 
 
 def test_nodes_that_are_up_are_tried_first(tmp_path: Path) -> None:
-    async def scenario(
-        network: FakeNetwork, directory: FakeDirectory, fetcher: Fetcher, ref: BlobRef
-    ) -> None:
+    async def scenario(network: FakeNetwork, directory: FakeDirectory, blobs: Blobs, ref: BlobRef) -> None:
         directory.down = {"n2", "n3"}
-        await fetcher.fetch(ref.digest)
+        await blobs.fetch(ref.digest)
         assert network.pulls == ["n4"]
 
     run(tmp_path, scenario)
 
 
 def test_concurrent_requests_share_one_transfer(tmp_path: Path) -> None:
-    async def scenario(
-        network: FakeNetwork, directory: FakeDirectory, fetcher: Fetcher, ref: BlobRef
-    ) -> None:
+    async def scenario(network: FakeNetwork, directory: FakeDirectory, blobs: Blobs, ref: BlobRef) -> None:
         network.pull_gate.clear()
-        tasks = [asyncio.create_task(fetcher.fetch(ref.digest)) for _ in range(10)]
+        tasks = [asyncio.create_task(blobs.fetch(ref.digest)) for _ in range(10)]
         await eventually(lambda: network.pulls, 30, "the pull")
         tasks[0].cancel()
         network.pull_gate.set()
@@ -81,63 +74,55 @@ def test_concurrent_requests_share_one_transfer(tmp_path: Path) -> None:
 
 
 def test_a_transfer_is_cancelled_when_no_request_is_left(tmp_path: Path) -> None:
-    async def scenario(
-        network: FakeNetwork, directory: FakeDirectory, fetcher: Fetcher, ref: BlobRef
-    ) -> None:
+    async def scenario(network: FakeNetwork, directory: FakeDirectory, blobs: Blobs, ref: BlobRef) -> None:
         network.pull_gate.clear()
-        task = asyncio.create_task(fetcher.fetch(ref.digest))
+        task = asyncio.create_task(blobs.fetch(ref.digest))
         await eventually(lambda: network.pulls, 30, "the pull")
         task.cancel()
         with suppress(asyncio.CancelledError):
             await task
         await eventually(lambda: len(asyncio.all_tasks()) <= 2, 30, "the end of the pull")
         network.pull_gate.set()
-        assert (await fetcher.fetch(ref.digest)).read_bytes() == DATA
+        assert (await blobs.fetch(ref.digest)).read_bytes() == DATA
         assert network.pulls == ["n2", "n2"]
 
     run(tmp_path, scenario)
 
 
 def test_after_a_failure_the_next_holder_is_tried(tmp_path: Path) -> None:
-    async def scenario(
-        network: FakeNetwork, directory: FakeDirectory, fetcher: Fetcher, ref: BlobRef
-    ) -> None:
+    async def scenario(network: FakeNetwork, directory: FakeDirectory, blobs: Blobs, ref: BlobRef) -> None:
         network.cut, network.lying = {"n2"}, {"n3"}
         (await network.nodes["n4"].path(ref.digest)).write_bytes(b"rot")
         with pytest.raises(PeerUnreachable) as raised:
-            await fetcher.fetch(ref.digest)
+            await blobs.fetch(ref.digest)
         assert all(name in raised.value.message for name in ("n2: ", "n3: ", "n4: "))
-        assert network.nodes["n1"].list() == []
+        assert network.nodes["n1"].total() == (0, 0)
         network.pulls.clear()
         network.lying = set()
-        assert (await fetcher.fetch(ref.digest)).read_bytes() == DATA
+        assert (await blobs.fetch(ref.digest)).read_bytes() == DATA
         assert network.pulls == ["n2", "n3"]
 
     run(tmp_path, scenario)
 
 
 def test_a_holder_that_stops_sending_is_replaced_by_the_next(tmp_path: Path) -> None:
-    async def scenario(
-        network: FakeNetwork, directory: FakeDirectory, fetcher: Fetcher, ref: BlobRef
-    ) -> None:
+    async def scenario(network: FakeNetwork, directory: FakeDirectory, blobs: Blobs, ref: BlobRef) -> None:
         network.paused = {"n2"}
-        assert (await fetcher.fetch(ref.digest)).read_bytes() == DATA
+        assert (await blobs.fetch(ref.digest)).read_bytes() == DATA
         assert network.pulls == ["n2", "n3"]
 
-    run(tmp_path, scenario, stall_ms=1_000)
+    run(tmp_path, scenario, stall_s=0.5)
 
 
 def test_with_a_full_disk_no_other_holder_is_tried(tmp_path: Path) -> None:
-    async def scenario(
-        network: FakeNetwork, directory: FakeDirectory, fetcher: Fetcher, ref: BlobRef
-    ) -> None:
+    async def scenario(network: FakeNetwork, directory: FakeDirectory, blobs: Blobs, ref: BlobRef) -> None:
         network.full = {"n1"}
         with pytest.raises(DiskFull) as raised:
-            await fetcher.fetch(ref.digest)
+            await blobs.fetch(ref.digest)
         assert raised.value.retryable, "another node may have room, so the client must retry there"
         assert network.pulls == ["n2"]
         network.full = set()
-        assert (await fetcher.fetch(ref.digest)).read_bytes() == DATA
+        assert (await blobs.fetch(ref.digest)).read_bytes() == DATA
 
     run(tmp_path, scenario)
 
@@ -145,83 +130,58 @@ def test_with_a_full_disk_no_other_holder_is_tried(tmp_path: Path) -> None:
 def test_the_first_frame_of_a_large_blob_may_take_longer(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    # The fetcher then allows the other node a minute to verify this blob.
-    monkeypatch.setattr(local, "VERIFIED_BYTES_PER_MS", len(DATA) / 60_000)
+    # The other node then has a minute to verify this blob.
+    monkeypatch.setattr(cluster, "USUAL_BYTES_PER_S", len(DATA) / 60)
 
-    async def scenario(
-        network: FakeNetwork, directory: FakeDirectory, fetcher: Fetcher, ref: BlobRef
-    ) -> None:
+    async def scenario(network: FakeNetwork, directory: FakeDirectory, blobs: Blobs, ref: BlobRef) -> None:
         network.pull_gate.clear()
-        asyncio.get_running_loop().call_later(2.5, network.pull_gate.set)
-        assert (await fetcher.fetch(ref.digest)).read_bytes() == DATA
+        asyncio.get_running_loop().call_later(0.6, network.pull_gate.set)
+        assert (await blobs.fetch(ref.digest)).read_bytes() == DATA
         assert network.pulls == ["n2"]
 
-    run(tmp_path, scenario, stall_ms=2_000)
+    run(tmp_path, scenario, stall_s=0.5)
 
 
 @pytest.mark.parametrize("old", [None, BlobRecord(ref_of(DATA), ("n5",))], ids=["unknown", "old holder"])
 def test_the_leader_is_asked_before_a_blob_is_reported_as_missing(
     tmp_path: Path, old: BlobRecord | None
 ) -> None:
-    async def scenario(
-        network: FakeNetwork, directory: FakeDirectory, fetcher: Fetcher, ref: BlobRef
-    ) -> None:
+    async def scenario(network: FakeNetwork, directory: FakeDirectory, blobs: Blobs, ref: BlobRef) -> None:
         directory.older[ref.digest] = old
-        assert (await fetcher.fetch(ref.digest)).read_bytes() == DATA
+        assert (await blobs.fetch(ref.digest)).read_bytes() == DATA
 
     run(tmp_path, scenario)
 
 
 def test_a_blob_that_no_node_has_is_not_found(tmp_path: Path) -> None:
-    async def scenario(
-        network: FakeNetwork, directory: FakeDirectory, fetcher: Fetcher, ref: BlobRef
-    ) -> None:
+    async def scenario(network: FakeNetwork, directory: FakeDirectory, blobs: Blobs, ref: BlobRef) -> None:
         with pytest.raises(BlobNotFound, match="there is no blob"):
-            await fetcher.fetch(ref_of(b"never").digest)
+            await blobs.fetch(ref_of(b"never").digest)
         directory.note(ref_of(b"lost"), "n1")
         with pytest.raises(BlobNotFound, match="no other node"):
-            await fetcher.fetch(ref_of(b"lost").digest)
+            await blobs.fetch(ref_of(b"lost").digest)
         directory.note(ref_of(b"gone"), "n2")
-        with pytest.raises(BlobNotFound, match="n2: blob"):
-            await fetcher.fetch(ref_of(b"gone").digest)
+        with pytest.raises(BlobNotFound, match="n2: it has no copy"):
+            await blobs.fetch(ref_of(b"gone").digest)
         with pytest.raises(BadDigest):
-            await fetcher.fetch("../etc/passwd")
+            await blobs.fetch("../etc/passwd")
 
     run(tmp_path, scenario)
 
 
 def test_a_damaged_local_replica_is_replaced_by_a_copy_from_another_node(tmp_path: Path) -> None:
-    async def scenario(
-        network: FakeNetwork, directory: FakeDirectory, fetcher: Fetcher, ref: BlobRef
-    ) -> None:
-        await network.nodes["n1"].put_bytes(DATA)
+    async def scenario(network: FakeNetwork, directory: FakeDirectory, blobs: Blobs, ref: BlobRef) -> None:
+        await hold(network.nodes["n1"], DATA)
         directory.note(ref, "n1", "n3")
         path = await network.nodes["n1"].path(ref.digest)
         path.write_bytes(DATA[:-1] + b"!")
-        async with aclosing(await fetcher.open(ref.digest)) as frames:
+        async with aclosing(await blobs.open(ref.digest)) as frames:
             assert b"".join([frame async for frame in frames]) == DATA
         stat = network.nodes["n1"].stat(ref.digest)
         assert stat is not None
         assert stat.pinned, "the directory lists this node as a holder"
         path.write_bytes(b"rot")
-        assert (await fetcher.fetch(ref.digest)).read_bytes() == DATA
+        assert (await blobs.fetch(ref.digest)).read_bytes() == DATA
         assert network.pulls == ["n3", "n3"]
 
     run(tmp_path, scenario)
-
-
-def test_put_and_get_work_while_a_minority_is_disconnected(tmp_path: Path) -> None:
-    async def scenario() -> None:
-        network, directory = FakeNetwork(tmp_path, NAMES), FakeDirectory(NAMES)
-        ref = await network.nodes["n1"].put(stream([DATA]))
-        replicator = Replicator("n1", network.nodes["n1"], network.peers("n1"), directory.is_up)
-        holders = await replicator.replicate(
-            ref.digest, replicas=3, candidates=directory.voters(), timeout_ms=10_000
-        )
-        directory.note(ref, *holders)
-        network.cut = set(holders[1:])
-        for name in NAMES:
-            fetcher = Fetcher(name, network.nodes[name], network.peers(name), directory)
-            assert (await fetcher.fetch(ref.digest)).read_bytes() == DATA
-
-    asyncio.run(scenario())

@@ -15,7 +15,7 @@ import pytest
 from raftd.blobs.disk import DiskBlobs, Upload
 from raftd.blobs.local import LocalBlobs
 from raftd.blobs.packs import Packs
-from raftd.blobs.ref import FRAME_BYTES, ContentMismatch, ref_of
+from raftd.blobs.ref import FRAME_BYTES, ContentMismatch, frames_of, ref_of
 from raftd.errors import BlobNotFound
 from tests.blobs.fakes import FakeFiles, local_blobs, stream
 from tests.support import eventually
@@ -26,20 +26,21 @@ BIG = bytes(range(256)) * (FRAME_BYTES // 100)
 def test_frames_can_be_stored_and_read(tmp_path: Path) -> None:
     async def scenario() -> None:
         local = local_blobs(tmp_path / "blobs")
-        ref = await local.put(
-            stream([BIG, b"", BIG]), digest=ref_of(BIG + BIG).digest, size_bytes=2 * len(BIG)
-        )
-        async with aclosing(await local.open(ref.digest)) as frames:
+        blob = await local.receive(stream([BIG, b"", BIG]), ref_of(BIG + BIG).digest, 2 * len(BIG))
+        ref = blob.ref
+        assert blob.data is None, "a large blob is never in memory"
+        async with aclosing(await local.open(blob)) as frames:
             got = [frame async for frame in frames]
         assert b"".join(got) == BIG + BIG
         assert max(map(len, got)) == FRAME_BYTES
         assert (await local.path(ref.digest)).read_bytes() == BIG + BIG
-        await local.unpin(ref.digest)
-        assert [stat.pinned for stat in local.list()] == [False]
-        assert await local.pin(ref.digest) == ref
+        await local.unpin(blob)
+        assert [stat.pinned for stat in local.disk.list()] == [False]
+        await local.pin([blob])
+        assert [stat.pinned for stat in local.disk.list()] == [True]
         assert local.disk.delete(ref.digest)
         with pytest.raises(BlobNotFound):
-            await local.open(ref.digest)
+            await local.open(blob)
 
     asyncio.run(scenario())
 
@@ -61,33 +62,40 @@ def test_a_blob_of_one_frame_needs_one_call_in_a_thread(tmp_path: Path) -> None:
         for data in (b"", b"tile", bytes(FRAME_BYTES)):
             ref = ref_of(data)
             executor.calls = 0
-            assert (
-                await local.put(stream([data[:2], data[2:]]), digest=ref.digest, size_bytes=len(data)) == ref
-            )
+            await local.write([await local.receive(stream([data[:2], data[2:]]), ref.digest, len(data))])
             assert executor.calls == 1
-            async with aclosing(await local.open(ref.digest)) as frames:
-                assert b"".join([frame async for frame in frames]) == data
+            assert await local.load([ref.digest]) == [(ref, data)]
             assert executor.calls == 2
-        for wrong in (b"til", b"tiles"):
+        for wrong in (b"til", b"tiles", BIG):
             with pytest.raises(ContentMismatch):
-                await local.put(stream([wrong]), size_bytes=4)
+                await local.receive(stream([wrong]), None, 4)
         assert len(local.packs.places()) == 3
+
+    asyncio.run(scenario())
+
+
+@pytest.mark.parametrize("size_bytes", [0, FRAME_BYTES, FRAME_BYTES + 1, len(BIG)])
+def test_the_size_of_a_blob_need_not_be_announced(tmp_path: Path, size_bytes: int) -> None:
+    async def scenario() -> None:
+        local, data = local_blobs(tmp_path / "blobs"), BIG[:size_bytes]
+        blob = await local.receive(stream(frames_of(data)), ref_of(data).digest, None)
+        assert blob == (ref_of(data), data if size_bytes <= FRAME_BYTES else None)
 
     asyncio.run(scenario())
 
 
 def test_a_broken_or_wrong_stream_leaves_no_files(tmp_path: Path) -> None:
     async def broken() -> AsyncIterator[bytes]:
-        yield b"half"
+        yield BIG
         raise ConnectionResetError
 
     async def scenario() -> None:
         local = local_blobs(tmp_path / "blobs")
         with pytest.raises(ConnectionResetError):
-            await local.put(broken())
+            await local.receive(broken(), None, None)
         with pytest.raises(ContentMismatch):
-            await local.put(stream([b"wrong"]), digest=ref_of(b"right").digest)
-        assert local.list() == []
+            await local.receive(stream([BIG]), ref_of(b"right").digest, None)
+        assert local.disk.list() == []
         assert not list((tmp_path / "blobs" / "temp").iterdir())
 
     asyncio.run(scenario())
@@ -99,17 +107,17 @@ def test_a_cancelled_put_leaves_no_files(tmp_path: Path) -> None:
         begun = asyncio.Event()
 
         async def endless() -> AsyncIterator[bytes]:
-            yield b"half"
+            yield BIG
             begun.set()
             await asyncio.Event().wait()
 
-        put = asyncio.create_task(local.put(endless()))
+        put = asyncio.create_task(local.receive(endless(), None, None))
         await begun.wait()
         put.cancel()
         with suppress(asyncio.CancelledError):
             await put
         await eventually(lambda: not list((tmp_path / "blobs" / "temp").iterdir()), 30, "the clean-up")
-        assert local.list() == []
+        assert local.disk.list() == []
 
     asyncio.run(scenario())
 
@@ -128,7 +136,7 @@ def test_a_put_cancelled_while_the_upload_is_created_leaves_no_files(tmp_path: P
     async def scenario() -> None:
         temp = tmp_path / "blobs" / "temp"
         local = LocalBlobs(SlowDisk(tmp_path / "blobs"), Packs(FakeFiles(), f"{tmp_path}/blobs/packs"))
-        put = asyncio.create_task(local.put(stream([BIG])))
+        put = asyncio.create_task(local.receive(stream([BIG]), None, None))
         await eventually(lambda: list(temp.iterdir()), 30, "the temporary file")
         put.cancel()
         with suppress(asyncio.CancelledError):

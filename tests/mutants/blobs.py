@@ -4,14 +4,15 @@ from __future__ import annotations
 
 from tests.mutants.mutant import SIMULATOR, TESTS, Edit, Mutant
 
-CLEANUP = "raftd/blobs/cleanup.py"
+CLEANUP = "raftd/node/blob_cleanup.py"
+CLUSTER = "raftd/blobs/cluster.py"
 WHERE = (SIMULATOR, TESTS)
 
 MUTANTS = (
     Mutant(
         "delete blobs of an attempt whose end is reported late",
         "what an attempt stores is kept until the attempt has ended",
-        (Edit("raftd/node/results.py", "await self._writer.enter(ref, (), task_id)", "pass"),),
+        (Edit(CLUSTER, "await self._enter(blob.ref, (), task_id)", "pass"),),
         checks=WHERE,
         tests=("tests/sim/test_late_reports.py",),
         focus="late reports",
@@ -19,9 +20,9 @@ MUTANTS = (
     Mutant(
         "delete blobs without a write barrier",
         "a node deletes a copy only if no command that was proposed can list it",
-        (Edit(CLEANUP, "            await self._write_barrier()\n", ""),),
+        (Edit(CLEANUP, "await self._write_barrier()", "pass"),),
         checks=WHERE,
-        tests=("tests/blobs/test_cleanup.py",),
+        tests=("tests/node/test_blob_cleanup.py",),
         focus="late reports",
     ),
     Mutant(
@@ -29,17 +30,13 @@ MUTANTS = (
         "a node deletes only the copy that it has checked",
         (Edit("raftd/blobs/disk.py", " is not None and held.used_ms == used_ms:", " is not None:"),),
         checks=(TESTS,),
-        tests=("tests/blobs/test_cleanup.py",),
+        tests=("tests/node/test_blob_cleanup.py",),
     ),
     Mutant(
-        "store small blobs on half of the voters",
+        "store blobs on half of the voters",
         "a blob is acknowledged when a majority of the voters has it",
-        (
-            Edit(
-                "raftd/blobs/small.py", "replicas = len(voters) // 2 + 1", "replicas = (len(voters) + 1) // 2"
-            ),
-        ),
+        (Edit(CLUSTER, "len(voters) // 2 + 1", "(len(voters) + 1) // 2"),),
         checks=(TESTS,),
-        tests=("tests/blobs/test_small.py",),
+        tests=("tests/blobs/test_store.py",),
     ),
 )

@@ -19,6 +19,7 @@ from raftd.scheduler.model import ArraySpec, Invitation, TaskSpec
 from raftd.scheduler.state import State
 from raftd.scheduler.submission import refuse_new
 from tests.backups import Source
+from tests.blobs.fakes import hold
 from tests.scheduler.world import job_resubmission, resubmission, submission
 
 SMALL, LARGE = b"small", b"large" * SMALL_BYTES
@@ -41,7 +42,7 @@ def test_it_contains_what_was_committed_before_and_no_tokens(tmp_path: Path) -> 
         task_id = source.world.submit()
         source.world.state.invitations = (Invitation("anna", "operator", b"a secret digest"),)
         late = ref_of(b"late")
-        await source.network.nodes["n1"].put_bytes(b"late")
+        await hold(source.network.nodes["n1"], b"late")
         source.late.append(RecordBlob(late, ("n1",)))
         await source.write(path)
         state = state_in(path)

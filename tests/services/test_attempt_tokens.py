@@ -26,7 +26,7 @@ NODE = member_node(CLUSTER, 1, "n1")
 
 FOR_TASKS = {
     "Admin": {"Members", "NodeInfo", "ReadLog", "WatchMembers", "WatchRaft"},
-    "Blobs": {"Get", "List", "Name", "Put", "Remove", "Stat", "Verify"},
+    "Blobs": {"Get", "List", "Name", "Put", "Record", "Remove", "Stat", "Verify"},
     "Consensus": set[str](),
     "Scheduler": {
         "Cancel",

@@ -5,20 +5,20 @@ from __future__ import annotations
 import asyncio
 import hashlib
 from collections.abc import AsyncIterator, Iterable, Sequence
-from contextlib import asynccontextmanager
+from contextlib import aclosing, asynccontextmanager
 from dataclasses import dataclass, field
 from functools import partial
 from pathlib import Path
+from types import SimpleNamespace
+from typing import cast
 
 import grpc
 import pytest
 
 from raftd import errors
-from raftd.blobs.local import Fetcher, LocalBlobs
+from raftd.blobs.cluster import Blobs
+from raftd.blobs.local import LocalBlobs
 from raftd.blobs.ref import FRAME_BYTES
-from raftd.blobs.replicate import Replicator
-from raftd.blobs.small import SmallBlobs
-from raftd.node.results import ResultBlobs
 from raftd.pb import blobs_pb2 as pb
 from raftd.pb import scheduler_pb2
 from raftd.pb.blobs_pb2_grpc import BlobsStub
@@ -28,12 +28,12 @@ from raftd.scheduler.replies import Recorded, Reply
 from raftd.scheduler.state import State
 from raftd.services.blobs import BlobsService
 from raftd.services.forwarding import Forwarder
+from raftd.services.serving_member import ServingMember
 from raftd.transport.base import LocalNode, RemoteNode, call_metadata
 from raftd.transport.blobs import GrpcPeerBlobs
 from raftd.transport.caller import Caller
-from tests.blobs.fakes import local_blobs
-from tests.certificates import member_node
-from tests.services.hosts import CLUSTER, Host, channel_of, channel_to, failure_of, make_host, run, serving
+from tests.blobs.fakes import hold, local_blobs
+from tests.services.hosts import Host, channel_of, channel_to, failure_of, make_host, run, serving
 from tests.support import eventually
 
 Code = grpc.StatusCode
@@ -44,7 +44,7 @@ NAMES = ("n1", "n2", "n3")
 
 @dataclass
 class Log:
-    """The record of which nodes have which blob. Implements ``raftd.blobs.local.BlobDirectory``.
+    """The record of which nodes have which blob. Implements ``raftd.blobs.cluster.BlobDirectory``.
 
     Attributes:
         committed: the newest version, which the cluster has committed.
@@ -97,17 +97,18 @@ class BlobNode:
 
     host: Host
     path: Path
-    blobs: LocalBlobs
     log: Log
+    cluster: Blobs
     peers: GrpcPeerBlobs
-    small: SmallBlobs
-    replicator: Replicator
-    service: BlobsService
 
-    def results(self) -> ResultBlobs:
-        """Return the object with which the node's executor stores and fetches blobs."""
-        fetcher = Fetcher(self.host.local.name, self.blobs, self.peers, self.log)
-        return ResultBlobs(self.blobs, self.small, self.replicator, fetcher, self.log, self.service)
+    @property
+    def blobs(self) -> LocalBlobs:
+        return self.cluster.local
+
+    async def push(self, node: str, *digests: str) -> None:
+        """Send a group of blobs to another node."""
+        async with aclosing(self.blobs.send(await self.blobs.load(digests))) as pieces:
+            await self.peers.push(node, pieces)
 
     def files(self) -> list[str]:
         """Return all files on its disk."""
@@ -119,33 +120,22 @@ class BlobNode:
 def blob_node(path: Path, number: int, committed: dict[str, BlobRecord]) -> BlobNode:
     log = Log(committed)
     store = path / f"blobs-{number}"
-    parts: list[tuple[LocalBlobs, GrpcPeerBlobs, SmallBlobs, Replicator, BlobsService]] = []
+    parts: list[tuple[Blobs, GrpcPeerBlobs]] = []
 
     def service(
         local: LocalNode, forwarder: Forwarder, caller: Caller, others: dict[int, RemoteNode]
     ) -> BlobsService:
-        blobs = local_blobs(store)
         peers = GrpcPeerBlobs(
-            caller, blobs, lambda name: next((node for node in others.values() if node.name == name), None)
+            caller, lambda name: next((node for node in others.values() if node.name == name), None)
         )
-        small = SmallBlobs(local.name, blobs, peers, log, hedge_ms=60_000)
-        replicator = Replicator(local.name, blobs, peers, log.is_up, hedge_ms=60_000)
-        service = BlobsService(
-            local=local,
-            blobs=blobs,
-            small=small,
-            replicator=replicator,
-            fetcher=Fetcher(local.name, blobs, peers, log),
-            directory=log,
-            node=log,
-            state=State,
-            forwarder=forwarder,
-        )
-        parts.append((blobs, peers, small, replicator, service))
+        member = SimpleNamespace(local=local, node=log, state=State(), forwarder=forwarder)
+        service = BlobsService(cast("ServingMember", member))
+        member.blobs = Blobs(local.name, local_blobs(store), peers, log, service.enter, hedge_s=60)
+        parts.append((member.blobs, peers))
         return service
 
     host = make_host(path, number, blobs=service)
-    return BlobNode(host, store, parts[0][0], log, *parts[0][1:])
+    return BlobNode(host, store, log, *parts[0])
 
 
 @asynccontextmanager
@@ -166,27 +156,24 @@ def requests(
     digest: str = "",
     size_bytes: int | None = None,
     replicas: int = 0,
-    replica_only: bool = False,
     frame_bytes: int = FRAME_BYTES,
 ) -> list[pb.PutRequest]:
     if size_bytes is None:
         size_bytes = 0 if digest else len(data)
-    header = pb.PutHeader(digest=digest, size_bytes=size_bytes, replicas=replicas, replica_only=replica_only)
+    header = pb.PutHeader(digest=digest, size_bytes=size_bytes, replicas=replicas)
     frames = [data[start : start + frame_bytes] for start in range(0, len(data), frame_bytes)]
     return [pb.PutRequest(header=header), *(pb.PutRequest(data=frame) for frame in frames)]
 
 
-async def put(node: BlobNode, messages: Iterable[pb.PutRequest], *, peer: bool = False) -> pb.PutResponse:
-    sender, address = member_node(CLUSTER, 9, "n9"), node.host.address
-    metadata = call_metadata(sender, RemoteNode("", 0, "")) if peer else ()
-    async with channel_of(sender, address) if peer else channel_to(address) as channel:
-        return await BlobsStub(channel).Put(iter(messages), timeout=30, metadata=metadata)
+async def put(node: BlobNode, messages: Iterable[pb.PutRequest]) -> pb.PutResponse:
+    async with channel_to(node.host.address) as channel:
+        return await BlobsStub(channel).Put(iter(messages), timeout=30)
 
 
-async def get(node: BlobNode, digest: str = DIGEST, *, local_only: bool = False) -> tuple[int, bytes, int]:
+async def get(node: BlobNode, digest: str = DIGEST) -> tuple[int, bytes, int]:
     """Read a blob. Return the size that the node announced, the bytes, and the number of messages."""
     async with channel_to(node.host.address) as channel:
-        request = pb.GetBlobRequest(digest=digest, local_only=local_only)
+        request = pb.GetBlobRequest(digest=digest)
         responses = [response async for response in BlobsStub(channel).Get(request, timeout=30)]
     assert all(len(response.data) <= FRAME_BYTES for response in responses)
     return responses[0].size_bytes, b"".join(response.data for response in responses), len(responses)
@@ -222,13 +209,13 @@ def test_a_blob_of_a_task_is_on_a_majority_and_in_the_directory(
         file = tmp_path / "made"
         file.write_bytes(data)
         async with three(tmp_path) as nodes:
-            ref = await nodes[asked].results().put_file(file, 1)
+            ref = await nodes[asked].cluster.put_file(file, 1)
             assert (ref.digest, ref.size_bytes) == (hashlib.sha256(data).hexdigest(), len(data))
             holders = nodes[0].log.committed[ref.digest].holders
             assert len(holders) == 2
             for node in nodes:
                 assert (node.blobs.stat(ref.digest) is not None) == (node.host.local.name in holders)
-            assert await nodes[asked].results().put_file(file, 1) == ref, (
+            assert await nodes[asked].cluster.put_file(file, 1) == ref, (
                 "repeating the request changes nothing"
             )
 
@@ -240,9 +227,9 @@ def test_a_task_can_store_only_regular_files(tmp_path: Path) -> None:
         async with three(tmp_path) as (n1, *_):
             for path in (tmp_path, Path("/dev/zero")):
                 with pytest.raises(OSError, match="not a regular file"):
-                    await n1.results().put_file(path, 1)
+                    await n1.cluster.put_file(path, 1)
             with pytest.raises(FileNotFoundError):
-                await n1.results().put_file(tmp_path / "nothing", 1)
+                await n1.cluster.put_file(tmp_path / "nothing", 1)
 
     run(scenario())
 
@@ -273,14 +260,30 @@ def test_empty_and_large_blobs_can_be_stored(tmp_path: Path, size: int) -> None:
     run(scenario())
 
 
-def test_storing_a_replica_does_not_change_the_directory(tmp_path: Path) -> None:
+@pytest.mark.parametrize("group", [[DATA], [b"", b"small", bytes(FRAME_BYTES)]], ids=["large", "small"])
+def test_copies_travel_between_nodes_without_a_change_of_the_directory(
+    tmp_path: Path, group: list[bytes]
+) -> None:
+    async def scenario() -> None:
+        async with three(tmp_path) as (n1, n2, n3):
+            refs = [await hold(n1.blobs, data) for data in group]
+            await n1.push("n2", *(ref.digest for ref in refs))
+            assert len(n2.files()) == 1
+            assert not n1.log.committed
+            records = [BlobRecord(ref, ("n2",)) for ref in refs]
+            opened = await n3.cluster.open_group(records)
+            assert [b"".join([frame async for frame in frames]) for frames in opened] == group
+
+    run(scenario())
+
+
+def test_the_sender_of_a_large_copy_gets_the_reason_of_a_refusal(tmp_path: Path) -> None:
     async def scenario() -> None:
         async with three(tmp_path) as (n1, n2, _):
-            answer = await put(n2, requests(digest=DIGEST, replica_only=True), peer=True)
-            assert list(answer.holders) == ["n2"]
-            assert n2.files() == [f"pinned/{DIGEST}"]
-            assert not n1.log.committed
-            assert await get(n2, local_only=True) == (len(DATA), DATA, 3)
+            ref = await hold(n1.blobs, DATA * 20)
+            n2.blobs.disk.max_blob_bytes = len(DATA)
+            with pytest.raises(errors.PayloadTooLarge):
+                await n1.push("n2", ref.digest)
 
     run(scenario())
 
@@ -295,7 +298,6 @@ def test_storing_a_replica_does_not_change_the_directory(tmp_path: Path) -> None
         (requests(size_bytes=1 << 50), Code.INVALID_ARGUMENT, "payload_too_large"),
         (requests(frame_bytes=FRAME_BYTES + 1), Code.INVALID_ARGUMENT, "payload_too_large"),
         (requests(replicas=4), Code.INVALID_ARGUMENT, "invalid_arguments"),
-        (requests(digest=DIGEST, replica_only=True), Code.INVALID_ARGUMENT, "invalid_request"),
         (requests()[1:], Code.INVALID_ARGUMENT, "invalid_request"),
         (requests() + requests(), Code.INVALID_ARGUMENT, "invalid_request"),
         ([], Code.INVALID_ARGUMENT, "invalid_request"),
@@ -309,7 +311,6 @@ def test_storing_a_replica_does_not_change_the_directory(tmp_path: Path) -> None
         "huge",
         "frame",
         "replicas",
-        "client",
         "headless",
         "twice",
         "empty",
@@ -390,7 +391,7 @@ def test_a_follower_that_lags_does_not_show_a_removed_blob(tmp_path: Path) -> No
 def test_a_blob_that_no_node_has_is_not_found(tmp_path: Path, asked: int) -> None:
     async def scenario() -> None:
         async with three(tmp_path) as nodes:
-            for ask in (get(nodes[asked]), stat(nodes[asked]), get(nodes[asked], local_only=True)):
+            for ask in (get(nodes[asked]), stat(nodes[asked])):
                 code, trailing = await failure_of(ask)
                 assert (code, trailing["raftd-error"]) == (Code.NOT_FOUND, "blob_not_found")
             for ask in (get(nodes[asked], "../../etc"), stat(nodes[asked], "A" * 64)):
@@ -413,13 +414,26 @@ def test_holders_can_be_recorded_through_any_node(tmp_path: Path) -> None:
     run(scenario())
 
 
+def test_a_client_can_keep_a_blob_but_cannot_name_holders(tmp_path: Path) -> None:
+    async def scenario() -> None:
+        async with three(tmp_path) as (n1, n2, _), channel_to(n2.host.address) as channel:
+            stored, record = await put(n1, requests(replicas=1)), BlobsStub(channel).Record
+            for request in (
+                pb.RecordBlobRequest(blob=stored.blob, holders=["n3"]),
+                pb.RecordBlobRequest(blob=stored.blob, task_id=1),
+            ):
+                assert (await failure_of(record(request)))[0] == Code.INVALID_ARGUMENT
+            assert list((await record(pb.RecordBlobRequest(blob=stored.blob))).holders) == ["n1"]
+
+    run(scenario())
+
+
 def test_another_copy_is_returned_if_one_is_damaged(tmp_path: Path) -> None:
     async def scenario() -> None:
         async with three(tmp_path) as nodes:
             answer = await put(nodes[0], requests())
             victim = next(node for node in nodes[1:] if node.host.local.name in answer.holders)
             (victim.path / "pinned" / DIGEST).write_bytes(DATA[:-1] + b"?")
-            assert (await failure_of(get(victim, local_only=True)))[1]["raftd-error"] == "blob_not_found"
             assert await get(victim) == (len(DATA), DATA, 3)
 
     run(scenario())
@@ -428,16 +442,16 @@ def test_another_copy_is_returned_if_one_is_damaged(tmp_path: Path) -> None:
 def test_a_cut_ends_a_push_and_a_pull(tmp_path: Path) -> None:
     async def scenario() -> None:
         async with three(tmp_path) as (n1, n2, _):
-            await n1.blobs.put_bytes(DATA)
-            await n1.peers.push("n2", DIGEST)
+            await hold(n1.blobs, DATA)
+            await n1.push("n2", DIGEST)
             for cut in (("n1", "n2"), ("n2", "n1")):
                 n1.host.faults.change([cut], [], heal=True)
                 with pytest.raises(errors.PeerUnreachable):
-                    await n1.peers.push("n2", DIGEST)
+                    await n1.push("n2", DIGEST)
                 with pytest.raises(errors.PeerUnreachable):
-                    await anext(n1.peers.pull("n2", DIGEST))
+                    await anext(n1.peers.pull("n2", [DIGEST]))
             n1.host.faults.change([], [], heal=True)
-            pull = n1.peers.pull("n2", DIGEST)
+            pull = n1.peers.pull("n2", [DIGEST])
             await anext(pull)
             n1.host.faults.change([("n2", "n1")], [], heal=True)
             with pytest.raises(errors.PeerUnreachable):
@@ -445,7 +459,7 @@ def test_a_cut_ends_a_push_and_a_pull(tmp_path: Path) -> None:
             n1.host.faults.change([], [], heal=True)
             n2.host.faults.change([("n1", "n2")], [], heal=True)
             with pytest.raises(errors.PeerUnreachable):
-                await n1.peers.push("n2", DIGEST)
+                await n1.push("n2", DIGEST)
 
     run(scenario())
 
@@ -453,20 +467,14 @@ def test_a_cut_ends_a_push_and_a_pull(tmp_path: Path) -> None:
 def test_errors_of_blob_calls_have_their_types(tmp_path: Path) -> None:
     async def scenario() -> None:
         async with three(tmp_path) as (n1, n2, n3):
-            with pytest.raises(errors.BlobNotFound):
-                await anext(n1.peers.pull("n2", DIGEST))
-            with pytest.raises(errors.BlobNotFound):
-                await n1.peers.push("n2", DIGEST)
+            assert [piece async for piece in n1.peers.pull("n2", [DIGEST])] == []
             with pytest.raises(errors.PeerUnreachable, match="n7"):
-                await n1.peers.push("n7", DIGEST)
-            await n1.blobs.put_bytes(DATA)
+                await n1.push("n7", DIGEST)
+            await hold(n1.blobs, DATA)
             await n2.host.server.stop(0)
             with pytest.raises(errors.PeerUnreachable, match="n2"):
-                await n1.peers.push("n2", DIGEST)
-            assert await n1.replicator.replicate(DIGEST, replicas=2, candidates=NAMES, timeout_ms=20_000) == (
-                "n1",
-                "n3",
-            ), "another node is tried"
+                await n1.push("n2", DIGEST)
+            assert (await n1.cluster.store([DATA]))[1] == ("n1", "n3"), "another node is tried"
             assert n3.files() == [f"pinned/{DIGEST}"]
 
     run(scenario())
@@ -475,9 +483,9 @@ def test_errors_of_blob_calls_have_their_types(tmp_path: Path) -> None:
 def test_a_cancelled_push_leaves_no_files_on_the_receiver(tmp_path: Path) -> None:
     async def scenario() -> None:
         async with three(tmp_path) as (n1, n2, _):
-            await n1.blobs.put_bytes(b"x" * 64 * FRAME_BYTES)
-            (held,) = n1.blobs.list()
-            push = asyncio.create_task(n1.peers.push("n2", held.ref.digest))
+            await hold(n1.blobs, b"x" * 64 * FRAME_BYTES)
+            (held,) = n1.blobs.disk.list()
+            push = asyncio.create_task(n1.push("n2", held.ref.digest))
             await eventually(n2.files, 10, "the upload has begun")
             push.cancel()
             with pytest.raises(asyncio.CancelledError):

@@ -34,9 +34,8 @@ CLIENT = client_encryption(CLUSTER)
 ONLY_FOR_NODES = {
     "Scheduler.Attach",
     "Scheduler.StoreLogs",
-    "Blobs.Record",
-    "Blobs.PutSmall",
-    "Blobs.GetSmall",
+    "Blobs.PutCopies",
+    "Blobs.GetCopies",
 }
 FOR_WORKERS = {
     "Scheduler.Attach",

@@ -6,19 +6,20 @@ real ones or less, so that blobs are deleted while a run still has faults.
 
 from __future__ import annotations
 
-from collections.abc import AsyncGenerator, Awaitable, Callable, Mapping, Sequence
+from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Sequence
 from contextlib import aclosing
 from pathlib import Path
 from typing import TYPE_CHECKING, TypeVar, cast
 
-from raftd.blobs.cleanup import Cleanup
+from raftd.blobs.cluster import Blobs
 from raftd.blobs.disk import DiskBlobs
-from raftd.blobs.local import Fetcher, LocalBlobs
+from raftd.blobs.local import LocalBlobs, Piece
 from raftd.blobs.packs import SMALL_BYTES, Packs
-from raftd.blobs.replicate import Replicator, Upkeep
-from raftd.blobs.small import SmallBlobs
 from raftd.errors import NoLeader, Unavailable
-from raftd.node.results import ASK_TIMEOUT_S, Directory, ResultBlobs
+from raftd.node.blob_cleanup import Cleanup
+from raftd.node.blob_upkeep import Upkeep
+from raftd.node.member import Member
+from raftd.node.results import ASK_TIMEOUT_S, Directory
 from raftd.scheduler.commands import Command, ForgetBlobs, RecordBlob
 from raftd.scheduler.indexes import blob_key
 from raftd.scheduler.model import BlobRecord, BlobRef
@@ -67,52 +68,39 @@ class BlobDisk:
 class NodeBlobs:
     """The parts of one process that handle blobs, connected as ``raftd.wiring`` does.
 
-    It replaces the gRPC calls between them (``PeerBlobs``, ``DirectoryWriter``), and gives the slots a store
+    It replaces the gRPC calls between them (``PeerBlobs``, ``Enter``), and gives the slots a store
     (``ResultStore``, ``BlobStore``).
     """
 
     def __init__(self, host: SimulatedNode) -> None:
         self._host = host
-        name = host.name
-        self.local = local = host.machine.blob_disk.open()
+        self.local = host.machine.blob_disk.open()
         directory = Directory(lambda: host.state, host.members, host.node)
-        self.small = SmallBlobs(name, local, self, directory, hedge_ms=200, timeout_s=STORE_TIMEOUT_S)
-        fetcher = Fetcher(name, local, self, directory)
-        replicator = Replicator(name, local, self, directory.is_up)
-        self._results = ResultBlobs(local, self.small, replicator, fetcher, directory, self)
-        self.upkeep = Upkeep(
-            name, directory, self.small, fetcher, replicator, self._leads, check_all_s=6.0, lost_after_s=10.0
-        )
-        self.cleanup = Cleanup(
-            name,
-            local,
-            directory,
-            self.small,
-            fetcher,
-            self._write_barrier,
-            self._leads,
-            interval_s=INTERVAL_S,
-            grace_ms=round(1000 * GRACE_S),
-            small_grace_s=GRACE_S,
+        self.cluster = Blobs(
+            host.name, self.local, self, directory, self._enter, hedge_s=0.2, timeout_s=STORE_TIMEOUT_S
         )
 
-    def _leads(self) -> bool:
-        return self._host.node.leads
+    def duties(self, member: Member) -> tuple[Upkeep, Cleanup]:
+        idle_ms = round(1000 * GRACE_S)
+        return (
+            Upkeep(member, check_all_s=6.0, lost_after_s=10.0),
+            Cleanup(member, self._write_barrier, interval_s=INTERVAL_S, grace_s=GRACE_S, idle_ms=idle_ms),
+        )
 
     # Methods for the slots.
 
     async def put(self, data: bytes, task_id: int) -> BlobRef:
-        return await self._results.put(data, task_id)
+        return await self.cluster.put(data, task_id)
 
     async def put_file(self, path: Path, task_id: int) -> BlobRef:
         return await self.put(content_of(bytes(path)), task_id)
 
     async def fetch(self, digest: str) -> Path:
-        return await self._results.fetch(digest)
+        return await self.cluster.fetch(digest)
 
     # What ``raftd.services.blobs.BlobsService`` does.
 
-    async def enter(self, ref: BlobRef, holders: Sequence[str], task_id: int = 0) -> None:
+    async def _enter(self, ref: BlobRef, holders: Sequence[str], task_id: int) -> None:
         reply = await self._propose(RecordBlob(ref, tuple(holders), task_id))
         assert isinstance(reply, Recorded), reply
         if holders and not reply.holders:
@@ -130,24 +118,26 @@ class NodeBlobs:
             raise NoLeader("no leader is known")
         return await self._call(leader, propose)
 
-    # Methods of ``raftd.blobs.local.PeerBlobs``.
+    # Methods of ``raftd.blobs.cluster.PeerBlobs``. All pieces travel in one message.
 
-    async def push(self, node: str, digest: str) -> None:
-        data = await self._read(digest)
-        await self._call(node, lambda other: other.blobs.local.put_bytes(data))
+    async def push(self, node: str, pieces: AsyncIterator[Piece]) -> None:
+        sent = [piece async for piece in pieces]
+        await self._call(node, lambda other: other.blobs._receive(sent))
 
-    async def pull(self, node: str, digest: str) -> AsyncGenerator[bytes, None]:
-        yield await self._call(node, lambda other: other.blobs._read(digest))
+    async def _receive(self, sent: Sequence[Piece]) -> None:
+        async def pieces() -> AsyncIterator[Piece]:
+            for piece in sent:
+                yield piece
 
-    async def push_small(self, node: str, blobs: Mapping[str, bytes]) -> None:
-        await self._call(node, lambda other: other.blobs.local.put_small(blobs))
+        await self.local.write(await self.local.receive_group(pieces()))
 
-    async def pull_small(self, node: str, digests: Sequence[str]) -> dict[str, bytes]:
-        return await self._call(node, lambda other: other.blobs.local.read_small(digests))
+    async def pull(self, node: str, digests: Sequence[str]) -> AsyncGenerator[Piece, None]:
+        for piece in await self._call(node, lambda other: other.blobs._send(digests)):
+            yield piece
 
-    async def _read(self, digest: str) -> bytes:
-        async with aclosing(await self.local.open(digest)) as frames:
-            return b"".join([frame async for frame in frames])
+    async def _send(self, digests: Sequence[str]) -> list[Piece]:
+        async with aclosing(self.local.send(await self.local.load(digests))) as pieces:
+            return [piece async for piece in pieces]
 
     async def _call(self, node: str, work: Callable[[SimulatedNode], Awaitable[T]]) -> T:
         if node == self._host.name:

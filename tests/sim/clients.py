@@ -285,7 +285,7 @@ class Client:
         """
         if not host.node.leads or request.digest[0] >= 256 * self._world.plan.blobs:
             return request
-        (ref,), holders = await host.blobs.small.store([request.spec.payload + request.digest[1:2]])
+        (ref,), holders = await host.blobs.cluster.store([request.spec.payload + request.digest[1:2]])
         return replace(
             request, spec=replace(request.spec, payload=b"", payload_ref=ref), payload_holders=holders
         )

@@ -283,7 +283,7 @@ class SimulatedNode:
             applier=self.applier,
             members=self.members,
             calls=Calls(self),
-            blobs=self.blobs.small,
+            blobs=self.blobs.cluster,
             clock=machine.clock,
             cluster_clock=cluster_clock,
         )
@@ -301,7 +301,8 @@ class SimulatedNode:
             chunk_bytes=plan.chunk_bytes,
         )
         self.comparison = Comparison(self.member)
-        self.membership = Membership(self.member, self.blobs.upkeep)
+        self.upkeep, self.cleanup = self.blobs.duties(self.member)
+        self.membership = Membership(self.member, self.upkeep)
         self.own_membership = OwnMembership(self.member, self.directory, self._set_peers)
         self.leadership = Leadership(self.member)
         self.sessions = self.leadership.sessions
@@ -363,8 +364,8 @@ class SimulatedNode:
         self.process.start(self.comparison.run)
         self.process.start(self.comparison.propose)
         if self.world.plan.blobs:
-            self.process.start(self.blobs.upkeep.run)
-            self.process.start(self.blobs.cleanup.run)
+            self.process.start(self.upkeep.run)
+            self.process.start(self.cleanup.run)
 
     async def stop(self) -> None:
         """Stop the node gracefully."""

@@ -593,14 +593,9 @@ def test_an_unknown_outcome_also_names_what_is_missing(five: FakeCluster) -> Non
 
 
 def test_a_task_on_a_worker_stores_and_reads_blobs(cluster: FakeCluster) -> None:
-    """The task knows only the worker's address, but only members store blobs. So its client must find a member.
-
-    The nodes refuse ``Record``, because the token of a task does not allow it. The client must work without this call.
-    """
+    """The task knows only the worker's address, but only members store blobs. So its client must find one."""
     cluster.lead("n2")
     cluster.nodes["n1"].role = "worker"
-    for node in cluster.nodes.values():
-        node.always["BlobRecord"] = Failure("refused", status=grpc.StatusCode.PERMISSION_DENIED)
     worker = Endpoints((("", cluster.nodes["n1"].address),), cluster.token)
 
     async def use() -> None:

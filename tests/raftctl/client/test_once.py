@@ -48,7 +48,7 @@ REPEATED = {
     "Cancel": "an ended task never runs again, so there is nothing that a repetition could undo",
     **dict.fromkeys(
         (
-            *("KeepAlive", "Put", "PutSmall", "Record", "StoreLogs", "Verify", "DeclareWaiting", "Attach"),
+            *("KeepAlive", "Put", "PutCopies", "Record", "StoreLogs", "Verify", "DeclareWaiting", "Attach"),
             "ConfirmOutput",
         ),
         "it reports a fact: that a program runs, where data is stored, or what a client has",
@@ -59,7 +59,7 @@ REPEATED = {
 
 READS = (
     "Get GetJob ListJobs List Status Explain Watch Logs NodeInfo Members WatchMembers GetSettings "
-    "Stat GetSmall GetInvitations WatchRaft ReadLog ListAttempts Backup"
+    "Stat GetCopies GetInvitations WatchRaft ReadLog ListAttempts Backup"
 )
 
 

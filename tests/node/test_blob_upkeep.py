@@ -9,20 +9,20 @@ from pathlib import Path
 
 import pytest
 
-from raftd.blobs.local import Fetcher
 from raftd.blobs.packs import SMALL_BYTES
 from raftd.blobs.ref import BlobRef, ref_of
-from raftd.blobs.replicate import Replicator, Upkeep, replicas_for
-from raftd.blobs.small import SmallBlobs
 from raftd.errors import DeadlinePassed, InvalidChange
-from tests.blobs.fakes import FakeDirectory, FakeNetwork
+from raftd.node.blob_upkeep import Upkeep, replicas_for
+from raftd.scheduler.model import TaskSpec
+from tests.blobs.fakes import FakeDirectory, FakeMember, FakeNetwork, hold
+from tests.scheduler.world import submission
 from tests.support import eventually
 
 NAMES = ("n1", "n2", "n3", "n4", "n5")
 
 
 class Scene:
-    """Five nodes; n1 is the leader while ``leads`` is true.
+    """Five nodes; n1 is the leader while ``member.leads`` is true.
 
     Attributes:
         padding_bytes: how many bytes to add to each blob.
@@ -33,15 +33,9 @@ class Scene:
     def __init__(self, path: Path, lost_after_s: float) -> None:
         self.network = FakeNetwork(path, NAMES)
         self.directory = FakeDirectory(NAMES)
-        self.leads = True
-        local, peers = self.network.nodes["n1"], self.network.peers("n1")
+        self.member = FakeMember("n1", self.network, self.directory, leads=True)
         self.upkeep = Upkeep(
-            "n1",
-            self.directory,
-            SmallBlobs("n1", local, peers, self.directory),
-            Fetcher("n1", local, peers, self.directory),
-            Replicator("n1", local, peers, self.directory.is_up, hedge_ms=60_000),
-            lambda: self.leads,
+            self.member.as_member(),
             check_s=1e-9,
             check_all_s=3600,
             lost_after_s=lost_after_s,
@@ -50,14 +44,16 @@ class Scene:
     async def put(self, data: bytes, *holders: str) -> BlobRef:
         data += bytes(self.padding_bytes)
         for name in holders:
-            await self.network.nodes[name].put_bytes(data)
+            await hold(self.network.nodes[name], data)
         ref = ref_of(data)
         self.directory.note(ref, *holders)
         return ref
 
     def holders(self, ref: BlobRef) -> set[str]:
         """Return the nodes that are recorded as holders and have a pinned replica, which the cache does not delete."""
-        said = set(self.directory.records[ref.digest].holders)
+        record = self.directory.record(ref.digest)
+        assert record is not None
+        said = set(record.holders)
         pinned = {
             name
             for name, node in self.network.nodes.items()
@@ -111,12 +107,12 @@ def test_voters_that_stay_down_do_not_count(tmp_path: Path) -> None:
 
 def test_only_a_leader_restores_replicas(tmp_path: Path) -> None:
     async def scenario(scene: Scene) -> None:
-        scene.leads = False
+        scene.member.leads = False
         ref = await scene.put(b"tile", "n2")
         for _ in range(100):
             await asyncio.sleep(0)
         assert scene.holders(ref) == {"n2"}
-        scene.leads = True
+        scene.member.leads = True
         await eventually(lambda: len(scene.holders(ref)) == 3, 20, "three of it")
 
     run(tmp_path, scenario)
@@ -124,7 +120,7 @@ def test_only_a_leader_restores_replicas(tmp_path: Path) -> None:
 
 def test_the_blobs_of_a_leaving_member_are_copied_first(tmp_path: Path) -> None:
     async def scenario(scene: Scene) -> None:
-        scene.leads = False
+        scene.member.leads = False
         only = await scene.put(b"only there", "n2")
         enough = await scene.put(b"on enough others", "n2", "n3", "n4")
         await scene.upkeep.copy_data_elsewhere("n2", 20)
@@ -134,9 +130,31 @@ def test_the_blobs_of_a_leaving_member_are_copied_first(tmp_path: Path) -> None:
     run(tmp_path, scenario)
 
 
+def test_many_small_blobs_share_the_calls_and_the_entry(tmp_path: Path) -> None:
+    async def scenario(scene: Scene) -> None:
+        scene.member.leads, scene.padding_bytes = False, 0
+        refs = [await scene.put(b"%d" % number, "n2") for number in range(20)]
+        await scene.upkeep.copy_data_elsewhere("n2", 20)
+        assert all(len(scene.holders(ref)) == 3 for ref in refs)
+        assert (len(scene.network.pulls), len(scene.network.pushes), scene.directory.entry_count) == (1, 1, 1)
+
+    run(tmp_path, scenario)
+
+
+def test_new_copies_are_recorded_even_if_they_are_too_few(tmp_path: Path) -> None:
+    async def scenario(scene: Scene) -> None:
+        scene.member.leads = False
+        ref = await scene.put(b"tile", "n2")
+        scene.network.full = {"n3", "n4", "n5"}
+        await scene.upkeep.copy_data_elsewhere("n2", 20)
+        assert scene.holders(ref) == {"n1", "n2"}
+
+    run(tmp_path, scenario)
+
+
 def test_the_blobs_of_a_leaving_leader_are_copied_first(tmp_path: Path) -> None:
     async def scenario(scene: Scene) -> None:
-        scene.leads = False
+        scene.member.leads = False
         ref = await scene.put(b"tile", "n1")
         await scene.upkeep.copy_data_elsewhere("n1", 20)
         assert len(scene.holders(ref) - {"n1"}) == replicas_for(4)
@@ -146,7 +164,7 @@ def test_the_blobs_of_a_leaving_leader_are_copied_first(tmp_path: Path) -> None:
 
 def test_a_member_with_the_only_copy_cannot_leave(tmp_path: Path) -> None:
     async def scenario(scene: Scene) -> None:
-        scene.leads = False
+        scene.member.leads = False
         await scene.put(b"only there", "n2")
         scene.network.cut = {"n2"}
         with pytest.raises(InvalidChange, match=r"only n2 has blob .* cannot be copied"):
@@ -157,7 +175,7 @@ def test_a_member_with_the_only_copy_cannot_leave(tmp_path: Path) -> None:
 
 def test_a_node_that_is_down_can_leave_if_others_have_its_blobs(tmp_path: Path) -> None:
     async def scenario(scene: Scene) -> None:
-        scene.leads = False
+        scene.member.leads = False
         scene.directory.elect("n1", "n2", "n3")
         ref = await scene.put(b"tile", "n2", "n3")
         scene.network.cut = {"n1", "n2"}
@@ -170,7 +188,7 @@ def test_a_node_that_is_down_can_leave_if_others_have_its_blobs(tmp_path: Path) 
 
 def test_a_timeout_reports_how_many_blobs_were_copied(tmp_path: Path) -> None:
     async def scenario(scene: Scene) -> None:
-        scene.leads = False
+        scene.member.leads = False
         await scene.put(b"only there", "n2")
         scene.network.pull_gate.clear()
         with pytest.raises(DeadlinePassed, match="0 blobs were copied"):
@@ -187,7 +205,8 @@ def test_small_inputs_of_unfinished_tasks_are_copied_to_all_voters(tmp_path: Pat
         )
         scene.padding_bytes = 0
         environment = await scene.put(b"environment", *NAMES[2:])
-        scene.directory.input_digests = {environment.digest, large.digest}
+        spec = TaskSpec("noop", files=(("a", environment.digest), ("b", large.digest)))
+        scene.directory.world.accept(submission("request", spec))
         await eventually(lambda: scene.holders(environment) == set(NAMES), 10, "a copy on each voter")
         assert scene.holders(result) == scene.holders(large) == set(NAMES[:3])
 

@@ -1,0 +1,132 @@
+"""Delete blobs that nothing refers to, and replace copies that are damaged or missing.
+
+Every member cleans its own disk. The leader also removes unused blobs from the blob directory, the replicated list of
+all blobs. Then the nodes delete their copies. A node that is down deletes them after its next start.
+
+A new blob is on the disks before the log lists its holders, and must not be deleted in between:
+
+- An attempt tells the log about a blob before it stores the blob (``raftd.blobs.cluster``). So it can take any time.
+- For all other blobs, the command is proposed right after they were stored. So a node keeps a new copy for a while. The
+  command may then still wait for a quorum, so the node also waits for a write barrier before it deletes anything.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import Awaitable, Callable, Iterable
+from contextlib import suppress
+
+from raftd.blobs.local import Copy, in_groups
+from raftd.errors import RaftdError
+from raftd.node.member import Member
+from raftd.node.results import ASK_TIMEOUT_S, select
+from raftd.scheduler.blobs import is_needed_on, is_unused
+from raftd.scheduler.commands import ForgetBlobs
+from raftd.scheduler.model import BlobRecord
+
+log = logging.getLogger(__name__)
+
+INTERVAL_S = 30.0
+"""How often each member looks for blobs to delete."""
+
+GRACE_S = 60.0
+"""How long to keep a copy that is not needed. It may be a new blob that is still being stored on other nodes."""
+
+IDLE_MS = 600_000
+"""The grace of a file begins this long after its last use, because storing a large blob can take minutes."""
+
+CHECKED_AT_ONCE = 1000
+"""After checking this many copies, let the event loop do other work."""
+
+
+class Cleanup:
+    """The cleanup of one member.
+
+    Args:
+        write_barrier: waits until all commands that were proposed before are applied on this node, or will never be.
+    """
+
+    def __init__(
+        self,
+        member: Member,
+        write_barrier: Callable[[], Awaitable[None]],
+        *,
+        interval_s: float = INTERVAL_S,
+        grace_s: float = GRACE_S,
+        idle_ms: int = IDLE_MS,
+    ) -> None:
+        self._member = member
+        self._local = member.blobs.local
+        self._write_barrier = write_barrier
+        self._interval_s = interval_s
+        self._grace_s = grace_s
+        self._idle_ms = idle_ms
+        self._unneeded: set[Copy] = set()
+        """The copies that were not needed at the last check."""
+        self._unneeded_at_s = 0.0
+
+    async def run(self) -> None:
+        """Clean up until cancelled."""
+        while True:
+            await asyncio.sleep(self._interval_s)
+            # This fails while there is no leader. The next cleanup tries again.
+            with suppress(RaftdError):
+                await self.clean()
+
+    async def clean(self) -> None:
+        """Remove the blobs that nothing uses, and check some copies on this node for damage.
+
+        Raises:
+            RaftdError: no leader answered in time, or the disk failed.
+        """
+        if self._member.node.leads:
+            await self._forget_unused()
+        await self._delete_unneeded()
+        await self._local.verify_next()
+        await self._restore_missing()
+
+    async def _forget_unused(self) -> None:
+        """Remove the blobs to which nothing refers from the blob directory."""
+        state, count = self._member.state, 0
+        async for unused in select(state, lambda record: is_unused(state, record, state.cluster_time_ms)):
+            command = ForgetBlobs(tuple(record.ref.digest for record in unused))
+            await self._member.node.propose([command], timeout=ASK_TIMEOUT_S)
+            count += len(unused)
+        if count:
+            log.info("deleting %d blobs that no task or name refers to", count)
+
+    async def _delete_unneeded(self) -> None:
+        """Delete the copies that this node need not keep, except those that are stored again in the meantime."""
+        if old := await self._old_copies():
+            await self._write_barrier()
+        await self._local.delete(await self._unneeded_of(old))
+
+    async def _old_copies(self) -> list[Copy]:
+        """Return the copies that are not needed, and that were neither needed nor stored again since the last check."""
+        loop = asyncio.get_running_loop()
+        if self._unneeded and loop.time() - self._unneeded_at_s < self._grace_s:
+            return []
+        unneeded = await self._unneeded_of(self._local.copies(self._idle_ms))
+        before, self._unneeded, self._unneeded_at_s = self._unneeded, set(unneeded), loop.time()
+        return [copy for copy in unneeded if copy in before]
+
+    async def _unneeded_of(self, copies: Iterable[Copy]) -> list[Copy]:
+        unneeded = []
+        for number, copy in enumerate(copies):
+            if not is_needed_on(self._member.state, copy[0], self._member.local.name):
+                unneeded.append(copy)
+            if number % CHECKED_AT_ONCE == 0:
+                await asyncio.sleep(0)
+        return unneeded
+
+    async def _restore_missing(self) -> None:
+        """Fetch blobs that this node should have and does not have."""
+
+        def is_missing(record: BlobRecord) -> bool:
+            return self._member.local.name in record.holders and self._local.stat(record.ref.digest) is None
+
+        async for missing in select(self._member.state, is_missing):
+            log.warning("%d blobs are damaged or missing on this node; copying them again", len(missing))
+            for group in in_groups(missing):
+                await self._member.blobs.restore(group)
