@@ -29,7 +29,7 @@ class InvitationId:
 
 
 class InvitationTokens:
-    """Makes and reads the tokens of invitations. ``Invitations`` knows whether they are still valid.
+    """Makes and reads the tokens of invitations. ``InvitationCalls`` knows whether they are still valid.
 
     The key is the token of the cluster. A worker does not have it, and so accepts no invitation.
     """

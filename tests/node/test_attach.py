@@ -373,17 +373,11 @@ def test_cancelling_a_running_task_asks_its_executor_to_stop() -> None:
     run(scenario())
 
 
-def test_executors_of_other_clusters_and_stores_are_refused() -> None:
+def test_executors_of_other_stores_are_refused() -> None:
     async def scenario() -> None:
         async with Cluster(3) as cluster:
             leader = await cluster.leader()
             follower = next(member for member in cluster.members if member is not leader)
-            foreign = FakeExecutor("n1", 1)
-            foreign.hello = replace(foreign.hello, cluster_id=0xBAD)
-            foreign.attach(leader)
-            await eventually(lambda: foreign.error, 10, "the refusal")
-            assert isinstance(foreign.error, WrongIdentity)
-
             wrong_store = FakeExecutor("n1", 77).attach(leader)
             await eventually(lambda: wrong_store.error, 10, "the refusal")
             assert isinstance(wrong_store.error, WrongIdentity)

@@ -21,7 +21,6 @@ from raftd.errors import (
     TransferFailed,
     Unavailable,
 )
-from raftd.node import leadership
 from raftd.node.snapshots import Policy
 from raftd.raft.types import HardState, Role, Snapshot
 from raftd.scheduler.commands import GraphTask, Retry, Submit, SubmitGraph
@@ -419,7 +418,7 @@ def a_submit(request_id: str) -> Submit:
 def test_a_leader_with_a_full_disk_transfers_the_leadership_and_refuses_submissions(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(leadership, "RETRY_ELECTIONS", 1 << 20)
+    monkeypatch.setattr("raftd.node.role.RETRY_ELECTIONS", 1 << 20)
 
     async def scenario() -> None:
         async with Cluster(3) as cluster:
