@@ -1,4 +1,4 @@
-"""Finds the nodes and the token of the cluster that a command line or a program names.
+"""Finds the nodes, the token and the certificates of the cluster that a command line or a program names.
 
 Commands use this module and not ``raftctl.sdk``, which would also import the blocking client and the executor.
 """
@@ -6,6 +6,7 @@ Commands use this module and not ``raftctl.sdk``, which would also import the bl
 from __future__ import annotations
 
 import os
+from collections.abc import Sequence
 from functools import partial
 from pathlib import Path
 
@@ -16,6 +17,7 @@ from raftctl.cluster.layout import load_endpoints, local_nodes
 from raftctl.context import JOIN_FILE, Invocation, chosen_address, resolve_cluster
 from raftctl.endpoints import Endpoints, start_elsewhere
 from raftctl.errors import CliError, UsageError
+from raftd import join_file
 
 
 def connect(asked: Invocation, *, timeout_s: float | None = None) -> client.AsyncClient:
@@ -35,81 +37,83 @@ def find_endpoints(
 
     Args:
         cluster: the name of a local cluster.
-        address: ``host:port,...`` of nodes to use instead of a local cluster, or ``@FILE`` for a join file. If
+        address: ``@FILE`` for a join file, ``host:port,...`` to choose the nodes of a cluster, or both. If
             ``cluster`` and ``address`` are None, this function looks for a cluster in this order: RAFTCTL_ADDRESS (in a
             task, the address of the task's own node), RAFTCTL_JOIN_FILE, RAFTCTL_CLUSTER, the choice of ``cluster
             use``, and the local cluster ``default``.
-        token: the secret that each call contains. None uses RAFTCTL_TOKEN, or else the token of the local cluster. The
-            local cluster's token is secret, so it is only used if all addresses belong to nodes of the local cluster. A
-            cluster that is chosen by its name always gets its own token.
+        token: the secret that each call contains. None uses that of the local cluster, the join file or the task.
 
     Raises:
         CliError: the chosen local cluster does not exist on this machine.
-        UsageError: an address or the token is not valid.
+        UsageError: an address or the token is not valid, or it is not known to which cluster an address belongs.
         ConfigError, UnknownFormat: the join file cannot be used.
     """
-    found = _find(cluster, address, token)
-    return replace(found, note_last=partial(last.note, found.place))
-
-
-def _find(cluster: str | None, address: str | None, token: str | None) -> Endpoints:
-    address = chosen_address(cluster, address)
-    if address is not None and address.startswith(JOIN_FILE):
-        return _of_join_file(Path(address.removeprefix(JOIN_FILE)).expanduser(), token)
-    if token is None and (cluster is None or address is not None):
-        token = os.environ.get("RAFTCTL_TOKEN")
     if token is not None and not (token.isascii() and token.isprintable()):
-        raise UsageError(
-            "the token contains characters that are not printable ASCII", "RAFTCTL_TOKEN=$(cat FILE)"
-        )
-    if address is None:
-        found = load_endpoints(resolve_cluster(cluster))
-        return found if token is None else replace(found, token=token)
-    addresses = tuple(_checked(one.strip()) for one in address.split(",") if one.strip())
-    if not addresses:
-        raise UsageError("--address is empty", "--address 127.0.0.1:4001,127.0.0.1:4002")
-    try:
-        local = load_endpoints(resolve_cluster(cluster))
-    except CliError:
-        local = Endpoints(())
-    names = {one.address: one.name for one in local_nodes(local.cluster)}
-    own = all(one in names for one in addresses)
-    if token is None:
-        token = local.token if own else ""
-    certificates, own_node = _of_own_node(address)
-    return Endpoints(
-        tuple((names.get(one, ""), one) for one in addresses),
-        token,
-        local.cluster if own else "",
-        local.wake if own else start_elsewhere,
-        local.absent if own else dict,
-        local.state if own else None,
-        certificates=certificates,
-        own_node=own_node,
+        raise UsageError("the token contains characters that are not printable ASCII", "leave out the token")
+    found = _find(cluster, chosen_address(cluster, address))
+    return replace(
+        found, token=found.token if token is None else token, note_last=partial(last.note, found.place)
     )
 
 
-def _of_own_node(address: str) -> tuple[str, tuple[str, int]]:
-    """Return `Endpoints.certificates` and `Endpoints.own_node` in a task of an encrypted cluster.
+def _find(cluster: str | None, address: str | None) -> Endpoints:
+    if address is None:
+        return load_endpoints(resolve_cluster(cluster))
+    nodes, has_file, file = address.partition(JOIN_FILE)
+    addresses = tuple(_checked(one.strip()) for one in nodes.split(",") if one.strip())
+    if not addresses and not has_file:
+        raise UsageError("--address is empty", "--address 127.0.0.1:4001,127.0.0.1:4002")
+    if has_file:
+        found = _of_join_file(file)
+    elif cluster is not None:
+        found = load_endpoints(resolve_cluster(cluster))
+    elif own_node := os.environ.get("RAFTCTL_OWN_NODE"):
+        found = _of_task(own_node, _local_cluster_of(addresses))
+    elif file := os.environ.get("RAFTCTL_JOIN_FILE", ""):
+        found = _of_join_file(file)
+    elif (local := _local_cluster_of(addresses)) is not None:
+        found = local
+    else:
+        raise UsageError(
+            f"an address is not enough, even with a token: the node at {addresses[0]} must prove that it belongs to "
+            "your cluster",
+            "add -c NAME for a local cluster, or --join-file FILE",
+        )
+    names = {one: name for name, one in found.addresses}
+    return replace(found, addresses=tuple((names.get(one, ""), one) for one in addresses) or found.addresses)
 
-    There, RAFTCTL_NODE contains the store id and the address of the task's node, and the path of the certificates.
+
+def _local_cluster_of(addresses: Sequence[str]) -> Endpoints | None:
+    """Return the default local cluster if all these addresses belong to its nodes; otherwise None."""
+    try:
+        name = resolve_cluster()
+        is_own = {node.address for node in local_nodes(name)}.issuperset(addresses)
+    except (
+        CliError
+    ):  # the addresses may belong to another cluster, which must work even if this one is broken
+        return None
+    return load_endpoints(name) if is_own else None
+
+
+def _of_task(own_node: str, local: Endpoints | None) -> Endpoints:
+    """Return how a task reaches the cluster in which it runs.
+
+    Args:
+        own_node: the value of RAFTCTL_OWN_NODE: the store id and the address of the task's node, and the path of the
+            certificates.
+        local: the cluster, if it is a local one.
     """
-    store_id, own, path = os.environ.get("RAFTCTL_NODE", "0  ").split(" ", 2)
-    if address != own:
-        return "", ("", 0)
-    return Path(path).read_text(encoding="ascii"), (own, int(store_id, 16))
+    store_id, address, path = own_node.split(" ", 2)
+    token, certificates = os.environ.get("RAFTCTL_TOKEN", ""), Path(path).read_text(encoding="ascii")
+    found = local or Endpoints((), token, certificates, wake=start_elsewhere)
+    return replace(found, token=token, certificates=certificates, own_node=(address, int(store_id, 16)))
 
 
-def _of_join_file(path: Path, token: str | None) -> Endpoints:
-    from raftd import join_file  # not at the top, because most commands use no join file
-
+def _of_join_file(name: str) -> Endpoints:
+    path = Path(name).expanduser()
     found = join_file.read(path)
     return Endpoints(
-        found.addresses,
-        found.token if token is None else token,
-        wake=start_elsewhere,
-        join_file=str(path),
-        certificates=found.signing_certificates,
+        found.addresses, found.token, found.signing_certificates, wake=start_elsewhere, join_file=str(path)
     )
 
 

@@ -36,7 +36,7 @@ _CLUSTER_NAME = r"[a-z0-9]([a-z0-9-]{0,38}[a-z0-9])?"
 _ADDRESS = r"(?:\w+://)?([\w.-]+:\d+)/?"
 """Finds the address in ``tcp://127.0.0.1:7411``, which clients of other clusters get as their first argument."""
 JOIN_FILE = "@"
-"""An address that begins with this is the path of a join file: it contains the addresses and the token."""
+"""In an address, this is followed by the path of a join file: ``@m1.join``, or ``m2:7411@m1.join`` for one node."""
 
 _COMMAND = r"\braftctl (?=[a-z])(?!cluster (up|down|list)\b)"
 """Finds commands that accept ``-c NAME``. `cluster up` and `cluster down` have the name as an argument."""
@@ -69,7 +69,8 @@ class Invocation(Struct):
     Attributes:
         words: the command line after ``raftctl``, as it was typed.
         cluster: the value of ``-c``, or the argument NAME of the commands for clusters.
-        address_option: the value of ``--address``, or `JOIN_FILE` and that of ``--join-file``. Commands use `address`.
+        address_option: the value of ``--address``, then `JOIN_FILE` and that of ``--join-file``. Commands use
+            `address`.
         format: how the command prints its results.
         has_format: whether an option has set ``format``. If not, the user's configuration decides.
         output_file: the file that ``-o`` named, for commands that write one.
@@ -144,7 +145,7 @@ class Invocation(Struct):
         if self.address is not None:
             for local, instead in _ELSEWHERE:
                 text = re.sub(local, instead, text)
-        if self.cluster is None or self.address is not None or f"-c {self.cluster}" in text:
+        if self.cluster is None or f"-c {self.cluster}" in text:
             return text
         return re.sub(_COMMAND, f"raftctl -c {self.cluster} ", text)
 
@@ -223,7 +224,7 @@ def chosen_address(cluster: str | None = None, address: str | None = None) -> st
 
     Args:
         cluster: the name of a cluster, or None.
-        address: ``host:port,...``, or `JOIN_FILE` and a path, or None.
+        address: ``host:port,...``, or `JOIN_FILE` and a path, or both, or None.
     """
     if cluster is not None or address is not None:
         return address
@@ -286,9 +287,10 @@ def _keep(ctx: typer.Context, param: typer.CallbackParam, value: Any) -> Any:
             else:
                 kept.output_file = Path(word)
     elif param.name == "address":
-        kept.address_option = value
+        _, mark, file = (kept.address_option or "").partition(JOIN_FILE)
+        kept.address_option = value if JOIN_FILE in value else value + mark + file
     elif param.name == "join_file":
-        kept.address_option = JOIN_FILE + value
+        kept.address_option = (kept.address_option or "").partition(JOIN_FILE)[0] + JOIN_FILE + value
     elif param.name is not None:
         setattr(kept, param.name, value)
     if param.name == "no_color":
@@ -315,7 +317,7 @@ def _declare_options(
         _option(
             "--address",
             metavar="HOST:PORT,...",
-            help="Connect to these nodes, not to a local cluster. [default: RAFTCTL_ADDRESS]",
+            help="Connect to these nodes of the cluster. [default: RAFTCTL_ADDRESS]",
         ),
     ] = None,
     join_file: Annotated[

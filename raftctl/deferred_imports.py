@@ -26,7 +26,6 @@ DEFERRED: Mapping[str, tuple[str, ...]] = {
     "asyncio.sslproto": (),
     "base64": (),
     "bz2": (),
-    "ipaddress": (),
     "linecache": (),
     "locale": (),
     "lzma": (),
@@ -59,7 +58,6 @@ DEFERRED: Mapping[str, tuple[str, ...]] = {
     "glob": (),
     "raftctl.client.pickling": (),
     "random": (),
-    "ssl": (),
     "tempfile": (),
 }
 """The modules to defer. Each value lists the functions that other modules import with ``from ... import``.

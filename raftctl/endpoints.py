@@ -1,4 +1,4 @@
-"""`Endpoints`: the addresses and the token of a cluster.
+"""`Endpoints`: the addresses, the token and the certificates of a cluster.
 
 The launcher, the command line and the SDK use this module, so it imports only `Record`.
 """
@@ -53,13 +53,13 @@ class Endpoints(Record):
 
     Attributes:
         addresses: pairs of node name and ``host:port``; the name is empty if it is unknown (``--address``).
-        token: sent with every call as ``authorization: Bearer``; empty for none. ``repr`` hides it.
-        cluster: the cluster's name; empty when only addresses are known.
+        token: sent with every call as ``authorization: Bearer``. ``repr`` hides it.
+        certificates: the certificates of the cluster's signing keys. No call is sent to a node that they do not verify.
+        cluster: the cluster's name; empty if it is not a local cluster.
         wake: returns the command to suggest for a node that does not answer, such as ``raftctl node start n1``.
         absent: returns the nodes whose processes cannot answer now, by name, and why: ``down``, ``paused``,
             `NO_FILES` or `RUNNING_ON`. Empty if this machine does not run the nodes.
         state: the directory of the cluster's files; None if this machine does not run the nodes.
-        certificates: the certificates of the cluster's signing keys; empty if the cluster is not encrypted.
         own_node: the address and the store id of the node that runs this program as a task. A task may send its token
             to this node, also if it is a worker.
         note_last: is called with the id of a task that the cluster has accepted, and its request id.
@@ -72,14 +72,14 @@ class Endpoints(Record):
     """
 
     addresses: tuple[tuple[str, str], ...]
-    token: str = ""
+    token: str
+    certificates: str
     cluster: str = ""
     wake: Callable[[str], str] = start_command
     absent: Callable[[], Mapping[str, str]] = dict
     state: Path | None = None
     note_last: Callable[[str, str], None] = _ignore
     join_file: str = ""
-    certificates: str = ""
     own_node: tuple[str, int] = ("", 0)
     least_timeout_s: float = 0.0
     last_leader: str = ""
@@ -103,9 +103,8 @@ class Endpoints(Record):
     def command(self, words: str) -> str:
         """Return a command of ``raftctl`` for this cluster. `words` are its arguments, such as ``task list``."""
         if self.join_file:
-            where = f"--join-file {self.join_file}"
-        else:
-            where = f"-c {self.cluster}" if self.cluster else f"--address {self.addresses[0][1]}"
+            return f"raftctl --join-file {self.join_file} {words}"
+        where = f"-c {self.cluster}" if self.cluster else f"--address {self.addresses[0][1]}"
         return f"raftctl {where} {words}"
 
     def __repr__(self) -> str:

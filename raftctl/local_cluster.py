@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import atexit
+import secrets
 from collections.abc import Iterable
 from types import TracebackType
 from typing import Any, Self
@@ -10,7 +11,7 @@ from typing import Any, Self
 from raftctl.client.executor import wait_at_exit
 from raftctl.client.home_process import HomeProcess
 from raftctl.cluster.launcher import Launcher
-from raftctl.cluster.layout import ClusterDirectory, new_id
+from raftctl.cluster.layout import ClusterDirectory
 from raftctl.cluster.nodes import LocalNodes
 from raftctl.cluster.request import DEFAULT_SIZE, MAX_SIZE, UpRequest, check_kinds
 from raftctl.cluster.start_errors import StartFailed
@@ -61,7 +62,7 @@ class LocalCluster:
             raise UsageError(f"a node cannot have {slots} slots", "0 or more")
         kinds = (allow,) if isinstance(allow, str) else None if allow is None else tuple(allow)
         check_kinds(kinds or ())
-        self.name = f"local-{new_id()[:8]}"
+        self.name = f"local-{secrets.token_hex(4)}"
         self._home = HomeProcess()
         self._size = nodes
         _open.add(self)

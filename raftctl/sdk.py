@@ -66,16 +66,17 @@ class Client(client.Client):
         Args:
             cluster: the name of a local cluster. If ``cluster`` and ``address`` are None, the cluster is that of
                 RAFTCTL_ADDRESS, RAFTCTL_JOIN_FILE or RAFTCTL_CLUSTER, that of ``raftctl cluster use``, or ``default``.
-            address: ``host:port,...`` of nodes to use instead of a local cluster, or ``@FILE`` for a join file.
-            token: the secret that each call contains. It is only needed with addresses of other machines. There, None
-                uses RAFTCTL_TOKEN.
+            address: ``@FILE`` for a join file. ``host:port,...``, alone or before the ``@``, chooses the nodes to ask.
+                An address alone does not say which cluster is meant, so it also needs ``cluster``, RAFTCTL_JOIN_FILE,
+                or a default cluster that has these nodes.
+            token: the secret that each call contains. None uses that of the local cluster, the join file or the task.
             timeout_s: how long to repeat a request before it fails, in seconds. None is 10 seconds, or longer if the
                 elections of the cluster take long.
             unreachable_timeout_s: if no node answers for this many seconds, the futures of all calls fail.
 
         Raises:
             CliError: there is no such cluster.
-            UsageError: an address or the token is not valid.
+            UsageError: an address or the token is not valid, or the cluster of an address is not known.
         """
         endpoints = find_endpoints(cluster, address, token)
         super().__init__(
@@ -117,7 +118,7 @@ class RaftExecutor(client.RaftExecutor):
                 broken.
             initargs: its arguments.
             cluster: the name of a local cluster; see `Client`.
-            address: nodes to use instead of a local cluster; see `Client`.
+            address: a join file, or the nodes to ask; see `Client`.
             token: the secret that each call contains; see `Client`.
             unreachable_timeout_s: if no node answers for this many seconds, the executor is broken.
             options: ``cancel_on_disconnect=True`` cancels all calls, also running ones, after Ctrl-C or if this process

@@ -1,7 +1,4 @@
-"""The addresses and ports of nodes.
-
-Each command of ``raftctl`` imports this module, so it is not part of ``raftd.config``.
-"""
+"""The addresses and ports of nodes."""
 
 from __future__ import annotations
 
@@ -9,6 +6,7 @@ import re
 
 from raftd.errors import ConfigError
 
+DEFAULT_PORT = 7411
 MAX_PORT = 65_535
 
 MAX_TEXT_CHARS = 256

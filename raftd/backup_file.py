@@ -309,7 +309,7 @@ class Restoration:
     is_local: bool = True
 
     @classmethod
-    def parse(cls, word: str, directory: Path | None = None) -> Restoration:
+    def parse(cls, word: str, directory: Path | None = None, *, is_local: bool = False) -> Restoration:
         """Parse ``EPOCH:CHECKSUM:FILE``.
 
         Args:
@@ -323,7 +323,7 @@ class Restoration:
         checksum, _, path = rest.partition(":")
         if not epoch.isdecimal() or not path:
             raise ConfigError(f"the backup must be EPOCH:CHECKSUM:FILE, not {word}")
-        return cls(int(epoch), checksum, (directory or Path()) / path, directory is None)
+        return cls(int(epoch), checksum, (directory or Path()) / path, is_local or directory is None)
 
     def __str__(self) -> str:
         return f"{self.epoch}:{self.checksum}:{self.path}"

@@ -179,6 +179,18 @@ def issue(
     """
     if lifetime is None:
         lifetime = MEMBER_LIFETIME if owner.is_member else WORKER_LIFETIME
+    return _sign(signer, public, owner, now - CLOCK_DIFFERENCE, now + lifetime)
+
+
+def issue_endless(signer: Signer, public: bytes, owner: Owner) -> bytes:
+    """Return a certificate as ``issue`` does, which is valid whatever the clock shows.
+
+    This is for local clusters: a laptop may sleep for years, or start with its clock in 1970.
+    """
+    return _sign(signer, public, owner, *ALWAYS)
+
+
+def _sign(signer: Signer, public: bytes, owner: Owner, begins: datetime, ends: datetime) -> bytes:
     key = _private(signer.key)
     issuer = x509.load_pem_x509_certificate(signer.certificate).subject
     names = x509.SubjectAlternativeName([x509.DNSName(name) for name in owner.names])
@@ -189,8 +201,8 @@ def issue(
             issuer,
             _public(public),
             key.public_key(),
-            now - CLOCK_DIFFERENCE,
-            now + lifetime,
+            begins,
+            ends,
         )
         .add_extension(x509.BasicConstraints(ca=False, path_length=None), critical=True)
         .add_extension(usage, critical=False)

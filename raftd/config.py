@@ -17,12 +17,10 @@ from typing import Annotated, Any, Literal, get_args, get_origin
 import msgspec
 from msgspec import Meta
 
-from raftd.addresses import MAX_PORT, MAX_TEXT_CHARS, node_port, split_address
+from raftd.addresses import DEFAULT_PORT, MAX_PORT, MAX_TEXT_CHARS, node_port, split_address
 from raftd.errors import ConfigError
 
 ENVIRONMENT_PREFIX = "RAFTD_"
-
-DEFAULT_PORT = 7411
 
 MAX_LABELS = 64
 """The limit in ``raftd.scheduler.nodes``. It is checked here for the same reason as ``MAX_TEXT_CHARS``."""

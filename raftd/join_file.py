@@ -1,7 +1,7 @@
 """Join files: all that a machine or a person needs to take part in a cluster, in one file.
 
 ``raftctl cluster prepare`` writes one for each member of a new cluster, and ``raftctl cluster invite`` one for workers
-or for a person. A join file is TOML::
+or for a person. ``raftctl cluster up`` writes those of a local cluster. A join file is TOML::
 
     # Member m1 of cluster farm. This file contains secrets.
     # To use it: raftd run --join-file m1.join
@@ -25,7 +25,6 @@ from __future__ import annotations
 import json
 import os
 import re
-import secrets
 import socket
 import tomllib
 from collections import Counter
@@ -36,10 +35,9 @@ from typing import TYPE_CHECKING, Any
 
 import msgspec
 
-from raftd.addresses import node_port
+from raftd.addresses import DEFAULT_PORT, node_port
 from raftd.config import (
     ALLOW_ALL,
-    DEFAULT_PORT,
     check_name,
     hex_id,
     is_loopback,
@@ -75,7 +73,6 @@ class JoinFile(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=
         token: the token of the cluster, or that of the invitation.
         allow: the kinds of tasks to allow, as for ``raftd run --allow``.
         signing_certificates: the certificates with which those of nodes are verified (``raftd.certificates``).
-            Empty for a cluster on one machine.
         signing_key: the private key that signs certificates; only for members. While the key is being replaced, this
             and ``signing_certificates`` contain the old one and the new one.
         backup: the backup from which the cluster is made, as ``EPOCH:CHECKSUM:NAME`` (``raftd.backup_file``). At its
@@ -145,6 +142,29 @@ class JoinFile(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=
             "advertise": address,
         }
 
+    def for_new_member(self, name: str, address: str, members: tuple[str, ...]) -> JoinFile:
+        """Return the file of a node that is going to be added to the cluster. This must be the file of a member.
+
+        Args:
+            members: the present members. This file may be old, and name members that were replaced.
+        """
+        return msgspec.structs.replace(self, name=name, address=address, members=members, backup="")
+
+    def for_invitation(
+        self, name: str, role: str, token: str, members: tuple[str, ...], allow: tuple[str, ...] = ()
+    ) -> JoinFile:
+        """Return the file of an invitation to the same cluster. It contains none of the secrets of this file."""
+        return JoinFile(
+            role=role,
+            name=name,
+            cluster=self.cluster,
+            cluster_id=self.cluster_id,
+            members=members,
+            token=token,
+            allow=allow,
+            signing_certificates=self.signing_certificates,
+        )
+
     def command(self, path: str) -> str:
         """Return the command that uses this file."""
         if self.role in (MEMBER, WORKER):
@@ -155,6 +175,11 @@ class JoinFile(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=
     def addresses(self) -> tuple[tuple[str, str], ...]:
         """The name and the address of each member."""
         return tuple((name, address) for name, _, address in map(_parsed, self.members))
+
+    @property
+    def store_id(self) -> int:
+        """The store id of a founding member."""
+        return next(store_id for name, store_id, _ in map(_parsed, self.members) if name == self.name)
 
     @property
     def nodes_dir(self) -> Path:
@@ -197,7 +222,9 @@ def prepare(
     Raises:
         ConfigError: an address is wrong, or there are none.
     """
-    from raftd.certificates import create_signer  # not at the top, because it is slow to import
+    import secrets  # these two are slow to import, and each command of raftctl imports this module
+
+    from raftd.certificates import create_signer
 
     if not addresses:
         raise ConfigError("a cluster needs at least one member", try_="give HOST:PORT of each machine")

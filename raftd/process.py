@@ -147,7 +147,7 @@ def _find_backup(config: Config, joined: JoinFile) -> Restoration | None:
         return None
     from raftd.backup_file import Restoration  # few starts need it
 
-    backup = Restoration.parse(joined.backup, config.join_file.parent)
+    backup = Restoration.parse(joined.backup, config.join_file.parent, is_local=config.one_machine)
     log.info("reading the backup %s", backup.path)
     for _ in backup.parts():
         pass

@@ -74,7 +74,7 @@ class Administration:
 
         Args:
             name: the new member's name.
-            store_id: what ``raftd init --join`` printed for the node's data directory.
+            store_id: the id of the node's data directory, as in its `NodeInfo`.
             address: ``host:port`` where the node serves.
             learner: whether the node stays a learner, which gets the log but has no vote.
             replaces: a member that the cluster removes when the new one becomes a voter.
@@ -140,11 +140,18 @@ class Administration:
     async def node_info(self, node: str, *, timeout_s: float | None = None) -> n.NodeInfo:
         """Return the identity and state of a node, as the node reports them. Works without a leader.
 
+        A worker must be given by its name. A member then asks it, because clients send their tokens only to members.
+
         Raises:
             NodeNotFound: no node has this name.
             NodeUnreachable: the node does not answer.
         """
-        answer = await self._ask(node, lambda s: s.admin.NodeInfo, admin.NodeInfoRequest(), timeout_s)
+        limit_s, request = self._limit_s(timeout_s), admin.NodeInfoRequest()
+        try:
+            address, worker = await self._address_of(node, limit_s), ""
+        except errors.NodeNotFound:
+            address, worker = self._router.order()[0], node
+        answer = await self._router.ask(address, lambda s: s.admin.NodeInfo, request, limit_s, worker)
         return wire.NODE_INFO.from_message(answer)
 
     async def node_infos(self, *, timeout_s: float = survey.NODE_ANSWERS_S) -> dict[str, n.NodeInfo]:
@@ -375,14 +382,15 @@ class Administration:
         timeout_s: float | None,
     ) -> Res:
         """Send a request to one node, without repeating it."""
-        return await self._router.ask(await self._address_of(node), pick, request, self._limit_s(timeout_s))
+        limit_s = self._limit_s(timeout_s)
+        return await self._router.ask(await self._address_of(node, limit_s), pick, request, limit_s)
 
-    async def _address_of(self, node: str) -> str:
+    async def _address_of(self, node: str, timeout_s: float) -> str:
         if ":" in node:
             return node
         address = self._router.address_of(node)
         if address is None:
-            for member in await survey.members(self._router, self._timeout_s):
+            for member in await survey.members(self._router, timeout_s):
                 self._router.learn(member.name, member.address)
             address = self._router.address_of(node)
         if address is None:

@@ -53,7 +53,7 @@ class BlockingCalls(ABC):
 
         Args:
             name: the new member's name.
-            store_id: what ``raftd init --join`` printed for the node's data directory.
+            store_id: the id of the node's data directory, as in its `NodeInfo`.
             address: ``host:port`` where the node serves.
             learner: whether the node stays a learner, which gets the log but has no vote.
             replaces: a member that the cluster removes when the new one becomes a voter.
@@ -423,6 +423,8 @@ class BlockingCalls(ABC):
 
     def node_info(self, node: str, *, timeout_s: float | None = None) -> n.NodeInfo:
         """Return the identity and state of a node, as the node reports them. Works without a leader.
+
+        A worker must be given by its name. A member then asks it, because clients send their tokens only to members.
 
         Raises:
             NodeNotFound: no node has this name.

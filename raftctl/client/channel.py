@@ -254,7 +254,7 @@ class RoundTimes(Struct):
 def attempt_token() -> str:
     """Return the token of the attempt that runs in this process now; empty outside of tasks.
 
-    A node sets RAFTCTL_TOKEN for each attempt. A user can set it, too, to choose a cluster, but not to such a token.
+    A node sets RAFTCTL_TOKEN for each attempt.
     """
     token = os.environ.get("RAFTCTL_TOKEN", "")
     return token if token.startswith("attempt-") else ""
@@ -275,10 +275,10 @@ class Router:
         self.cluster = endpoints.cluster  # the cluster's name; empty if only addresses are known
         self.wake = endpoints.wake  # returns a command for the user, like "raftctl node start n1"
         self.absent = endpoints.absent  # returns the nodes of this machine that are down or paused
-        self.encryption = Encryption(endpoints.certificates.encode()) if endpoints.certificates else None
+        self.encryption = Encryption(endpoints.certificates.encode())
         self._own_node = endpoints.own_node
         self.refusal: errors.NodeUnreachable | None = None
-        """Why a node has refused an encrypted connection, or one without encryption. None if none has."""
+        """Why the certificate or the encryption of a node was refused. None if none was."""
         self._stubs: dict[str, Stubs] = {}
         self._leader: str | None = None  # the leader's address
         # The last node that was named as the leader. `_leader` can also be any node that has answered.
@@ -295,7 +295,7 @@ class Router:
     def metadata(self) -> tuple[tuple[str, str], ...]:
         """The gRPC metadata for every request: the version of this client, its user, and the cluster's token."""
         token = (self._uses_attempts and attempt_token()) or self._token
-        return (*self._sender, ("authorization", f"Bearer {token}")) if token else self._sender
+        return (*self._sender, ("authorization", f"Bearer {token}"))
 
     @property
     def addresses(self) -> tuple[str, ...]:
@@ -350,7 +350,7 @@ class Router:
     def store_id(self, address: str) -> int:
         """Return the store id of the node that runs this program as a task, and 0 for other nodes.
 
-        An encrypted connection is opened only if the certificate of the node has this id, or belongs to a member.
+        A connection is opened only if the certificate of the node has this id, or belongs to a member.
         """
         own, store_id = self._own_node
         return store_id if address == own else 0

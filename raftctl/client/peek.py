@@ -55,7 +55,7 @@ def _ask(
     address = next((address for name, address in endpoints.addresses if name not in away), None)
     if address is None:
         return empty
-    encryption = Encryption(endpoints.certificates.encode()) if endpoints.certificates else None
+    encryption = Encryption(endpoints.certificates.encode())
     with open_blocking_channel(address, [("grpc.enable_http_proxy", 0)], encryption) as channel:
         call = channel.unary_unary(
             f"/raftd.v1.Scheduler/{method}",

@@ -35,7 +35,7 @@ if TYPE_CHECKING:
     from raftctl.client.models import Submission
     from raftd.pb import scheduler_pb2 as pb
 
-_CREDENTIALS = ("RAFTCTL_ADDRESS", "RAFTCTL_TOKEN", "RAFTCTL_NODE")
+_CREDENTIALS = ("RAFTCTL_ADDRESS", "RAFTCTL_TOKEN", "RAFTCTL_OWN_NODE")
 """Tasks must not inherit these variables from this program, because the node gives each task its own values."""
 
 SENT = ("LANG", "LANGUAGE", "LC_*", "TZ", "*_NUM_THREADS", "PYTHONHASHSEED")

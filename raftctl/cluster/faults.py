@@ -17,10 +17,8 @@ from dataclasses import dataclass
 from itertools import permutations, product
 from typing import Protocol
 
-import msgspec
-
 from raftctl.cluster.cuts import Pair
-from raftctl.cluster.layout import BrokenState, ClusterDirectory, ClusterRecord, NodeRecord, replace_file
+from raftctl.cluster.layout import ClusterDirectory, ClusterRecord, NodeRecord, replace_file
 from raftctl.cluster.locks import exclusive
 from raftctl.cluster.nodes import NodeProbe, look
 from raftctl.cluster.process import ProcessState, send_signal, wait_gone, wait_state
@@ -87,25 +85,13 @@ def heal(chosen: Sequence[str], names: Sequence[str]) -> FaultChange:
     return FaultChange(remove=_all_naming(chosen, names)) if chosen else FaultChange(heal=True)
 
 
-def read_cuts(directory: ClusterDirectory) -> frozenset[Pair]:
-    """Return the cuts of a cluster. Raises BrokenState if their file is damaged."""
-    try:
-        return msgspec.json.decode(directory.cuts_file.read_bytes(), type=frozenset[Pair])
-    except FileNotFoundError:
-        return frozenset()
-    except (ValueError, msgspec.DecodeError) as error:
-        raise BrokenState(
-            f"{directory.cuts_file} cannot be read: {error}", f"raftctl heal -c {directory.name}"
-        ) from None
-
-
 def write_cuts(directory: ClusterDirectory, change: FaultChange) -> None:
     """Change the cuts of a cluster. When this returns, the change holds for all nodes, also for those that start later.
 
     Cuts of nodes that the cluster no longer has are dropped, because a later node may get the same name.
     """
     with exclusive(f"{directory.name}.cuts", LOCK_TIMEOUT_S, str(directory.cuts_file)):
-        kept = frozenset() if change.heal else read_cuts(directory) - change.remove
+        kept = frozenset() if change.heal else directory.read_cuts() - change.remove
         names = set(directory.require().names)
         cuts = sorted(pair for pair in kept | change.add if names.issuperset(pair))
         if cuts:

@@ -1,8 +1,8 @@
-"""The local steps of adding and removing nodes: the directory, the process, and the entry in ``cluster.json``.
+"""The local steps of adding and removing nodes: the join file, the process, and the entry in ``cluster.json``.
 
-Changing the membership of the cluster is the task of ``raftctl.commands._membership``. A node is written to
-``cluster.json`` before it is created, and marked as joined when the cluster has added it. If the command is interrupted
-in between, either `begin` continues with this node later, or `forget` deletes the node.
+Changing the membership of the cluster is the task of the commands, which do the same for nodes on other machines. A
+node is written to ``cluster.json`` before it is created, and marked as joined when the cluster has added it. If the
+command is interrupted in between, either `begin` continues with this node later, or `forget` deletes the node.
 """
 
 import re
@@ -14,10 +14,10 @@ from pathlib import Path
 from msgspec.structs import replace
 
 from raftctl.client.errors import OutcomeUnknown
-from raftctl.cluster import ports
-from raftctl.cluster.faults import LEADER, FaultChange, node_status, write_cuts
+from raftctl.cluster import join_files, ports
+from raftctl.cluster.faults import LEADER, FaultChange, write_cuts
 from raftctl.cluster.launcher import Launcher
-from raftctl.cluster.layout import ClusterRecord, NodeRecord, new_id
+from raftctl.cluster.layout import ClusterRecord, NodeRecord
 from raftctl.cluster.locks import exclusive
 from raftctl.cluster.process import ProcessState
 from raftctl.cluster.request import MAX_SIZE, MAX_WORKERS
@@ -26,9 +26,6 @@ from raftctl.errors import CliError, UsageError
 from raftd.errors import ExitCode, RaftdError
 
 _NODE_NAME = re.compile(r"[a-z0-9]([a-z0-9-]{0,38}[a-z0-9])?")
-# Names that a node cannot have. In commands, `leader` means the current leader. The cluster's directory contains a
-# directory with the name of each node, and a file `token`.
-_RESERVED = (LEADER, "token")
 
 
 def begin(launcher: Launcher, name: str | None, timeout_s: float, *, worker: bool = False) -> NodeRecord:
@@ -49,9 +46,11 @@ def begin(launcher: Launcher, name: str | None, timeout_s: float, *, worker: boo
         record = launcher.directory.require()
         name = _checked(launcher, record, name, worker)
         left = next((node for node in record.nodes if node.name == name), None)
+        if worker:  # the user may have withdrawn the last invitation
+            launcher.invite_workers(record, deadline)
         if left is None:
             with ports.chosen_ports(1, launcher.lock_timeout_s) as (port,):
-                node = NodeRecord(name, new_id(), port, joined=worker, worker=worker)
+                node = NodeRecord(name, "", port, joined=worker, worker=worker)
                 launcher.directory.write(record.with_node(node))
         else:
             node = left
@@ -61,8 +60,8 @@ def begin(launcher: Launcher, name: str | None, timeout_s: float, *, worker: boo
             unless_it_serves.callback(undo, launcher, name)
         launcher.progress(f"starting {name}")
         try:
-            if not worker and not launcher.directory.data(name).exists():
-                launcher.command.init(launcher.directory, record, node)
+            if not launcher.directory.join_file(node).exists():
+                join_files.write_new_member(launcher.directory, record, node)
             launcher.start_nodes([name], max(0.0, deadline - time.monotonic()))
         except StartFailed as failure:
             if left is None:  # do not suggest to read the log of a new node, because `undo` deletes the log
@@ -83,11 +82,13 @@ def undo(launcher: Launcher, name: str) -> None:
             launcher.directory.write(replace(record, numbers_given=record.numbers_given - 1))
 
 
-def mark_joined(launcher: Launcher, name: str) -> None:
+def mark_joined(launcher: Launcher, name: str, store_id: str) -> None:
     """Record that the cluster has added the node."""
     with exclusive(launcher.name, launcher.lock_timeout_s):
         record = launcher.directory.require()
-        launcher.directory.write(record.with_node(replace(record.node(name), joined=True)))
+        record = record.with_node(replace(record.node(name), joined=True, store_id=store_id))
+        launcher.directory.write(record)
+        join_files.refresh_invitation(launcher.directory, record)
 
 
 @contextmanager
@@ -126,19 +127,21 @@ def forget(launcher: Launcher, name: str, *, keep_data: bool = False) -> Path | 
     """Stop a node that is not a member and delete it. Return the directory of its files if they are kept."""
     launcher.stop_nodes([name])
     with exclusive(launcher.name, launcher.lock_timeout_s):
-        files = launcher.directory.node(name)
+        record, files = launcher.directory.require(), launcher.directory.node(name)
         if not keep_data:  # delete the files first: on a full disk, this makes room for the new record
             launcher.note_left(launcher.directory.remove(name))
-        launcher.directory.write(launcher.directory.require().without_node(name))
+        if name in record.names and not (node := record.node(name)).worker:
+            launcher.directory.join_file(node).unlink(missing_ok=True)
+        launcher.directory.write(record.without_node(name))
         write_cuts(launcher.directory, FaultChange())  # drops the cuts of this node
         return files if keep_data else None
 
 
-def check_runs(launcher: Launcher, node: NodeRecord) -> None:
+def check_runs(launcher: Launcher, name: str) -> None:
     """Raise StartFailed, with the node's last log lines, if the node's process has ended."""
-    if node_status(launcher.directory, node).state is ProcessState.GONE:
-        log_lines = last_lines(launcher.directory, node.name)
-        raise StartFailed(node.name, f"{node.name} ended before it became a member", log_lines)
+    if launcher.directory.state(name) is ProcessState.GONE:
+        log_lines = last_lines(launcher.directory, name)
+        raise StartFailed(name, f"{name} ended before it had joined the cluster", log_lines)
 
 
 def _checked(launcher: Launcher, record: ClusterRecord, name: str | None, worker: bool) -> str:
@@ -153,7 +156,7 @@ def _checked(launcher: Launcher, record: ClusterRecord, name: str | None, worker
         while launcher.directory.node(f"{letter}{number}").exists():
             number += 1
         return f"{letter}{number}"
-    if name in _RESERVED:
+    if name == LEADER:  # in commands, this word means the current leader
         raise UsageError(f"{name!r} is reserved and cannot be the name of a node", "choose another name")
     if not _NODE_NAME.fullmatch(name):
         raise UsageError(

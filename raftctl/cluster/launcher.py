@@ -15,11 +15,20 @@ from typing import Self
 
 from msgspec import structs
 
-from raftctl.cluster import ports
+from raftctl.cluster import join_files, ports
 from raftctl.cluster.faults import is_paused, resume_nodes
-from raftctl.cluster.layout import BrokenState, ClusterDirectory, ClusterRecord, NodeRecord, new_id, utc_now
+from raftctl.cluster.layout import HOST, BrokenState, ClusterDirectory, ClusterRecord, NodeRecord, utc_now
 from raftctl.cluster.locks import exclusive
-from raftctl.cluster.nodes import POLL_S, ClusterView, NodeProbe, NotReady, look, wait_for, wait_ready
+from raftctl.cluster.nodes import (
+    POLL_S,
+    ClusterView,
+    NodeProbe,
+    NotReady,
+    is_listening,
+    look,
+    wait_for,
+    wait_ready,
+)
 from raftctl.cluster.process import (
     ProcessIdentity,
     has_variable,
@@ -36,6 +45,7 @@ from raftctl.cluster.spawn import MARK_VARIABLE, RaftdCommand, Starting, mark_of
 from raftctl.cluster.start_errors import NotStarted, StartFailed
 from raftctl.durations import now_ms
 from raftctl.errors import CliError, reported_error_try
+from raftd import join_file
 from raftd.errors import ExitCode
 
 CREATE_ATTEMPTS = 3
@@ -72,6 +82,14 @@ class UpOutcome:
     failures: tuple[StartFailed, ...] = ()
 
 
+@dataclass(frozen=True, slots=True)
+class Backup:
+    """A backup that has been checked, and from which a new cluster begins."""
+
+    path: Path
+    checksum: str
+
+
 def ignore_message(_: object) -> None:
     """Do nothing with a message. This is the default for `Launcher.progress` and `Launcher.note`."""
 
@@ -84,6 +102,7 @@ class Launcher:
         progress: called with the current step, for a line that is overwritten by the next step.
         note: called with messages that the user should still see afterwards.
         has_stayed: returns whether a node is certainly still a member, although its removal was requested.
+        backup: the backup from which `up` creates the cluster; None for an empty cluster.
     """
 
     directory: ClusterDirectory
@@ -93,6 +112,7 @@ class Launcher:
     note: Callable[[str], None] = ignore_message
     lock_timeout_s: float = 10.0
     has_stayed: Callable[[str], bool] = lambda _: False
+    backup: Backup | None = None
 
     @property
     def name(self) -> str:
@@ -102,13 +122,6 @@ class Launcher:
         """Return a launcher like this one. If `moved` is True, its nodes accept data directories that were copied."""
         return replace(self, command=replace(self.command, moved=moved))
 
-    def restoring(self, path: Path, checksum: str) -> Self:
-        """Return a launcher like this one, which creates the cluster from a backup."""
-        from raftd.backup_file import Restoration  # slow to import, and rarely needed
-
-        backup = Restoration(now_ms(), checksum, path.absolute())
-        return replace(self, command=replace(self.command, restore=str(backup)))
-
     def running(self, record: ClusterRecord) -> dict[str, ProcessIdentity]:
         """Return the processes of the cluster's nodes that run or are paused."""
         found = {name: self.directory.process(name) for name in record.names}
@@ -117,7 +130,7 @@ class Launcher:
         }
 
     def _running_or_found(self, record: ClusterRecord, names: Sequence[str]) -> dict[str, ProcessIdentity]:
-        """Return the same as `running`, and also nodes that answer but have no ``pid.json``.
+        """Return the same as `running`, and also nodes that run but have no ``pid.json``.
 
         ``cluster up`` starts a process first, and then writes this file. If the command is killed in between, the file
         is missing.
@@ -132,15 +145,14 @@ class Launcher:
             self.progress(f"waiting for the old process of {', '.join(ending)} to end")
             wait_gone(ending.values(), min(ENDING_TIMEOUT_S, self.lock_timeout_s))
             running = self.running(record)
-        for node in record.nodes:
-            if node.name in running or not ports.taken_port(node.port):
-                continue
-            view = self.probe.view(node, PROBE_TIMEOUT_S)
-            found = identify(view.pid) if view is not None else None
-            mark = mark_of(self.directory, record, node.name)
-            if found is not None and has_variable(found, MARK_VARIABLE, mark):
-                self.directory.write_process(node.name, found)
-                running[node.name] = found
+        for name in record.names:
+            pid = None if name in running else self.directory.lock_holder(name)
+            found = None if pid is None else identify(pid)
+            if found is not None and has_variable(
+                found, MARK_VARIABLE, mark_of(self.directory, record, name)
+            ):
+                self.directory.write_process(name, found)
+                running[name] = found
         self.directory.check_here(names)
         return running
 
@@ -166,7 +178,7 @@ class Launcher:
             if record is None:
                 self._discard(None)
                 return self._create(request, wait, deadline, keep_on_failure)
-            if self.command.restore:
+            if self.backup is not None:
                 raise CliError(
                     f"cluster {self.name!r} already exists, and a backup becomes a new cluster",
                     "choose another NAME for the new cluster",
@@ -178,7 +190,7 @@ class Launcher:
 
     def preview(self, request: UpRequest) -> ClusterRecord:
         """Return the cluster that `up` would create. Its ports and ids are examples."""
-        with self._new_record(request) as record:
+        with self._new_cluster(request) as (record, _):
             return record
 
     def start(self, *, wait: bool, timeout_s: float) -> UpOutcome:
@@ -208,8 +220,7 @@ class Launcher:
             running = self._running_or_found(record, names)
             down = [name for name in names if name not in running]
             with self._starting({name: running[name] for name in names if name in running}) as starting:
-                record = self._with_free_ports(record, down)
-                starting.start(record, [record.node(name) for name in down], deadline)
+                record = self._start(record, down, starting, deadline)
                 self._wait_serving(record, names, starting, deadline)
                 served = [name for name in names if name not in starting.failures]
                 started = tuple(name for name in served if name in starting.started)
@@ -218,23 +229,45 @@ class Launcher:
                 return started
 
     def _starting(
-        self, running: Mapping[str, ProcessIdentity] | None = None, *, all_or_nothing: bool = False
+        self, running: Mapping[str, ProcessIdentity] | None = None, *, founds: bool = False
     ) -> Starting:
-        return Starting(self.directory, self.command, self.progress, running or {}, all_or_nothing)
+        return Starting(self.directory, self.command, self.progress, running or {}, founds)
+
+    def _start(
+        self, record: ClusterRecord, names: Sequence[str], starting: Starting, deadline: float
+    ) -> ClusterRecord:
+        """Start nodes that are down. Return the record, in which some of them may have new ports."""
+        record = self._with_free_ports(record, names)
+        join_files.refresh_invitation(self.directory, record)
+        nodes = [record.node(name) for name in names]
+        starting.start(record, [node for node in nodes if not node.worker], deadline)
+        self._start_workers(record, [node for node in nodes if node.worker], starting, deadline)
+        return record
+
+    def invite_workers(self, record: ClusterRecord, deadline: float) -> None:
+        """Write the join file of the workers, with a new invitation. The caller must hold the cluster's lock."""
+        token = self.probe.invite_workers(max(PROBE_TIMEOUT_S, deadline - time.monotonic()))
+        join_files.write_invitation(self.directory, record, token)
 
     def _create(self, request: UpRequest, wait: bool, deadline: float, keep_on_failure: bool) -> UpOutcome:
         """Create a cluster. If one node fails, delete everything: an empty cluster is not worth repairing."""
         for attempt in range(1, CREATE_ATTEMPTS + 1):
-            with self._new_record(request) as record:
+            with self._new_cluster(request) as (record, founders):
                 self.directory.create(record)
-            with self._starting(all_or_nothing=True) as starting:
+            with self._starting(founds=True) as starting:
                 try:
                     if request.config is not None:
                         shutil.copyfile(request.config, self.directory.config_file)
-                    starting.start(record, record.members, deadline, founds=True)
+                    if self.backup is not None:
+                        self.directory.backup_link.symlink_to(self.backup.path.absolute())
+                    join_files.write_founders(self.directory, record, founders)
+                    starting.start(record, record.members, deadline)
                     record = record.completed()
                     self.directory.write(record)
-                    starting.start(record, record.workers, deadline)
+                    # Wait for this even without `wait`: a member that is stopped before it has created its data
+                    # directory could never start again.
+                    self._wait_serving(record, [node.name for node in record.members], starting, deadline)
+                    self._start_workers(record, record.workers, starting, deadline)
                     seen = self._wait(record, starting, deadline) if wait else None
                 except BaseException as failure:
                     port_lost = isinstance(failure, StartFailed) and self._lost_its_port(record, failure.node)
@@ -251,6 +284,19 @@ class Launcher:
                     return UpOutcome(record, True, record.names, seen)
         raise AssertionError("the last attempt returns or raises")
 
+    def _start_workers(
+        self, record: ClusterRecord, workers: Sequence[NodeRecord], starting: Starting, deadline: float
+    ) -> None:
+        """Start workers. If they have no join file yet, first wait for a leader, which makes their invitation."""
+        if workers and not self.directory.invitation_file.exists():
+            starting.without_failures(
+                lambda: wait_for(
+                    record.members, self.probe, deadline, _led, self.progress, lambda: starting.check(record)
+                )
+            )
+            self.invite_workers(record, deadline)
+        starting.start(record, workers, deadline)
+
     def _converge(self, record: ClusterRecord, wait: bool, deadline: float) -> UpOutcome:
         """Start all nodes that are down.
 
@@ -261,8 +307,7 @@ class Launcher:
         # A node that has not joined is started only by `node add`: it would not become ready by itself.
         down = [node.name for node in record.expected if node.name not in running]
         with self._starting(running) as starting:
-            record = self._with_free_ports(record, down)
-            starting.start(record, [record.node(name) for name in down], deadline)
+            record = self._start(record, down, starting, deadline)
             try:
                 seen = self._wait(record, starting, deadline) if wait else None
             except NotReady as late:
@@ -288,43 +333,72 @@ class Launcher:
     def _wait_serving(
         self, record: ClusterRecord, names: Sequence[str], starting: Starting, deadline: float
     ) -> None:
-        """Wait until each of these nodes answers or has failed to start. Raises NotReady after the deadline."""
+        """Wait until each of these nodes serves or has failed to start. Raises NotReady after the deadline."""
 
         def wait() -> None:
             nodes = [record.node(name) for name in names if name not in starting.failures]
-            wait_for(nodes, self.probe, deadline, _serving, self.progress, lambda: starting.check(record))
+            self._until_serving(nodes, deadline, lambda: starting.check(record))
 
         starting.without_failures(wait)
 
+    def _until_serving(self, nodes: Sequence[NodeRecord], deadline: float, check: Callable[[], None]) -> None:
+        """Wait until members answer and workers listen. A worker answers only through a member, and none may run."""
+
+        def lacks(seen: ClusterView) -> str:
+            silent = [name for name, view in seen.views.items() if view is None]
+            silent += [node.name for node in nodes if node.worker and not is_listening(node.port)]
+            return f"no answer yet from {', '.join(silent)}" if silent else ""
+
+        wait_for(
+            [node for node in nodes if not node.worker], self.probe, deadline, lacks, self.progress, check
+        )
+
     @contextmanager
-    def _new_record(self, request: UpRequest) -> Iterator[ClusterRecord]:
-        """Yield the record of a new cluster.
+    def _new_cluster(
+        self, request: UpRequest
+    ) -> Iterator[tuple[ClusterRecord, Sequence[join_file.JoinFile]]]:
+        """Yield the record of a new cluster, and the join files of its members.
 
         The ``with`` block must write the record to the disk. Until the block ends, no other command can choose the same
         ports.
         """
         size = DEFAULT_SIZE if request.size is None else request.size
-        workers = request.workers or 0
-        names = [f"n{number}" for number in range(1, size + 1)]
-        names += [f"w{number}" for number in range(1, workers + 1)]
-        with ports.chosen_ports(len(names), self.lock_timeout_s) as chosen:
-            yield ClusterRecord(
+        worker_count, options = request.workers or 0, request.options()
+        with ports.chosen_ports(size + worker_count, self.lock_timeout_s) as chosen:
+            addresses = [f"{HOST}:{port}" for port in chosen[:size]]
+            founders = join_file.prepare(self.name, addresses, options.allow, self._backup_word())
+            members = [
+                NodeRecord(one.name, f"{one.store_id:016x}", port)
+                for one, port in zip(founders, chosen[:size], strict=True)
+            ]
+            workers = [
+                NodeRecord(f"w{number}", "", port, worker=True)
+                for number, port in enumerate(chosen[size:], 1)
+            ]
+            record = ClusterRecord(
                 self.name,
-                new_id(),
+                founders[0].cluster_id,
                 utc_now(),
-                request.options(),
-                tuple(
-                    NodeRecord(name, new_id(), port, worker=name.startswith("w"))
-                    for name, port in zip(names, chosen, strict=True)
-                ),
+                options,
+                (*members, *workers),
                 numbers_given=size,
-                worker_numbers_given=workers,
+                worker_numbers_given=worker_count,
             )
+            yield record, founders
+
+    def _backup_word(self) -> str:
+        """Return the value of `JoinFile.backup` for a new cluster."""
+        if self.backup is None:
+            return ""
+        from raftd.backup_file import Restoration  # slow to import, and rarely needed
+
+        return str(Restoration(now_ms(), self.backup.checksum, Path(self.directory.backup_link.name)))
 
     def _with_free_ports(self, record: ClusterRecord, names: Sequence[str]) -> ClusterRecord:
         """Check the ports of nodes that are down. If another program uses a port, give the node a new one.
 
-        The other nodes learn the new address when the node connects to them, or when they start.
+        The other members learn the new address when the node connects to them, or when they start. Workers learn it
+        from the members, or from their join file.
         """
         deadline = time.monotonic() + PORT_TIMEOUT_S
         nodes = [record.node(name) for name in names]
@@ -374,7 +448,7 @@ class Launcher:
             passed_over = {*leaving, *starting.failures}
             nodes = [node for node in record.expected if node.name not in passed_over]
             if not record.has_quorum_without(starting.failures):
-                wait_for(nodes, self.probe, deadline, _serving, self.progress, check)
+                self._until_serving(nodes, deadline, check)
                 return None
             return wait_ready(nodes, self.probe, deadline, check, self.progress)
 
@@ -467,6 +541,5 @@ class Launcher:
         wait_gone(left, LEFTOVER_GRACE_S)
 
 
-def _serving(seen: ClusterView) -> str:
-    silent = [name for name, view in seen.views.items() if view is None]
-    return f"no answer yet from {', '.join(silent)}" if silent else ""
+def _led(seen: ClusterView) -> str:
+    return "no node leads yet" if seen.leader is None else ""

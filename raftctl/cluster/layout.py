@@ -1,8 +1,9 @@
 """The files of local clusters: where they are, and what they contain.
 
-``$XDG_STATE_HOME/raftctl/<cluster>/`` contains ``cluster.json`` (`ClusterRecord`), ``token`` (mode 0600) and, for each
-node, ``<node>/`` with ``data/``, ``raftd.log`` and ``pid.json``. A file is replaced as a whole, so that a reader never
-sees half of one. This module does not start or signal processes, and does not connect to nodes.
+``$XDG_STATE_HOME/raftctl/<cluster>/`` contains ``cluster.json`` (`ClusterRecord`), the join files of the nodes
+(`raftctl.cluster.join_files`) and, for each node, ``<node>/`` with ``data/``, ``raftd.log`` and ``pid.json``. A file is
+replaced as a whole, so that a reader never sees half of one. This module does not start or signal processes, and does
+not connect to nodes.
 """
 
 import contextlib
@@ -17,7 +18,7 @@ from datetime import UTC, datetime
 from pathlib import Path
 from typing import Any, Final, NoReturn
 
-from msgspec import to_builtins
+import msgspec
 from msgspec.structs import replace
 
 from raftctl.client.record import Record
@@ -25,12 +26,15 @@ from raftctl.cluster import slow_elections
 from raftctl.cluster.locks import trying
 from raftctl.cluster.process import ProcessIdentity, ProcessState, is_of_this_boot, state_of
 from raftctl.context import state_home
-from raftctl.endpoints import GO_THERE, NO_FILES, RUNNING_ON, Endpoints, start_command
+from raftctl.endpoints import GO_THERE, NO_FILES, RUNNING_ON, Endpoints, after_lost_majority, start_command
 from raftctl.errors import CliError
+from raftd import join_file
 from raftd.errors import ExitCode
 from raftd.replacing import replacing
 
-FORMAT: Final = 2
+FORMAT: Final = 3
+READ_FORMATS: Final = (2, FORMAT)
+"""Version 0.2.0 has written format 2. Such a cluster has no join files."""
 HOST: Final = "127.0.0.1"
 REPLACE = "node replace"
 MOVED = "start it with --moved"
@@ -42,12 +46,7 @@ _CLUSTER_DIRECTORY = r"[a-z0-9][a-z0-9-]*"
 
 DEFAULT_ALLOW: Final = ("python", "shell")
 """The kinds of tasks that a new cluster allows. They run any code. This is safe because nodes listen on HOST only, and
-only the owner of the cluster can read its token."""
-
-
-LATER_OPTIONS: Final = {"metrics": False, "log_format": "text"}
-"""Options that version 0.1.0 does not have, with their defaults. It cannot read a record with an unknown option, and
-users can go back to it. So these options are written only if they are used."""
+only the owner of the cluster can read its join files."""
 
 
 class BrokenState(CliError):
@@ -77,7 +76,7 @@ class NodeRecord(Record):
     """One node of a local cluster.
 
     Attributes:
-        store_id: 16 hex digits.
+        store_id: 16 hex digits. Empty for a node that has not joined and for a worker: these choose their own.
         port: on the loopback address.
         joined: whether the cluster has added the node. Always True for workers and for the first nodes of a cluster.
         leaving: whether its removal was requested. The node ends by itself when it is removed.
@@ -95,16 +94,22 @@ class NodeRecord(Record):
         """Return the address at which clients and other nodes reach this node."""
         return f"{HOST}:{self.port}"
 
+    @property
+    def word(self) -> str:
+        """Return a member as join files and ``--peer`` name it: ``NAME=STORE_ID@HOST:PORT``."""
+        return f"{self.name}={self.store_id}@{self.address}"
+
 
 class ClusterRecord(Record):
     """The contents of ``cluster.json``.
 
     Attributes:
-        complete: whether every node has been initialised. An incomplete cluster has never served a client and may be
+        complete: whether every member has been started. An incomplete cluster has never served a client and may be
             deleted.
         numbers_given: the highest number that a node's name has ever had, such as 5 for ``n5``. A new node gets the
             next number, so no two nodes ever have the same name.
         worker_numbers_given: the same for the names of workers, such as ``w5``.
+        format: the version of the cluster's files.
     """
 
     name: str
@@ -115,6 +120,7 @@ class ClusterRecord(Record):
     complete: bool = False
     numbers_given: int = 0
     worker_numbers_given: int = 0
+    format: int = FORMAT
 
     def node(self, name: str) -> NodeRecord:
         """Return the node with this name. Raises CliError (exit code 3) if there is none."""
@@ -194,10 +200,19 @@ class ClusterDirectory:
 
     # --- paths --------------------------------------------------------------------------------------------------------
 
+    def join_file(self, node: NodeRecord) -> Path:
+        """Return the join file with which a node is started. All workers have the same one."""
+        return self.invitation_file if node.worker else self.path / f"{node.name}.join"
+
     @property
-    def token_file(self) -> Path:
-        """Return the file with the secret that every call contains; only its owner can read it."""
-        return self.path / "token"
+    def invitation_file(self) -> Path:
+        """Return the join file of the workers. Its name has two dots, so it cannot be that of a member."""
+        return self.path / "workers.invitation.join"
+
+    @property
+    def backup_link(self) -> Path:
+        """Return the link to the file given to ``cluster up --from``. Members look for it beside their join files."""
+        return self.path / "first.backup"
 
     @property
     def config_file(self) -> Path:
@@ -225,6 +240,47 @@ class ClusterDirectory:
         """Return the file with the stdout and stderr of a node's last start. It is empty unless the start failed."""
         return self.node(name) / "stderr.log"
 
+    def read_cuts(self) -> frozenset[tuple[str, str]]:
+        """Return the cuts between nodes (`raftctl.cluster.cuts`). Raises BrokenState if their file is damaged."""
+        try:
+            return msgspec.json.decode(self.cuts_file.read_bytes(), type=frozenset[tuple[str, str]])
+        except FileNotFoundError:
+            return frozenset()
+        except (ValueError, msgspec.DecodeError) as error:
+            raise BrokenState(
+                f"{self.cuts_file} cannot be read: {error}", f"raftctl heal -c {self.name}"
+            ) from None
+
+    # --- what the nodes write -----------------------------------------------------------------------------------------
+
+    def newest_join_file(self, record: ClusterRecord) -> Path:
+        """Return the join file of a member that has the present signing keys. Raises BrokenState if there is none.
+
+        After ``cluster renew-key``, each member writes the new key to its file, except for members that are down.
+        """
+        files = [path for path in map(self.join_file, record.members) if path.exists()]
+        if not files:
+            raise BrokenState(f"the join files in {self.path} are missing", after_lost_majority(self.name))
+        return max(files, key=lambda path: path.stat().st_mtime_ns)
+
+    def has_store(self, name: str) -> bool:
+        """Return whether a node has a data directory."""
+        return self._identity_file(name).exists()
+
+    def store_id(self, node: NodeRecord) -> str | None:
+        """Return the store id of a node, or None if it has not chosen one yet."""
+        with contextlib.suppress(OSError, ValueError, KeyError, TypeError):
+            return node.store_id or str(json.loads(self._identity_file(node.name).read_bytes())["store_id"])
+        return None
+
+    def _identity_file(self, name: str) -> Path:
+        return self.data(name) / "identity.json"
+
+    def lock_holder(self, name: str) -> int | None:
+        """Return the pid of the raftd that uses a node's data directory, or None. It may be one of another machine."""
+        pid = (self.data(name) / "lock").read_bytes().strip() if self._is_locked(name) else b""
+        return int(pid) if pid.isdigit() else None
+
     # --- cluster.json -------------------------------------------------------------------------------------------------
 
     @property
@@ -243,7 +299,7 @@ class ClusterDirectory:
             return None
         try:
             found = json.loads(text)
-            if found["format"] != FORMAT:
+            if found["format"] not in READ_FORMATS:
                 self._refuse(f"has format {found['format']}, but this raftctl reads format {FORMAT}")
             return _record_from_json(found)
         except (ValueError, KeyError, TypeError, AttributeError, RecursionError):
@@ -262,21 +318,16 @@ class ClusterDirectory:
 
     def write(self, record: ClusterRecord) -> None:
         """Replace ``cluster.json``."""
-        found = to_builtins(record)
-        options = {
-            name: value for name, value in found["options"].items() if value != LATER_OPTIONS.get(name, ...)
-        }
-        write_json(self._record_file, {"format": FORMAT, **found, "options": options})
+        write_json(self._record_file, msgspec.to_builtins(record))
 
     def create(self, record: ClusterRecord) -> None:
-        """Create the directories of a new cluster, its token and its record.
+        """Create the directories of a new cluster, and its record.
 
         Directories that exist already must be empty.
         """
         self.path.mkdir(mode=0o700, parents=True, exist_ok=True)
         for node in record.nodes:
             self.node(node.name).mkdir(mode=0o700, exist_ok=True)
-        replace_file(self.token_file, os.urandom(32).hex() + "\n")
         self.write(record)
 
     def remove(self, node: str = "") -> tuple[Path, ...]:
@@ -298,18 +349,6 @@ class ClusterDirectory:
             # On NFS, a directory cannot be deleted while a file in it is open. So delete the locks afterwards.
             remove_tree(self.path / node, locks.values())
         return remove_tree(self.path / node)
-
-    def token(self) -> str:
-        """Return the cluster's secret; empty if it has none."""
-        try:
-            token = self.token_file.read_bytes().strip()
-        except FileNotFoundError:
-            return ""
-        if not token.isalnum():
-            raise BrokenState(
-                f"{self.token_file} cannot be read", f"raftctl cluster down {self.name} --purge"
-            )
-        return token.decode("ascii")
 
     def _refuse(self, what: str) -> NoReturn:
         raise BrokenState(f"{self._record_file} {what}", f"raftctl cluster down {self.name} --purge")
@@ -405,7 +444,7 @@ class ClusterDirectory:
         """
         if node.worker:
             return False
-        if not (self.data(node.name) / "identity.json").exists():
+        if not self.has_store(node.name):
             return True
         try:
             said = self.stderr(node.name).read_text(encoding="utf-8", errors="replace")
@@ -452,13 +491,19 @@ def remove_tree(path: Path, but: Collection[Path] = ()) -> tuple[Path, ...]:
 
 
 def load_endpoints(cluster_name: str) -> Endpoints:
-    """Return how to reach a local cluster. Raises CliError (exit code 3) if it does not exist, or BrokenState."""
+    """Return how to reach a local cluster.
+
+    Raises:
+        CliError: it does not exist (exit code 3).
+        BrokenState, ConfigError: its record or its join files cannot be used.
+    """
     directory = ClusterDirectory(cluster_name)
     record = directory.require()
-    addresses = tuple((node.name, node.address) for node in record.members)
+    own = join_file.read(directory.newest_join_file(record))
     return Endpoints(
-        addresses,
-        directory.token(),
+        tuple((node.name, node.address) for node in record.members),
+        own.token,
+        own.signing_certificates,
         cluster_name,
         directory.wake_command,
         directory.absent,
@@ -480,11 +525,6 @@ def cluster_names() -> tuple[str, ...]:
     except (FileNotFoundError, NotADirectoryError):
         return ()
     return tuple(sorted(name for name in found if re.fullmatch(_CLUSTER_DIRECTORY, name)))
-
-
-def new_id() -> str:
-    """Return a new cluster id or store id: 64 random bits as 16 hex digits, never zero."""
-    return f"{int.from_bytes(os.urandom(8)) or 1:016x}"
 
 
 def utc_now() -> str:
@@ -514,4 +554,5 @@ def _record_from_json(found: Mapping[str, Any]) -> ClusterRecord:
         complete=bool(found["complete"]),
         numbers_given=int(found["numbers_given"]),
         worker_numbers_given=int(found.get("worker_numbers_given", 0)),
+        format=found["format"],
     )

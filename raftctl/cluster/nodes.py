@@ -11,14 +11,16 @@ import threading
 import time
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
 from dataclasses import dataclass, replace
 from types import TracebackType
 from typing import TYPE_CHECKING, Protocol, Self
 
+from raftctl.cluster.join_files import INVITATION
 from raftctl.cluster.layout import HOST, ClusterDirectory, NodeRecord, load_endpoints
-from raftctl.endpoints import Endpoints
 from raftctl.errors import CliError
-from raftd.errors import ExitCode, RaftdError
+from raftd.errors import ExitCode, NotFound, RaftdError
+from raftd.join_file import WORKER
 
 if TYPE_CHECKING:
     from raftctl.client import Client
@@ -27,7 +29,6 @@ POLL_S = 0.04
 # The pause between two rounds of requests is this much longer for each node. Otherwise, the requests would slow down
 # the start of a cluster with many nodes.
 POLL_NODE_S = 0.01
-WORKER = "worker"
 SILENT = "does not answer"
 _PLURALS = {"does": "do", "has": "have", "is": "are", "knows": "know", "follows": "follow"}
 # After this time, do not wait any more for nodes that fault injection has isolated: they would never become ready.
@@ -50,13 +51,16 @@ class NodeView:
 
 
 class NodeProbe(Protocol):
-    """Asks single nodes for their state."""
+    """Makes the calls that the launcher needs."""
 
     def view(self, node: NodeRecord, timeout_s: float) -> NodeView | None:
         """Return the answer of ``Admin.NodeInfo``, or None if the node does not answer in time."""
 
-    def is_cut_off(self, node: NodeRecord, timeout_s: float) -> bool:
+    def is_cut_off(self, node: NodeRecord) -> bool:
         """Whether fault injection has cut the node off (``partition``, ``isolate``, ``cut``)."""
+
+    def invite_workers(self, timeout_s: float) -> str:
+        """Replace the invitation of the workers, and return the new token."""
 
 
 class NotReady(CliError):
@@ -139,7 +143,7 @@ def wait_ready(
         seen = replace(seen, wanted_index=wanted_index)
         missing = seen.missing()
         if missing and time.monotonic() >= excuse_at and seen.leader is not None:
-            missing = seen.missing(node.name for node in nodes if probe.is_cut_off(node, 1.0))
+            missing = seen.missing(node.name for node in nodes if probe.is_cut_off(node))
         if not missing:
             return seen
         if time.monotonic() >= deadline:
@@ -227,8 +231,6 @@ class LocalNodes:
     def __init__(self, directory: ClusterDirectory) -> None:
         self._directory = directory
         self._lock = threading.Lock()
-        self._endpoints: Endpoints | None = None
-        self._client: Client | None = None
         # The client that the method `client` has returned last, and the addresses and token of its cluster.
         self._members: tuple[object, Client] | None = None
 
@@ -238,16 +240,15 @@ class LocalNodes:
     def __exit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
-        self._close()
         self._close_members()
 
     def view(self, node: NodeRecord, timeout_s: float) -> NodeView | None:
         """Return the node's answer, or None if it does not answer or another node answers at its address."""
         try:
-            info = self._client_for(node).node_info(node.name, timeout_s=timeout_s)
+            info = self.client().node_info(node.name if node.worker else node.address, timeout_s=timeout_s)
         except RaftdError:
             return None
-        if info.store_id != node.store_id:
+        if info.name != node.name:
             return None
         return NodeView(
             name=info.name,
@@ -261,19 +262,23 @@ class LocalNodes:
             fault_injection=info.fault_injection,
         )
 
+    def invite_workers(self, timeout_s: float) -> str:
+        """Replace the invitation of the workers, and return the new token. Workers that have joined stay."""
+        client = self.client()
+        with suppress(NotFound):
+            client.uninvite(INVITATION, timeout_s=timeout_s)
+        return client.invite(INVITATION, WORKER, timeout_s=timeout_s)
+
     def why_no_leader(self) -> RaftdError:
         """Return the error for a command that needs the leader: it says why there is none, and what to do."""
         return self.client().why_no_leader()
 
-    def is_cut_off(self, node: NodeRecord, timeout_s: float) -> bool:
+    def is_cut_off(self, node: NodeRecord) -> bool:
         """Whether fault injection drops messages from or to this node."""
-        try:
-            return bool(self._client_for(node).node_info(node.name, timeout_s=timeout_s).cuts)
-        except RaftdError:
-            return False
+        return any(node.name in pair for pair in self._directory.read_cuts())
 
     def client(self) -> Client:
-        """Return a client of the cluster with its current members, for calls that any member can answer."""
+        """Return a client of the cluster with its current members."""
         from raftctl.client import Client
 
         with self._lock:
@@ -283,26 +288,6 @@ class LocalNodes:
                 self._close_members()
                 self._members = (known, Client(found))
             return self._members[1]
-
-    def _client_for(self, node: NodeRecord) -> Client:
-        """Return a client that knows this node: a new one if the cluster was created again, with new ports."""
-        from raftctl.client import Client
-
-        with self._lock:
-            if self._endpoints is None or (node.name, node.address) not in self._endpoints.addresses:
-                self._close()
-                record = self._directory.read()
-                nodes = () if record is None else record.nodes
-                addresses = tuple((one.name, one.address) for one in nodes)
-                self._endpoints = Endpoints(addresses, self._directory.token(), self._directory.name)
-            if self._client is None:
-                self._client = Client(self._endpoints)
-            return self._client
-
-    def _close(self) -> None:
-        client, self._client = self._client, None
-        if client is not None:
-            client.close()
 
     def _close_members(self) -> None:
         members, self._members = self._members, None

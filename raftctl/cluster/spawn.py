@@ -27,7 +27,7 @@ from raftctl.cluster.layout import ClusterDirectory, ClusterRecord, NodeRecord
 from raftctl.cluster.nodes import POLL_S, SILENT, is_listening
 from raftctl.cluster.ports import metrics_address
 from raftctl.cluster.process import ProcessIdentity, identify, is_alive
-from raftctl.cluster.start_errors import StartFailed, ended_early, last_lines, try_with_space
+from raftctl.cluster.start_errors import StartFailed, ended_early, last_lines, lost_store, try_with_space
 from raftctl.errors import is_full, system_error
 
 if TYPE_CHECKING:
@@ -38,7 +38,6 @@ _one_environment = threading.Lock()
 """Held while a thread changes plumbum's environment variables, which all threads share."""
 
 MARK_VARIABLE = "RAFTCTL_NODE"
-INIT_TIMEOUT_S = 60.0
 # Nodes must not get these variables, which would override the options in cluster.json, or name another cluster.
 _NOT_INHERITED = ("RAFTD_", "RAFTCTL_")
 
@@ -68,12 +67,10 @@ class RaftdCommand:
     Attributes:
         prefix: the first words of the command; by default this interpreter with ``-m raftd``.
         moved: whether to start nodes with ``--moved``. Otherwise a node refuses a data directory that is a copy.
-        restore: the backup from which the members of a new cluster begin, as ``EPOCH:CHECKSUM:FILE``; empty for none.
     """
 
     prefix: tuple[str, ...] = (sys.executable, "-m", "raftd")
     moved: bool = False
-    restore: str = ""
 
     def program(self, arguments: Sequence[str]) -> BaseCommand:
         """Return the plumbum command for raftd with these arguments."""
@@ -87,39 +84,20 @@ class RaftdCommand:
         program, *before = self.prefix
         return local[program][[*before, *arguments]]
 
-    def init_arguments(
+    def run_arguments(
         self, directory: ClusterDirectory, record: ClusterRecord, node: NodeRecord
     ) -> list[str]:
-        """Return the arguments of ``raftd init`` for a node that joins the cluster."""
-        arguments = [
-            "init",
-            "--join",
-            f"--data-dir={directory.data(node.name)}",
-            f"--name={node.name}",
-            f"--cluster-id={record.cluster_id}",
-            f"--store-id={node.store_id}",
-        ]
-        if record.options.config is not None:
-            arguments.append(f"--config={directory.config_file}")
-        return arguments
-
-    def run_arguments(
-        self, directory: ClusterDirectory, record: ClusterRecord, node: NodeRecord, *, founds: bool = False
-    ) -> list[str]:
-        """Return the arguments of ``raftd run`` for the cluster's options.
-
-        Args:
-            founds: whether the cluster is new, so that a member first creates its data directory.
-        """
+        """Return the arguments of ``raftd run`` for the cluster's options. They are the same for each start."""
         options = record.options
         arguments = [
             "run",
+            f"--join-file={directory.join_file(node)}",
             f"--data-dir={directory.data(node.name)}",
-            f"--name={node.name}",  # so that raftd refuses the data directory of another node
-            f"--cluster-id={record.cluster_id}",
+            f"--name={node.name}",
             f"--listen={node.address}",
+            f"--advertise={node.address}",
+            "--one-machine",
             f"--slots={options.slots}",
-            f"--token-file={directory.token_file}",
             f"--log-file={directory.log(node.name)}",
             # If no kind is allowed, pass an empty one: without any --allow, the settings file would decide.
             *(f"--allow={kind}" for kind in options.allow or ("",)),
@@ -136,49 +114,13 @@ class RaftdCommand:
             arguments.append("--moved")
         if options.config is not None:
             arguments.append(f"--config={directory.config_file}")
-        if node.worker:
-            members = ",".join(member.address for member in record.members)
-            return [*arguments, "--role=worker", f"--store-id={node.store_id}", f"--join={members}"]
-        if founds:
-            founders = (f"--member={one.name}={one.store_id}@{one.address}" for one in record.members)
-            return [*arguments, *founders, *([f"--restore={self.restore}"] if self.restore else [])]
         # Pass the addresses of the other members, because their ports may have changed while this node was down.
-        others = [one for one in record.members if one != node] if node.joined else []
-        return [*arguments, *(f"--peer={one.name}={one.store_id}@{one.address}" for one in others)]
+        others = [one for one in record.members if one != node] if node in record.members else []
+        return [*arguments, *(f"--peer={one.word}" for one in others)]
 
-    def init(self, directory: ClusterDirectory, record: ClusterRecord, node: NodeRecord) -> None:
-        """Create the data directory of a node that joins the cluster as a member.
-
-        Raises:
-            StartFailed: ``raftd init`` failed. The error contains its output.
-        """
-        from plumbum.commands.processes import ProcessTimedOut
-
-        command = self.program(self.init_arguments(directory, record, node))
-        try:
-            code, _, log_lines = command.run(
-                retcode=None,
-                timeout=INIT_TIMEOUT_S,
-                cwd=directory.node(node.name),
-                env=_environment(directory, record, node),
-            )
-        except ProcessTimedOut:
-            raise StartFailed(
-                node.name, f"raftd init of {node.name} took longer than {INIT_TIMEOUT_S:g} s", ()
-            ) from None
-        if code != 0:
-            lines = log_lines.splitlines()[-20:]
-            raise StartFailed(node.name, f"raftd init of {node.name} failed (exit code {code})", lines)
-
-    def start(
-        self, directory: ClusterDirectory, record: ClusterRecord, node: NodeRecord, *, founds: bool = False
-    ) -> StartedNode:
-        """Start a node's raftd as a detached process and store its identity. Does not wait until it serves.
-
-        Args:
-            founds: see `run_arguments`.
-        """
-        command = self.program(self.run_arguments(directory, record, node, founds=founds))
+    def start(self, directory: ClusterDirectory, record: ClusterRecord, node: NodeRecord) -> StartedNode:
+        """Start a node's raftd as a detached process and store its identity. Does not wait until it serves."""
+        command = self.program(self.run_arguments(directory, record, node))
         with open(directory.stderr(node.name), "wb") as output:
             opened = command.popen(
                 cwd=str(directory.node(node.name)),
@@ -221,8 +163,6 @@ def _environment(directory: ClusterDirectory, record: ClusterRecord, node: NodeR
     search_path = _search_path(kept.get("PYTHONPATH", ""))
     if search_path:
         kept["PYTHONPATH"] = search_path
-    # Not an option, which a node with an older version would refuse.
-    kept["RAFTD_ONE_MACHINE"] = "true"
     return {**kept, MARK_VARIABLE: mark_of(directory, record, node.name)}
 
 
@@ -252,7 +192,8 @@ class Starting:
 
     Attributes:
         running: the nodes that were already running when the command began. If one ends meanwhile, `check` starts it.
-        all_or_nothing: whether the first failure is raised. Otherwise it is stored, and the other nodes continue.
+        founds: whether the cluster is new. Then its members create their data directories, and the first failure is
+            raised. Otherwise it is stored, and the other nodes continue.
         failures: why nodes did not start, by name.
     """
 
@@ -260,7 +201,7 @@ class Starting:
     command: RaftdCommand
     progress: Callable[[str], None]
     running: Mapping[str, ProcessIdentity]
-    all_or_nothing: bool = False
+    founds: bool = False
     failures: dict[str, StartFailed] = field(default_factory=dict)
     _started: dict[str, StartedNode] = field(default_factory=dict)
 
@@ -273,20 +214,17 @@ class Starting:
         for one in self._started.values():
             one.release()
 
-    def start(
-        self, record: ClusterRecord, nodes: Sequence[NodeRecord], deadline: float, *, founds: bool = False
-    ) -> None:
+    def start(self, record: ClusterRecord, nodes: Sequence[NodeRecord], deadline: float) -> None:
         """Start all members at the same time, and workers a few at a time.
 
         Args:
             deadline: a time of ``time.monotonic``. After it, the remaining workers are started all at once.
-            founds: whether the cluster is new, so that the members create their data directories.
         """
         members = [node for node in nodes if not node.worker]
         workers = [node for node in nodes if node.worker]
         if nodes:
             self.progress(f"starting {', '.join(node.name for node in nodes)}")
-        self._start(record, members, founds=founds)
+        self._start(record, members)
         # Dozens of workers that load Python at the same time would delay the election of a leader.
         for begin in range(0, len(workers), WORKERS_AT_ONCE):
             wave = workers[begin : begin + WORKERS_AT_ONCE]
@@ -295,10 +233,14 @@ class Starting:
             while any(self._is_loading(node) for node in wave) and time.monotonic() < deadline:
                 time.sleep(POLL_S)
 
-    def _start(self, record: ClusterRecord, nodes: Sequence[NodeRecord], *, founds: bool = False) -> None:
+    def _start(self, record: ClusterRecord, nodes: Sequence[NodeRecord]) -> None:
         def one(node: NodeRecord) -> StartedNode | StartFailed:
+            # Do not leave this to raftd. If no other member knows an earlier start, its join file lets it begin again,
+            # empty or from the old backup. That is always so in a cluster with a single member.
+            if node in record.members and not self.founds and not self.directory.has_store(node.name):
+                return lost_store(self.directory, record, node.name)
             try:
-                return self.command.start(self.directory, record, node, founds=founds)
+                return self.command.start(self.directory, record, node)
             except StartFailed as failure:
                 return failure
             except OSError as error:
@@ -313,7 +255,7 @@ class Starting:
                     self.failures[node.name] = outcome
                 else:
                     self._started[node.name] = outcome
-        if self.all_or_nothing:
+        if self.founds:
             for failure in self.failures.values():
                 raise failure
 
@@ -357,7 +299,7 @@ class Starting:
             try:
                 return wait()
             except StartFailed:
-                if self.all_or_nothing:
+                if self.founds:
                     raise
 
     def give_up(self, missing: Mapping[str, str]) -> None:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import errno
 import os
 import shutil
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
 from pathlib import Path
 
 from raftctl.cluster.layout import MOVED, REPLACE, ClusterDirectory, ClusterRecord
@@ -54,6 +54,22 @@ def ended_early(directory: ClusterDirectory, node_name: str, exit_code: int) -> 
     return StartFailed(node_name, message, shown, _suggested_fix(directory, node_name, exit_code, log_lines))
 
 
+def lost_store(directory: ClusterDirectory, record: ClusterRecord, node_name: str) -> StartFailed:
+    """Return the error for a member whose data directory is gone."""
+    lost = {name for name in record.names if not directory.has_store(name)}
+    message = (
+        f"{node_name} cannot be started: its data directory {directory.data(node_name)} is missing or empty"
+    )
+    return StartFailed(node_name, message, (), _replace_or_recover(record, node_name, lost))
+
+
+def _replace_or_recover(record: ClusterRecord, node_name: str, lost: Collection[str]) -> str:
+    """Return what to do about a member that can never start again, if these other members are lost, too."""
+    if record.has_quorum_without({node_name, *lost}):
+        return f"raftctl node replace {node_name}"
+    return after_lost_majority(record.name)
+
+
 def try_with_space(node_name: str) -> str:
     """Return what to do if the disk is full."""
     return f"free some disk space, then raftctl node start {node_name}"
@@ -80,11 +96,7 @@ def _suggested_fix(
         return f"raftctl node remove {node_name}, then raftctl node add --worker"
     if MOVED in advice:
         lost |= absent.keys()  # the other nodes that are down may be copies, too
-    return (
-        f"raftctl node replace {node_name}"
-        if record.has_quorum_without({node_name, *lost})
-        else after_lost_majority(record.name)
-    )
+    return _replace_or_recover(record, node_name, lost)
 
 
 def text_after(word: str, lines: Sequence[str]) -> str:

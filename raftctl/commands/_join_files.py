@@ -6,11 +6,13 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
+from raftctl.cluster.layout import ClusterDirectory
 from raftctl.cluster.request import ALLOW_NONE, check_kinds
 from raftctl.context import Invocation, check_cluster_name
 from raftctl.durations import format_duration, now_ms, parse_duration_ms
 from raftctl.errors import CliError, UsageError, naming_file
 from raftctl.output import emit, say
+from raftd import join_file
 
 if TYPE_CHECKING:
     from raftctl.client.nodes import Membership
@@ -30,8 +32,6 @@ def prepare(
     Args:
         backup: the backup with which the cluster begins, or None.
     """
-    from raftd import join_file  # not at the top, because the other commands for clusters do not need it
-
     check_cluster_name(name)
     source = "" if backup is None else _describe_backup(asked, backup)
     members = join_file.prepare(name, addresses, _allowed(allow), source)
@@ -77,9 +77,7 @@ def invite(
     asked: Invocation, name: str, role: str, expires: str | None, allow: Sequence[str], *, force: bool
 ) -> None:
     """Write a join file for a person or for workers, with a new token."""
-    from raftctl.connecting import find_endpoints
     from raftctl.sdk import Client
-    from raftd import join_file
 
     if role not in join_file.INVITED_ROLES:
         raise UsageError(f"--role {role} is not a role", f"one of: {', '.join(join_file.INVITED_ROLES)}")
@@ -89,22 +87,12 @@ def invite(
     duration_ms = 0 if expires is None else parse_duration_ms(expires)
     file = Path(f"{name}.join")
     _check_new([file], force=force)
-    endpoints = find_endpoints(asked.cluster, asked.address)
-    # The file with which this command was called has the name and the certificates of the cluster.
-    own = join_file.read(Path(endpoints.join_file)) if endpoints.join_file else None
+    own = join_file.read(used_file(asked))
     with Client(asked.cluster, address=asked.address, timeout_s=asked.timeout_s()) as client:
-        membership, cluster_id = client.members(), client.status().cluster_id
+        members = member_words(client.members())
         token = client.invite(name, role, duration_ms=duration_ms)
-    content = join_file.JoinFile(
-        role=role,
-        name=name,
-        cluster=endpoints.cluster or cluster_id if own is None else own.cluster,
-        cluster_id=cluster_id,
-        members=member_words(membership),
-        token=token,
-        allow=join_file.allowed(kinds) if role == join_file.WORKER else (),
-        signing_certificates="" if own is None else own.signing_certificates,
-    )
+    allowed = join_file.allowed(kinds) if role == join_file.WORKER else ()
+    content = own.for_invitation(name, role, token, members, allowed)
     with naming_file(file):
         join_file.write(file, content, replace=force)
     owner = "workers" if role == join_file.WORKER else f"{name} ({role})"
@@ -117,6 +105,19 @@ def invite(
     )
     if not asked.machine:
         say(asked, f"try: {content.command(str(file))}")
+
+
+def used_file(asked: Invocation) -> Path:
+    """Return the join file with which a command line reaches its cluster. Raises UsageError in a task."""
+    from raftctl.connecting import find_endpoints
+
+    endpoints = find_endpoints(asked.cluster, asked.address)
+    if endpoints.join_file:
+        return Path(endpoints.join_file)
+    if not endpoints.cluster:
+        raise UsageError("this command needs a join file of the cluster", "add --join-file FILE")
+    directory = ClusterDirectory(endpoints.cluster)
+    return directory.newest_join_file(directory.require())
 
 
 def member_words(membership: Membership) -> tuple[str, ...]:

@@ -98,7 +98,7 @@ def _unknown(node: NodeRecord) -> dict[str, Any]:
     )
     return {
         "id": node.name,
-        "store_id": node.store_id,
+        "store_id": node.store_id or None,
         "role": "worker" if node.worker else "voter",
         "raft_role": "unknown",
         "health": "unknown",

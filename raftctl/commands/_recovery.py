@@ -72,11 +72,10 @@ def _directories(cluster: LocalCluster, record: ClusterRecord, lost: Collection[
         raise CliError(f"these nodes still run: {', '.join(running)}", "raftctl cluster stop")
     found = []
     for node in record.nodes:
-        path = cluster.directory.data(node.name)
         if node.name in lost:
             continue
-        if (path / "identity.json").exists():
-            found.append(str(path))
+        if cluster.directory.has_store(node.name):
+            found.append(str(cluster.directory.data(node.name)))
         elif not node.worker:
             raise CliError(
                 f"{node.name} has no data directory",

@@ -170,7 +170,7 @@ def _note_lost_majority(
 
 
 def _cuts(cluster: LocalCluster, record: ClusterRecord) -> list[Pair]:
-    return sorted(faults.read_cuts(cluster.directory)) if record.options.fault_injection else []
+    return sorted(cluster.directory.read_cuts()) if record.options.fault_injection else []
 
 
 def _status(cluster: LocalCluster, record: ClusterRecord) -> dict[str, Any]:

@@ -13,7 +13,7 @@ import typer
 
 from raftctl import config
 from raftctl.cluster import faults, slow_elections
-from raftctl.cluster.launcher import UpOutcome
+from raftctl.cluster.launcher import Backup, UpOutcome
 from raftctl.cluster.layout import BrokenState, ClusterDirectory, cluster_names
 from raftctl.cluster.nodes import look
 from raftctl.cluster.process import ProcessState
@@ -172,7 +172,8 @@ def _restoring(cluster: LocalCluster, backup: Path) -> LocalCluster:
     """Return the same cluster, with a launcher that creates it from a backup. Raises StorageError if it is damaged."""
     from raftd.backup_file import check_backup  # imports modules that no other command needs
 
-    return replace(cluster, launcher=cluster.launcher.restoring(backup, check_backup(backup).checksum))
+    checked = Backup(backup, check_backup(backup).checksum)
+    return replace(cluster, launcher=replace(cluster.launcher, backup=checked))
 
 
 def _up(
@@ -582,7 +583,7 @@ def _info(cluster: LocalCluster) -> dict[str, Any]:
         "leader": leader.name if leader is not None else None,
         "created_at": record.created_at,
         "directory": str(directory.path),
-        "token_file": str(directory.token_file),
+        "join_file": str(directory.newest_join_file(record)),
         "options": {
             "slots": options.slots,
             "allow": list(options.allow),

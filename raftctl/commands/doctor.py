@@ -290,7 +290,8 @@ def _state_home_of(environment: Mapping[str, str]) -> Path:
 
 def check_files(directory: ClusterDirectory, record: ClusterRecord) -> Iterator[Finding]:
     """Check who can read the token of a local cluster, and whether other programs use ports of its stopped nodes."""
-    wrong = [path for path in (directory.path, directory.token_file) if path.stat().st_mode & 0o077]
+    secret = (directory.path, *sorted(directory.path.glob("*.join")))
+    wrong = [path for path in secret if path.stat().st_mode & 0o077]
     if wrong:
         paths = " ".join(map(str, wrong))
         yield Finding(

@@ -197,7 +197,7 @@ def print_preview(asked: Invocation, cluster: LocalCluster, request: UpRequest) 
     preview = cluster.launcher.preview(request)
     command = cluster.launcher.command
     lines = [
-        shlex.join([*command.prefix, *command.run_arguments(cluster.directory, preview, node, founds=True)])
+        shlex.join([*command.prefix, *command.run_arguments(cluster.directory, preview, node)])
         for node in preview.nodes
     ]
     value = {"cluster": cluster.name, "start": list(preview.names), "commands": lines}
@@ -280,7 +280,7 @@ def node_rows(directory: ClusterDirectory, record: ClusterRecord) -> list[dict[s
     return [
         {
             "id": status.record.name,
-            "store_id": status.record.store_id,
+            "store_id": directory.store_id(status.record),
             "worker": status.record.worker,
             "address": status.record.address,
             "state": status.word,

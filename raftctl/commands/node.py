@@ -11,7 +11,7 @@ import typer
 from raftctl.cluster import faults
 from raftctl.cluster.layout import NodeRecord
 from raftctl.cluster.start_errors import NotStarted
-from raftctl.commands import _membership
+from raftctl.commands import _membership, _new_nodes
 from raftctl.commands._node_logs import FOLLOW_POLL_S, follow_log, print_log
 from raftctl.commands._node_rows import LOOK_TIMEOUT_S, look_at_nodes, node_rows, why_no_leader
 from raftctl.commands.local import LocalCluster, Moved, local_cluster, names_of, showing_logs
@@ -151,24 +151,14 @@ def _add(
     replaced: str | None = None,
     keep_data: bool = False,
 ) -> None:
-    """Add a node of this machine, or one of another machine if the command line means a cluster there."""
+    """Add a node. This is for both ``node add`` and ``node replace``."""
     asked = invocation(ctx)
-    if asked.address is None:
-        if at is not None:
-            raise UsageError("--at is only for clusters on other machines", "leave out --at")
-        if worker:
-            _membership.add_worker(asked, name)
-        else:
-            _membership.add(asked, name, learner=learner, replaced=replaced, keep_data=keep_data)
-        return
-    from raftctl.commands import _joining_elsewhere as elsewhere
-
     words = f"node add{' --worker' * worker}" if replaced is None else f"node replace {replaced}"
-    node = elsewhere.NewNode.chosen(name, at, words)
+    _new_nodes.check_choice(asked, name, at, words)
     if worker:
-        elsewhere.add_worker(asked, node)
+        _new_nodes.add_worker(asked, name or "")
     else:
-        elsewhere.add(asked, node, learner=learner, replaced=replaced)
+        _new_nodes.add_member(asked, name or "", at, learner=learner, replaced=replaced, keep_data=keep_data)
 
 
 @app.command()

@@ -54,7 +54,7 @@ class Discovery:
 
     Args:
         sources: asks a member for the leader and the members.
-        join: addresses of members that the settings contain.
+        join: returns the addresses of members that the join file contains now.
         known: members that were stored during an earlier run.
         remember: stores the members for the next run; may block.
     """
@@ -62,12 +62,12 @@ class Discovery:
     def __init__(
         self,
         sources: MemberReports,
-        join: Sequence[str],
+        join: Callable[[], Sequence[str]],
         known: Iterable[Member],
         remember: Callable[[Sequence[Member]], None],
     ) -> None:
         self._sources = sources
-        self._join = tuple(join)
+        self._join = join
         self._members = tuple(known)
         self._remember = remember
         self._removed_stores: frozenset[int] = frozenset()
@@ -176,7 +176,7 @@ class Discovery:
         known = {address for _, _, address in found}
         random.shuffle(found)
         found.sort(key=lambda one: self._leader is not None and one[0] == self._leader[0])
-        return found + [("", 0, address) for address in self._join if address not in known]
+        return found + [("", 0, address) for address in self._join() if address not in known]
 
     async def _listen(self, name: str, store_id: int, address: str) -> bool:
         """Read the reports of one member until it fails or names no usable leader for ``NO_LEADER_TIMEOUT_S``.

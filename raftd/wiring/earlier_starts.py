@@ -21,7 +21,8 @@ from raftd.transport.caller import Caller
 from raftd.transport.faults import FaultTable
 from raftd.transport.member_calls import StartReport, ask_latest_start
 
-_PAUSE_S = 0.3
+_FIRST_PAUSE_S = 0.02
+_LONGEST_PAUSE_S = 0.3
 _ANSWER_S = 5.0
 
 
@@ -65,6 +66,7 @@ async def ask_members(
     )
     caller = Caller(local, faults)
     confirmed: set[int] = set()
+    pause_s = _FIRST_PAUSE_S
     await server.start()
     try:
         while waiting := [one for store_id, one in known.items() if store_id not in confirmed | removed]:
@@ -83,7 +85,8 @@ async def ask_members(
                     removed |= answer.removed_stores
                     known |= {new.store_id: new for new in answer.members if new.store_id not in known}
             on_missing(reasons)
-            await asyncio.sleep(_PAUSE_S if reasons else 0)
+            await asyncio.sleep(pause_s if reasons else 0)
+            pause_s = min(1.3 * pause_s, _LONGEST_PAUSE_S)
     finally:
         await server.stop()
         await caller.close()

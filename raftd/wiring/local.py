@@ -83,7 +83,7 @@ def client_variables(config: Config, local: LocalNode) -> dict[str, str]:
         return {}
     directory = str(config.data_dir.absolute())
     write_trusted(RealFileSystem(), directory, local.encryption.trusted)
-    return {"RAFTCTL_NODE": f"{hex_id(local.store_id)} {local.address} {directory}/{TRUSTED_FILE}"}
+    return {"RAFTCTL_OWN_NODE": f"{hex_id(local.store_id)} {local.address} {directory}/{TRUSTED_FILE}"}
 
 
 class Issuer:
@@ -97,9 +97,11 @@ class Issuer:
         self._config = config
 
     def _issue(self, public: bytes, owner: Owner, signer: Signer) -> bytes:
-        from raftd.certificates import issue
+        from raftd.certificates import issue, issue_endless
 
         length_s = self._config.certificate_s
+        if self._config.one_machine and not length_s:
+            return issue_endless(signer, public, owner)
         lifetime = timedelta(seconds=length_s) if length_s else None
         return issue(signer, public, owner, datetime.now(UTC), lifetime)
 

@@ -7,11 +7,13 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from contextlib import AsyncExitStack
+from collections.abc import Sequence
+from contextlib import AsyncExitStack, suppress
 
 from raftd.blobs.cluster import Blobs
 from raftd.config import Config
-from raftd.errors import ConfigError, Unauthenticated
+from raftd.errors import ConfigError, RaftdError, Unauthenticated
+from raftd.join_file import read
 from raftd.node.discovery import Discovery
 from raftd.node.results import RemoteDirectory
 from raftd.services.server import ServerHost, Services
@@ -50,7 +52,7 @@ class WorkerServer:
                 "a worker needs the address of a member, and this one does not know any yet",
                 try_="add --join HOST:PORT[,HOST:PORT...]",
             )
-        self.members = Discovery(GrpcMemberReports(parts.caller), config.join, known, directory.remember)
+        self.members = Discovery(GrpcMemberReports(parts.caller), self._addresses, known, directory.remember)
         peers = GrpcPeerBlobs(parts.caller, self.members.remote)
         asked = RemoteDirectory(self.members, peers)
         self.blobs = Blobs(parts.local.name, parts.blobs, peers, asked, asked.enter, is_worker=True)
@@ -115,6 +117,16 @@ class WorkerServer:
     async def removed(self) -> None:
         """Wait forever. A worker needs no such check: the leader tells its executor, which then ends the process."""
         await asyncio.Event().wait()
+
+    def _addresses(self) -> Sequence[str]:
+        """Return the addresses of members in the join file.
+
+        Read the file each time: if all members get new addresses at once, only a new file can tell this worker.
+        """
+        if self._config.join_file is not None:
+            with suppress(RaftdError):  # a worker that has joined does not need its file any more
+                return [address for _, address in read(self._config.join_file).addresses]
+        return self._config.join
 
     def _renewing_members(self) -> tuple[RemoteNode, ...]:
         return tuple(RemoteNode(one.name, one.store_id, one.address) for one in self.members.members())

@@ -19,6 +19,9 @@ from typing import Any
 import pytest
 
 from raftctl.cluster.process import ProcessIdentity, marked_with, send_signal, wait_gone
+from raftctl.endpoints import Endpoints
+from raftd import join_file
+from raftd.encryption import Encryption
 from tests.e2e.commands import run_command
 from tests.support import wait_until
 
@@ -81,6 +84,28 @@ class Cluster:
             "PYTHONPATH": os.pathsep.join(map(str, (ROOT, *self.extra_path))),
             "NO_COLOR": "1",
         }
+
+    @property
+    def join_file(self) -> Path:
+        """The join file of one of its members."""
+        return min(self.directory.glob("n*.join"))
+
+    @property
+    def token(self) -> str:
+        """The token of the cluster."""
+        return join_file.read(self.join_file).token
+
+    def endpoints(self, *addresses: str) -> Endpoints:
+        """Return how a client on another machine reaches these nodes; by default all that ``node list`` shows."""
+        own = join_file.read(self.join_file)
+        nodes = [("", one) for one in addresses] or [
+            (name, row["address"]) for name, row in self.nodes().items()
+        ]
+        return Endpoints(tuple(nodes), own.token, own.signing_certificates, self.name)
+
+    def encryption(self) -> Encryption:
+        """Return what a gRPC channel to a member needs."""
+        return Encryption(join_file.read(self.join_file).signing_certificates.encode())
 
     def run(self, *arguments: str, code: int | None = 0, stdin: str = "") -> Outcome:
         """Run a command to its end and check its exit code (None: any)."""
@@ -330,22 +355,20 @@ RunByHand = Callable[..., "subprocess.Popen[bytes]"]
 
 @pytest.fixture
 def by_hand() -> Iterator[RunByHand]:
-    """Starts raftd without raftctl, with its output in a file, and stops it after the test."""
+    """Starts a member without raftctl, with its output in a file, and stops it after the test."""
     started = []
 
     def run(cluster: Cluster, data: Path, said: Path, address: str) -> "subprocess.Popen[bytes]":
-        words = [
-            "run",
-            f"--data-dir={data}",
-            f"--listen={address}",
-            f"--token-file={cluster.directory / 'token'}",
-        ]
-        with said.open("wb") as file:
+        own, file = join_file.read(cluster.join_file), said.with_suffix(".join")
+        name = json.loads((data / "identity.json").read_text())["name"]
+        join_file.write(file, own.for_new_member(name, address, own.members), replace=True)
+        words = ["run", f"--join-file={file}", f"--data-dir={data}", "--one-machine"]
+        with said.open("wb") as output:
             one = subprocess.Popen(
                 [sys.executable, "-m", "raftd", *words],
                 stdin=subprocess.DEVNULL,
-                stdout=file,
-                stderr=file,
+                stdout=output,
+                stderr=output,
                 cwd=cluster.home,
                 env=cluster.environment,
             )

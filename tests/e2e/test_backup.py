@@ -20,7 +20,7 @@ def test_a_new_cluster_finishes_the_work_of_a_deleted_one(cluster: ClusterFactor
     made = old.json("backup", "a.backup", "--without-results")
     assert (made["pending"] + made["running"], made["succeeded"], made["missing_blobs"]) == (4, 2, 0)
     assert (old.home / "a.backup").stat().st_mode & 0o777 == 0o600
-    token = (old.directory / "token").read_bytes().strip()
+    token = old.token.encode()
     assert token not in (old.home / "a.backup").read_bytes()
     old.run("cluster", "down")
     (old.home / "go").touch()

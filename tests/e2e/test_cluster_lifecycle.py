@@ -89,7 +89,7 @@ def test_a_second_up_starts_nothing_and_another_size_is_refused(three: Cluster) 
 
 
 def test_the_files_of_a_cluster_are_private(three: Cluster) -> None:
-    assert stat.S_IMODE((three.directory / "token").stat().st_mode) == 0o600
+    assert stat.S_IMODE(three.join_file.stat().st_mode) == 0o600
     assert stat.S_IMODE(three.directory.stat().st_mode) == 0o700
 
 

@@ -5,17 +5,14 @@ disk must still work.
 """
 
 import shutil
-import subprocess
-import sys
 from pathlib import Path
 
 import pytest
 
 from raftctl.client import Client
-from raftctl.client.errors import WrongIdentity
+from raftctl.client.errors import Unavailable
 from raftctl.client.models import Submission
-from raftctl.endpoints import Endpoints
-from tests.e2e.conftest import COMMAND_TIMEOUT_S, ROOT, Cluster, ClusterFactory, RunByHand, says
+from tests.e2e.conftest import COMMAND_TIMEOUT_S, Cluster, ClusterFactory, RunByHand, says
 from tests.support import free_port, put_back, wait_until
 
 
@@ -37,7 +34,6 @@ def test_the_directory_of_a_removed_node_is_refused(
     assert ended.wait(COMMAND_TIMEOUT_S) == 3
     assert "n2" in said.read_text()
     assert "was removed from its cluster" in said.read_text()
-    assert "raftd init --join" in said.read_text()
     made.run("node", "start", "n2", code=3)
     made.run("node", "add", "n2", code=6)
     assert made.json("node", "add")["node"] == "n3", "the name of a removed node is not used again"
@@ -190,33 +186,15 @@ def test_tasks_run_after_the_address_of_the_leader_has_changed(
     address = f"127.0.0.1:{free_port()}"
     by_hand(made, files(made, "n1"), tmp_path / "said", address)
     says(tmp_path / "said", "serves on")
-    token = (made.directory / "token").read_text().strip()
-    with Client(Endpoints((("n1", address),), token)) as client:
+    with Client(made.endpoints(address)) as client:
         client.submit(Submission("noop"))
         wait_until(lambda: client.status().succeeded == 1, 30, "the task is done")
 
 
-def test_a_node_of_another_cluster_is_refused(
-    cluster: ClusterFactory, by_hand: RunByHand, tmp_path: Path
-) -> None:
-    made = cluster(1)
-    data, said, address = tmp_path / "data", tmp_path / "said", f"127.0.0.1:{free_port()}"
-    words = ["init", f"--data-dir={data}", "--name=stranger", "--cluster-id=1234", "--join"]
-    store_id = subprocess.check_output([sys.executable, "-m", "raftd", *words], cwd=ROOT, text=True).strip()
-    by_hand(made, data, said, address)
-    says(said, "serves on")
-    (mine,) = made.nodes().values()
-    token = (made.directory / "token").read_text().strip()
-    with (
-        Client(Endpoints((("n1", mine["address"]),), token)) as client,
-        pytest.raises(WrongIdentity) as refused,
-    ):
-        client.add_member("stranger", store_id, address, learner=False, replaces="")
-    cluster_id = made.of_raft()["n1"]["cluster_id"]
-    assert (
-        refused.value.message == f"n1 belongs to cluster {cluster_id}, stranger to cluster 0000000000001234"
-    )
-    says(said, f"refused a peer: n1 belongs to cluster {cluster_id}, stranger to cluster 0000000000001234")
+def test_a_node_of_another_cluster_is_refused(cluster: ClusterFactory) -> None:
+    made, (stranger,) = cluster(1), cluster(1, name="other").nodes().values()
+    with Client(made.endpoints()) as client, pytest.raises(Unavailable, match="belongs to another cluster"):
+        client.add_member("stranger", stranger["store_id"], stranger["address"], timeout_s=2)
     made.run("submit", "noop", "--wait")
     found = made.json("raft", "members")
     assert ([member["id"] for member in found["members"]], found["removed_stores"]) == (["n1"], [])

@@ -6,7 +6,10 @@ import sys
 from collections.abc import Iterator
 
 import pytest
+from msgspec.structs import replace
 
+from raftctl.client import Client
+from raftd.errors import Unauthenticated
 from tests.e2e.conftest import Cluster, new_home, shell
 
 ELSEWHERE = f"env -u RAFTCTL_CLUSTER -u XDG_STATE_HOME HOME=/ {sys.executable} -m raftctl"
@@ -27,30 +30,18 @@ def shared_pair() -> Iterator[Cluster]:
 @pytest.mark.parametrize("node", ["n1", "w1"])
 def test_a_task_is_a_user_of_its_cluster_until_it_ends(pair: Cluster, node: str) -> None:
     script = f"""
-        echo $RAFTCTL_TOKEN > token; echo $RAFTCTL_ADDRESS > address
+        echo $RAFTCTL_TOKEN > token
         {ELSEWHERE} submit -q shell -- true && ! {ELSEWHERE} settings max_queue=5"""
     task_id = pair.submit("--wait", "--require", f"at={node}", *shell(script))
     output = pair.run("logs", task_id)
     assert output.stdout.startswith("t")
     assert "may not call SetSettings" in output.stderr
     token = (pair.home / "token").read_text().strip()
-    late = subprocess.run(
-        [
-            sys.executable,
-            "-m",
-            "raftctl",
-            "task",
-            "list",
-            "--address",
-            (pair.home / "address").read_text().strip(),
-        ],
-        env={**pair.environment, "RAFTCTL_TOKEN": token},
-        capture_output=True,
-        text=True,
-        timeout=60,
-        check=False,
-    )
-    assert f"an attempt of {task_id} that has ended" in late.stderr
+    with (
+        Client(replace(pair.endpoints(pair.nodes()["n1"]["address"]), token=token)) as late,
+        pytest.raises(Unauthenticated, match=f"an attempt of {task_id} that has ended"),
+    ):
+        late.status()
     found = subprocess.run(["grep", "-rl", "--", token, pair.directory], capture_output=True, check=False)
     assert not found.stdout, "the token is stored nowhere"
     assert token not in os.fsdecode(pair.run("task", "info", task_id, "-o", "json").stdout)

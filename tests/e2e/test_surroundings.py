@@ -90,13 +90,12 @@ with RaftExecutor(inherit_env=["SECRET"]) as executor:
 
 
 def elsewhere(cluster: Cluster, home: Path) -> dict[str, str]:
-    """Return the environment of a program on another machine: it knows only an address and the token of the cluster."""
+    """Return the environment of a program on another machine: it knows only the join file of the cluster."""
     return {
         **cluster.environment,
         "XDG_STATE_HOME": str(home),
         "RAFTCTL_CLUSTER": "",
-        "RAFTCTL_TOKEN": (cluster.directory / "token").read_text().strip(),
-        "RAFTCTL_ADDRESS": cluster.nodes()["n1"]["address"],
+        "RAFTCTL_JOIN_FILE": str(cluster.join_file),
     }
 
 
@@ -259,8 +258,7 @@ def test_the_environment_is_in_no_log_snapshot_blob_or_answer(
     if is_local:
         monkeypatch.setenv("RAFTCTL_CLUSTER", pair.name)
     else:  # as on another machine: nothing there belongs to the cluster
-        monkeypatch.setenv("RAFTCTL_ADDRESS", pair.nodes()["n1"]["address"])
-        monkeypatch.setenv("RAFTCTL_TOKEN", (pair.directory / "token").read_text().strip())
+        monkeypatch.setenv("RAFTCTL_JOIN_FILE", str(pair.join_file))
 
     def raftctl(*words: str) -> None:
         assert run(words) == 0, words

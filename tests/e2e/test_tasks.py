@@ -16,6 +16,7 @@ from grpc_reflection.v1alpha.proto_reflection_descriptor_database import ProtoRe
 from raftctl import Backoff, Client, Submission
 from raftctl.client.errors import InvalidRequest, PayloadTooLarge
 from raftctl.client.user import user_name
+from raftd.encryption import open_blocking_channel
 from tests.e2e.conftest import Cluster, lend, plain_cluster, shell
 from tests.e2e.test_leases import token
 from tests.support import wait_until
@@ -182,8 +183,8 @@ def test_the_client_returns_a_task_with_all_attempts_and_its_result(
 def test_a_client_without_generated_code_uses_reflection(three: Cluster) -> None:
     leader = three.leader()
     follower = next(node for name, node in three.nodes().items() if name != leader)
-    signed = [("authorization", f"Bearer {(three.directory / 'token').read_text().strip()}")]
-    with grpc.insecure_channel(follower["address"]) as channel:
+    signed = [("authorization", f"Bearer {three.token}")]
+    with open_blocking_channel(follower["address"], (), three.encryption()) as channel:
         pool = DescriptorPool(ProtoReflectionDescriptorDatabase(channel))
 
         def call(service: str, name: str, request: dict[str, Any], metadata: Any = None) -> dict[str, Any]:

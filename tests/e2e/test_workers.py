@@ -83,7 +83,6 @@ def test_a_worker_finds_the_leader_after_all_its_first_members_were_replaced(
     wait_until(lambda: test.nodes()["w1"]["leader"] == "n2" or None, 60, "w1 follows")
     added = test.json("node", "add", "--worker")
     assert (added["node"], added["role"]) == ("w2", "worker")
-    # The worker was started with --join and the address of n1, which no longer exists. It must use stored addresses.
     test.run("node", "restart", "w1")
     wait_until(lambda: test.nodes()["w1"]["slots_ready"] or None, 60, "w1 is back")
     test.run("node", "remove", "w2")

@@ -16,7 +16,7 @@ import grpc
 from raftctl.client import AsyncClient
 from raftctl.client.errors import Unavailable
 from raftctl.client.models import Submission as OneTask
-from raftctl.endpoints import Endpoints
+from raftd.encryption import open_channel
 from raftd.pb.admin_pb2 import NodeInfoRequest
 from raftd.pb.admin_pb2_grpc import AdminStub
 from raftd.pb.scheduler_pb2 import Submission, SubmitRequest
@@ -43,9 +43,7 @@ class Writer:
 
     def __init__(self, cluster: Cluster) -> None:
         self._cluster = cluster
-        addresses = tuple((name, row["address"]) for name, row in cluster.nodes().items())
-        token = (cluster.directory / "token").read_text().strip()
-        self._endpoints = Endpoints(addresses, token, cluster.name)
+        self._endpoints = cluster.endpoints()
         self._acknowledged: dict[str, str] = {}
         self._stopping = threading.Event()
         self._failure: BaseException | None = None
@@ -144,10 +142,9 @@ class WritesAmidCut:
 
 def isolate_amid_writes(cluster: Cluster, leader: str, payload: bytes = b"") -> WritesAmidCut:
     """Submit tasks with `payload` to a leader, isolate it meanwhile, and stop when it refuses a submission."""
-    token = (cluster.directory / "token").read_text().strip()
     address = cluster.nodes()[leader]["address"]
     isolating = cluster.start("isolate", leader)
-    after_isolation, outcomes = asyncio.run(_write_until_refused(address, token, payload))
+    after_isolation, outcomes = asyncio.run(_write_until_refused(cluster, address, payload))
     said = isolating.communicate(timeout=COMMAND_TIMEOUT_S)
     assert isolating.returncode == 0, said
     unknown = {name for name, outcome in outcomes.items() if outcome == "outcome_unknown"}
@@ -159,16 +156,18 @@ def isolate_amid_writes(cluster: Cluster, leader: str, payload: bytes = b"") -> 
     )
 
 
-async def _write_until_refused(address: str, token: str, payload: bytes) -> tuple[set[str], dict[str, str]]:
+async def _write_until_refused(
+    cluster: Cluster, address: str, payload: bytes
+) -> tuple[set[str], dict[str, str]]:
     """Submit tasks to a node until it is isolated and refuses one.
 
     Return the ids of the requests that were sent after the isolation, and the outcome of every request: ACKNOWLEDGED,
     or the code of the error (raftd/errors.py).
     """
-    signed = (("authorization", f"Bearer {token}"),)
+    signed = (("authorization", f"Bearer {cluster.token}"),)
     after_isolation: set[str] = set()
     sent: dict[str, asyncio.Task[str]] = {}
-    async with grpc.aio.insecure_channel(address) as channel:
+    async with open_channel(address, (), cluster.encryption()) as channel:
         scheduler, admin = SchedulerStub(channel), AdminStub(channel)
 
         async def submit(name: str) -> str:

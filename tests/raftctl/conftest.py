@@ -29,6 +29,16 @@ def five() -> Iterator[FakeCluster]:
 
 
 @pytest.fixture
+def joined(
+    cluster: FakeCluster, monkeypatch: pytest.MonkeyPatch, tmp_path_factory: pytest.TempPathFactory
+) -> str:
+    """Choose the fake cluster with RAFTCTL_JOIN_FILE, also for child processes. Return the path of the file."""
+    path = cluster.write_join_file(tmp_path_factory.mktemp("joined") / "n1.join")
+    monkeypatch.setenv("RAFTCTL_JOIN_FILE", path)
+    return path
+
+
+@pytest.fixture
 def _session(monkeypatch: pytest.MonkeyPatch) -> None:
     """Give this process a session. In a container, a program can run without one, and then has no ``last``."""
     monkeypatch.setattr(os, "getsid", lambda _: os.getpid())

@@ -21,19 +21,22 @@ from typing import Any, NoReturn, Self
 
 import grpc
 
+from raftctl.cluster.layout import ClusterDirectory, ClusterOptions, ClusterRecord, NodeRecord
 from raftctl.endpoints import Endpoints
-from raftd import __version__
+from raftd import __version__, join_file
 from raftd.codec.api import decode_submission
-from raftd.encryption import Encryption
 from raftd.pb import admin_pb2, blobs_pb2, scheduler_pb2
 from raftd.scheduler.files import SURROUNDINGS, SURROUNDINGS_VARIABLE
 from raftd.scheduler.model import Task, TaskSpec, TaskState, Value
 from raftd.scheduler.values import task_args, task_title
 from raftd.tasks.surroundings import Surroundings, read
+from tests.certificates import member_node, signer_of
 from tests.raftctl.fake_members import FakeMembership, MemberHandlers
 from tests.raftctl.fake_runs import serve_run
 
 TOKEN = "let-me-in"
+CLUSTER_ID = 0xC1
+CERTIFICATES = signer_of(CLUSTER_ID).certificate.decode()
 CHANGES = ("AddMember", "PromoteMember", "RemoveMember", "TransferLeadership")
 ENDED = (
     scheduler_pb2.TASK_STATE_SUCCEEDED,
@@ -101,6 +104,13 @@ def decoded(variable: str, blob: bytes) -> Surroundings:
     return found
 
 
+def listen_encrypted(server: grpc.Server) -> int:
+    """Let a server listen on a free port, with the certificate of a member. Return the port."""
+    own = member_node(CLUSTER_ID, 1, "n1").encryption
+    assert own is not None
+    return server.add_secure_port("127.0.0.1:0", grpc.ssl_server_credentials([(own.own, own.own)]))
+
+
 EVERYTHING = "*"
 """An element of `FakeNode.hangs` that stands for every method."""
 
@@ -141,7 +151,6 @@ class FakeCluster:
         self.others: dict[str, str] = {}  # roles of nodes that the cluster knows, but that do not answer
         self.nodes: dict[str, FakeNode] = {}
         self.membership = FakeMembership()
-        self.encryption: Encryption | None = None
         self._threads = ThreadPoolExecutor(max_workers=48, thread_name_prefix="fake-node")
         for number in range(1, size + 1):
             self.start_node(f"n{number}", 9000 + number)
@@ -161,7 +170,36 @@ class FakeCluster:
     @property
     def endpoints(self) -> Endpoints:
         """Return the addresses of the fake nodes, with the token."""
-        return Endpoints(tuple((node.name, node.address) for node in self.nodes.values()), self.token, "fake")
+        addresses = tuple((node.name, node.address) for node in self.nodes.values())
+        return Endpoints(addresses, self.token, CERTIFICATES, "fake")
+
+    def write_join_file(self, path: Path) -> str:
+        """Write the join file of the member n1. Return its path."""
+        content = join_file.JoinFile(
+            role=join_file.MEMBER,
+            name="n1",
+            cluster="farm",
+            cluster_id=f"{CLUSTER_ID:016x}",
+            members=tuple(f"{node.name}={node.pid:016x}@{node.address}" for node in self.nodes.values()),
+            token=self.token,
+            signing_certificates=CERTIFICATES,
+            signing_key=signer_of(CLUSTER_ID).key.decode(),
+        )
+        join_file.write(path, content, replace=True)
+        return str(path)
+
+    def register(self, name: str, size: int | None = None) -> ClusterDirectory:
+        """Create the files of a local cluster with the first ``size`` of these nodes; by default with all."""
+        directory = ClusterDirectory(name)
+        nodes = tuple(
+            NodeRecord(node.name, f"{node.pid:016x}", int(node.address.rpartition(":")[2]))
+            for node in self.nodes.values()
+        )[:size]
+        directory.create(
+            ClusterRecord(name, f"{CLUSTER_ID:016x}", "now", ClusterOptions(), nodes, complete=True)
+        )
+        self.write_join_file(directory.join_file(nodes[0]))
+        return directory
 
     # --- control by the test ------------------------------------------------------------------------------------------
 
@@ -387,22 +425,12 @@ class FakeCluster:
     def start_node(self, name: str, pid: int) -> None:
         """Start a node. Unless the cluster is new, it is not a member."""
         server = grpc.server(self._threads, options=[("grpc.so_reuseport", 0)])
-        if self.encryption is None:
-            port = server.add_insecure_port("127.0.0.1:0")
-        else:
-            port = server.add_secure_port("127.0.0.1:0", self.encryption.server_credentials(for_nodes=False))
+        port = listen_encrypted(server)
         node = FakeNode(name, f"127.0.0.1:{port}", server, pid=pid)
         for service, methods in _services(self, node).items():
             server.add_generic_rpc_handlers((grpc.method_handlers_generic_handler(service, methods),))
         server.start()
         self.nodes[name] = node
-
-    def encrypt(self, encryption: Encryption) -> None:
-        """Start all nodes again, at other addresses, so that they accept only encrypted calls."""
-        self.encryption = encryption
-        for name, node in tuple(self.nodes.items()):
-            node.server.stop(None)
-            self.start_node(name, node.pid)
 
     def enter(self, node: FakeNode, method: str, context: grpc.ServicerContext) -> Failure | None:
         """Begin a call: check its token and count it. Let it hang or fail if the test has prepared that.
@@ -775,6 +803,9 @@ class _Handlers(MemberHandlers):
     def NodeInfo(self, request: Any, context: grpc.ServicerContext) -> Any:
         self.cluster.enter(self.node, "NodeInfo", context)
         asked = dict(context.invocation_metadata()).get("raftd-node")
+        if asked and asked not in self.cluster.nodes:
+            unknown = Failure("node_not_found", f"there is no node {asked!r}", grpc.StatusCode.NOT_FOUND)
+            self.cluster.fail(context, self.node, unknown)
         node = self.cluster.nodes[str(asked)] if asked else self.node
         return admin_pb2.NodeInfoResponse(
             name=node.name,

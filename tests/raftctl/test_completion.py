@@ -11,7 +11,7 @@ import pytest
 from raftctl import completion, root
 from raftctl.client import Client
 from raftctl.client.models import ArrayRange, Submission
-from raftctl.cluster.layout import ClusterDirectory, ClusterOptions, ClusterRecord, NodeRecord
+from raftctl.cluster.layout import ClusterDirectory
 from raftctl.completion import CompleteFiles, split
 from tests.raftctl.fake_server import FakeCluster
 from tests.support import wait_until
@@ -24,11 +24,7 @@ def local(cluster: FakeCluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch)
     """Create the files of a local cluster `lab` with the node n1, which is a node of the fake cluster."""
     monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path))
     monkeypatch.setenv("RAFTCTL_CLUSTER", "lab")
-    port = int(cluster.nodes["n1"].address.rpartition(":")[2])
-    nodes = (NodeRecord("n1", "1" * 16, port),)
-    directory = ClusterDirectory("lab")
-    directory.create(ClusterRecord("lab", "c" * 16, "now", ClusterOptions(), nodes, complete=True))
-    monkeypatch.setattr(ClusterDirectory, "token", lambda _: cluster.token)
+    cluster.register("lab", 1)
     monkeypatch.setattr(ClusterDirectory, "absent", lambda _: {})
     return cluster
 

@@ -154,7 +154,7 @@ def test_an_error_says_why_a_connection_was_refused(
     async def scenario() -> None:
         host = make_host(tmp_path, encryption=server, listen=f"127.0.0.1:{free_port()}")
         certificates = client.trusted.decode()
-        endpoints = Endpoints((("n1", host.address),), certificates=certificates)
+        endpoints = Endpoints((("n1", host.address),), "", certificates)
         async with serving(host), AsyncClient(endpoints) as asking:
             with pytest.raises(NodeUnreachable, match=f"^n1 .*{reason}") as caught:
                 await asking.cluster_view(timeout_s=5)

@@ -25,12 +25,16 @@ from raftd.services import runs, submissions
 from raftd.services.status import Context
 from raftd.transport.stream import Stream
 from tests.blobs.fakes import FakeSmallBlobs
+from tests.certificates import TOKEN, signer_of
+from tests.node.cluster import CLUSTER_ID
 from tests.node.executors import FakeExecutor
 from tests.node.test_node import run
 from tests.services.hosts import failure_of
 from tests.services.members import ServedMember, served_cluster
 from tests.services.test_scheduler import a_task, an_array, ready, submit
 from tests.support import eventually
+
+CERTIFICATES = signer_of(CLUSTER_ID).certificate.decode()
 
 
 class Client:
@@ -446,7 +450,11 @@ def test_the_sdk_tries_again_while_the_leader_is_overloaded(
     async def scenario() -> None:
         async with served_cluster(tmp_path, 1) as served:
             _, executor = await ready(served)
-            endpoints = Endpoints(tuple((one.member.name, one.address) for one in served.served.values()), "")
+            endpoints = Endpoints(
+                tuple((one.member.name, one.address) for one in served.served.values()),
+                TOKEN,
+                CERTIFICATES,
+            )
             async with AsyncClient(endpoints) as client:
                 with pytest.raises(Overloaded):
                     await client.submit_many([Submission("noop")], timeout_s=0.5)
@@ -464,7 +472,11 @@ def test_the_sdk_survives_the_end_of_its_stream(tmp_path: Path) -> None:
         async with served_cluster(tmp_path, 3) as served:
             _, executor = await ready(served)
             await executor.detach()
-            endpoints = Endpoints(tuple((one.member.name, one.address) for one in served.served.values()), "")
+            endpoints = Endpoints(
+                tuple((one.member.name, one.address) for one in served.served.values()),
+                TOKEN,
+                CERTIFICATES,
+            )
             async with AsyncClient(endpoints) as client:
                 assert (await client.submit(Submission("noop"))).task_id == "t1"
                 again = Submission("noop", request_id="again")
@@ -497,7 +509,7 @@ def test_the_sdk_sends_few_tasks_again_while_the_queue_is_full(
         async with served_cluster(tmp_path, 1) as served:
             leader, executor = await ready(served, slots=2)
             leader.member.state.settings = replace(leader.member.state.settings, max_queue=4)
-            endpoints = Endpoints(((leader.member.name, leader.address),), "")
+            endpoints = Endpoints(((leader.member.name, leader.address),), TOKEN, CERTIFICATES)
             async with AsyncClient(endpoints) as client:
                 calls = [call_core.Call(Future(client.calls), a_task(), NO_CALL) for _ in range(count)]
                 for call in calls:

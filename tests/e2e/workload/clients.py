@@ -21,6 +21,7 @@ from raftctl.client import models as m
 from raftctl.client.channel import error_of
 from raftctl.client.errors import NotFound, RaftdError, RequestIdConflict, Unavailable
 from raftctl.endpoints import Endpoints
+from raftd.encryption import Encryption, open_channel
 from raftd.pb.scheduler_pb2 import GetRequest
 from raftd.pb.scheduler_pb2_grpc import SchedulerStub
 from tests.e2e.workload.history import CANCEL, READ, RECORD, RESULT, SUBMIT, WATCH, History, TaskView
@@ -259,7 +260,8 @@ class Client:
         """Read a task from this node: the SDK would ask the leader, but followers must answer correctly too."""
         channel = self._channels.get(address)
         if channel is None:
-            channel = self._channels[address] = aio.insecure_channel(address, options=DIRECTLY)
+            encryption = Encryption(self._shared.endpoints.certificates.encode())
+            channel = self._channels[address] = open_channel(address, DIRECTLY, encryption)
         signed = (("authorization", f"Bearer {self._shared.endpoints.token}"),)
         try:
             answer = await SchedulerStub(channel).Get(

@@ -20,7 +20,6 @@ from typing import TypeVar
 from raftctl.client import AsyncClient
 from raftctl.client import models as m
 from raftctl.client.errors import Unavailable
-from raftctl.endpoints import Endpoints
 from tests.e2e.conftest import Cluster
 from tests.e2e.workload import ledger
 from tests.e2e.workload.truth import CountsTold, Explained, ran_wrongly, untruths
@@ -102,9 +101,7 @@ class _Run:
         self._failures: list[str] = []
         self._killed: list[str] = []
         self._over = asyncio.Event()
-        addresses = tuple((name, row["address"]) for name, row in cluster.nodes().items())
-        token = (cluster.directory / "token").read_text().strip()
-        self._endpoints = Endpoints(addresses, token, cluster.name)
+        self._endpoints = cluster.endpoints()
 
     async def run(self) -> JobReport:
         """Submit the job and the graph, ask the cluster about them until they end, and then check its answers."""

@@ -11,7 +11,6 @@ from collections.abc import Sequence
 from dataclasses import asdict, dataclass
 from pathlib import Path
 
-from raftctl.endpoints import Endpoints
 from tests.e2e.conftest import Cluster
 from tests.e2e.workload import ledger
 from tests.e2e.workload.audit import audit
@@ -111,9 +110,7 @@ def again(directory: Path) -> Report:
 
 
 async def _run(plan: Plan, cluster: Cluster, directory: Path, history: History) -> None:
-    addresses = tuple((name, row["address"]) for name, row in cluster.nodes().items())
-    endpoints = Endpoints(addresses, (cluster.directory / "token").read_text().strip(), cluster.name)
-    shared = Shared(plan.seed, endpoints, str(directory / "ledger"), history, plan.pause_s)
+    shared = Shared(plan.seed, cluster.endpoints(), str(directory / "ledger"), history, plan.pause_s)
     stopping = threading.Event()
     loop = asyncio.get_running_loop()
 

@@ -12,7 +12,7 @@ from raftctl.client import channel, errors
 from raftctl.client.async_client import AsyncClient
 from raftd.pb.admin_pb2 import TransferLeadershipRequest
 from tests.raftctl.conftest import with_client
-from tests.raftctl.fake_server import Failure, FakeCluster
+from tests.raftctl.fake_server import CERTIFICATES, Failure, FakeCluster
 
 NEW = ("n4", "00000000000000d4", "127.0.0.1:9")
 
@@ -43,7 +43,7 @@ def test_one_address_is_enough_to_find_the_leader(cluster: FakeCluster) -> None:
     async def use(_: AsyncClient) -> None:
         from raftctl.endpoints import Endpoints
 
-        async with AsyncClient(Endpoints((("", only.address),), cluster.token)) as client:
+        async with AsyncClient(Endpoints((("", only.address),), cluster.token, CERTIFICATES)) as client:
             found = await client.members()
             assert (found.answered_by, found.leads) == ("n1", True)
 

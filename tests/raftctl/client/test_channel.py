@@ -22,7 +22,7 @@ from raftctl.endpoints import NO_FILES, Endpoints
 from raftd.encryption import open_channel
 from raftd.errors import HANDLER_FAILED, ExitCode
 from tests.raftctl.conftest import with_client
-from tests.raftctl.fake_server import Failure, FakeCluster
+from tests.raftctl.fake_server import CERTIFICATES, Failure, FakeCluster
 from tests.support import eventually, free_port
 
 NOOP = Submission("noop")
@@ -72,7 +72,7 @@ def test_a_slow_connection_succeeds_at_the_first_try(cluster: FakeCluster) -> No
     async def use() -> None:
         async with await asyncio.start_server(meet, "127.0.0.1", 0) as slow:
             address = f"127.0.0.1:{slow.sockets[0].getsockname()[1]}"
-            async with AsyncClient(Endpoints((("n1", address),), cluster.token)) as client:
+            async with AsyncClient(Endpoints((("n1", address),), cluster.token, CERTIFICATES)) as client:
                 assert (await client.node_info("n1", timeout_s=20.0)).name == "n1"
 
     asyncio.run(use())
@@ -84,7 +84,7 @@ def test_an_unknown_leader_is_asked_for_the_members(cluster: FakeCluster) -> Non
     The client must ask for the list of all members, because the nodes that it knows may be removed soon.
     """
     cluster.nodes["n2"].failures["Cancel"] = [Failure("not_leader")]
-    first = Endpoints((("n2", cluster.nodes["n2"].address),), cluster.token)
+    first = Endpoints((("n2", cluster.nodes["n2"].address),), cluster.token, CERTIFICATES)
 
     async def use() -> None:
         async with AsyncClient(first) as client:
@@ -102,7 +102,7 @@ def test_a_long_lived_client_learns_new_members(
     cluster: FakeCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The client knows only the first node of the cluster, which leads until it is removed."""
-    first = Endpoints((("n1", cluster.nodes["n1"].address),), cluster.token)
+    first = Endpoints((("n1", cluster.nodes["n1"].address),), cluster.token, CERTIFICATES)
 
     async def use() -> None:
         async with AsyncClient(first) as client:
@@ -125,7 +125,7 @@ def test_a_long_lived_client_learns_new_members(
 def test_a_node_is_found_at_its_new_address(cluster: FakeCluster) -> None:
     """A local node gets another port if a program has taken its own while it was stopped."""
     known = Endpoints(
-        (("n1", f"127.0.0.1:{free_port()}"), ("n2", cluster.nodes["n2"].address)), cluster.token
+        (("n1", f"127.0.0.1:{free_port()}"), ("n2", cluster.nodes["n2"].address)), cluster.token, CERTIFICATES
     )
 
     async def use() -> None:
@@ -144,7 +144,7 @@ def test_a_client_that_only_makes_calls_learns_new_members(
     """All calls use one stream to one node. The client must learn the members before that node is removed."""
     cluster.kinds.add("python")
     monkeypatch.setattr(leaders, "ASK_OTHER_S", 0.0)
-    first = Endpoints((("n1", cluster.nodes["n1"].address),), cluster.token)
+    first = Endpoints((("n1", cluster.nodes["n1"].address),), cluster.token, CERTIFICATES)
 
     async def use() -> None:
         async with AsyncClient(first) as client:
@@ -358,7 +358,7 @@ def test_a_final_error_is_raised_at_once(cluster: FakeCluster) -> None:
 
 def test_after_a_wrong_token_no_other_node_is_tried(cluster: FakeCluster) -> None:
     async def main() -> None:
-        stranger = Endpoints(cluster.endpoints.addresses, "not-the-token")
+        stranger = Endpoints(cluster.endpoints.addresses, "not-the-token", CERTIFICATES)
         async with AsyncClient(stranger) as client:
             with pytest.raises(errors.Unauthenticated):
                 await client.submit(NOOP)
@@ -596,7 +596,7 @@ def test_a_task_on_a_worker_stores_and_reads_blobs(cluster: FakeCluster) -> None
     """The task knows only the worker's address, but only members store blobs. So its client must find one."""
     cluster.lead("n2")
     cluster.nodes["n1"].role = "worker"
-    worker = Endpoints((("", cluster.nodes["n1"].address),), cluster.token)
+    worker = Endpoints((("", cluster.nodes["n1"].address),), cluster.token, CERTIFICATES)
 
     async def use() -> None:
         for data in (b"small", b"x" * FRAME_BYTES):

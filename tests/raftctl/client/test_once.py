@@ -15,6 +15,7 @@ from raftctl.client import errors
 from raftctl.client.async_client import AsyncClient
 from raftctl.endpoints import Endpoints
 from raftd.pb import admin_pb2, blobs_pb2, scheduler_pb2
+from tests.raftctl.fake_server import CERTIFICATES, listen_encrypted
 
 DIGEST = "ab" * 32
 
@@ -102,10 +103,10 @@ def received() -> Iterator[tuple[Endpoints, Counter[str]]]:
         servers, addresses = [], []
         for name in ("n1", "n2"):
             server = grpc.server(threads, handlers=[LosesAnswers(name, counter)])
-            addresses.append((name, f"127.0.0.1:{server.add_insecure_port('127.0.0.1:0')}"))
+            addresses.append((name, f"127.0.0.1:{listen_encrypted(server)}"))
             server.start()
             servers.append(server)
-        yield Endpoints(tuple(addresses), ""), counter
+        yield Endpoints(tuple(addresses), "", CERTIFICATES), counter
         for server in servers:
             server.stop(0).wait()
 

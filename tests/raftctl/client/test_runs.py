@@ -7,6 +7,7 @@ from raftctl.client.channel import FIRST_PAUSE_S, Router
 from raftctl.client.errors import Unavailable
 from raftctl.client.runs import NodeSearch, Runs
 from raftctl.endpoints import Endpoints
+from tests.raftctl.fake_server import CERTIFICATES
 from tests.support import eventually
 
 ALL = ["n1", "n2", "n3"]
@@ -48,7 +49,7 @@ def test_pauses_between_attempts_to_reach_a_node_grow() -> None:
     failures = Failures()
 
     async def use() -> None:
-        router = Router(Endpoints((("n1", "127.0.0.1:1"),)))
+        router = Router(Endpoints((("n1", "127.0.0.1:1"),), "", CERTIFICATES))
         runs = Runs(router, failures)  # type: ignore[arg-type]  # no node answers, so nothing else is called
         runs.start()
         await eventually(lambda: len(failures.at_s) >= 5, 60, "five failures")

@@ -8,7 +8,7 @@ import pytest
 
 from raftctl.client.async_client import AsyncClient
 from raftctl.endpoints import Endpoints
-from tests.raftctl.fake_server import FakeCluster
+from tests.raftctl.fake_server import CERTIFICATES, FakeCluster
 from tests.transport.streams import Detour
 
 
@@ -23,7 +23,7 @@ def test_output_is_followed_on_a_new_connection_after_silence(cluster: FakeClust
         detour = Detour()
         await detour.start(int(node.address.rpartition(":")[2]))
         try:
-            endpoints = Endpoints((("n1", f"127.0.0.1:{detour.port}"),), cluster.token)
+            endpoints = Endpoints((("n1", f"127.0.0.1:{detour.port}"),), cluster.token, CERTIFICATES)
             async with AsyncClient(endpoints) as client, asyncio.timeout(45):
                 lines = client.logs("t1", follow=True)
                 assert (await anext(lines)).data == b"one\n"

@@ -17,7 +17,7 @@ from raftctl.client.models import Submission
 from raftctl.client.sync_client import Client
 from raftctl.endpoints import Endpoints
 from tests.raftctl.conftest import with_client
-from tests.raftctl.fake_server import FakeCluster
+from tests.raftctl.fake_server import CERTIFICATES, FakeCluster
 from tests.support import eventually, wait_until
 
 DEADLINE_S = 20
@@ -25,7 +25,7 @@ DEADLINE_S = 20
 
 def test_nothing_is_left_on_its_loop_when_it_is_closed() -> None:
     """gRPC can leave tasks on the event loop. Then asyncio would print "Task was destroyed" on the user's terminal."""
-    client = Client(Endpoints((("", "127.0.0.1:1"),)))
+    client = Client(Endpoints((("", "127.0.0.1:1"),), "", CERTIFICATES))
     left: list[asyncio.Task[None]] = []
 
     async def forever() -> None:

@@ -46,10 +46,13 @@ class FakeProbe:
         leader = "" if lost else self.leader
         return NodeView(node.name, "candidate" if lost else role, leader, 3, 7, 7, True, found["pid"])
 
+    def invite_workers(self, timeout_s: float) -> str:
+        return "invited"
+
     def why_no_leader(self) -> RaftdError:
         return NoLeader("nobody leads", "raftctl heal")
 
-    def is_cut_off(self, node: NodeRecord, timeout_s: float) -> bool:
+    def is_cut_off(self, node: NodeRecord) -> bool:
         return node.name in self.cut_off
 
 

@@ -5,9 +5,9 @@ next to the data directory. The state directory of raftctl contains the director
 this process, it appends the name of the signal to the file ``signals`` there.
 
 These files next to the data directory change its behaviour: ``refuse`` (the data directory cannot be created),
-``crash`` (the command ``raftd run`` fails at once, with
-the text of this file), ``deaf`` (it ignores signals), ``child`` (it leaves a child
-process). In the state directory, ``refuse`` and ``crash`` affect all nodes.
+``crash`` (the command ``raftd run`` fails at once, with the text of this file), ``damaged`` (it refuses its data
+directory), ``deaf`` (it ignores signals), ``child`` (it leaves a child process). In the state directory, ``refuse`` and
+``crash`` affect all nodes.
 """
 
 import fcntl
@@ -28,27 +28,21 @@ def fail(code: int, message: str) -> None:
     sys.exit(code)
 
 
-def init(data: Path) -> None:
+def create(data: Path) -> None:
     if (data.parent / "refuse").exists() or (data.parent.parent.parent / "refuse").exists():
         fail(2, "refused, as the test wants it")
-    if data.exists():
-        fail(3, f"{data} is initialised already")
-    if "--join" in sys.argv and not value_of("store-id"):
-        fail(2, "no store id")
-    data.mkdir()
-    members = [word for word in sys.argv if word.startswith("--member=")]
-    made = {"name": value_of("name"), "members": members, "config": value_of("config")}
+    data.mkdir(exist_ok=True)
+    made = {"name": value_of("name"), "store_id": os.urandom(8).hex(), "config": value_of("config")}
     (data / "identity.json").write_text(json.dumps(made))
 
 
 def run(data: Path) -> None:
-    if value_of("member"):
-        init(data)
-    if "--role=worker" in sys.argv and not data.exists() and value_of("join"):
-        data.mkdir()  # the first start of a worker creates it
-        (data / "identity.json").write_text(json.dumps({"name": value_of("name"), "members": []}))
+    if not Path(value_of("join-file")).exists():
+        fail(2, "cannot read the join file")
     if not (data / "identity.json").exists():
-        fail(3, f"{data} is not initialised\ntry: one whose files are lost is replaced: raftctl node replace")
+        create(data)
+    if (data.parent / "damaged").exists():
+        fail(3, f"{data} is damaged\ntry: raftctl node replace NODE")
     for crash in (data.parent / "crash", data.parent.parent.parent / "crash"):
         if crash.exists():
             fail(1, crash.read_text() or "crashed, as the test wants it")
@@ -57,6 +51,7 @@ def run(data: Path) -> None:
         fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
     except BlockingIOError:
         fail(3, f"{data} is in use by another raftd")
+    os.write(lock, f"{os.getpid():<10}".encode())
     host, _, port = value_of("listen").partition(":")
     listener = socket.socket()
     listener.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
@@ -85,4 +80,4 @@ def run(data: Path) -> None:
 
 
 if __name__ == "__main__":
-    {"init": init, "run": run}[sys.argv[1]](Path(value_of("data-dir")))
+    run(Path(value_of("data-dir")))

@@ -19,7 +19,6 @@ import pytest
 
 from raftctl.app import run
 from raftctl.cluster import joining
-from raftctl.cluster.faults import read_cuts
 from raftctl.cluster.launcher import Launcher
 from raftctl.cluster.layout import ClusterDirectory, ClusterOptions, load_endpoints
 from raftctl.cluster.process import LINUX
@@ -95,8 +94,7 @@ def test_on_a_terminal_results_replace_the_progress_line(
     assert screen("isolate", "n3") == "partitioned: n1 n2 w1 | n3\n"
     assert screen("kill", "leader", "n3") == "killed n1, n3\n"
     assert screen("node", "start", "n1", "n3") == "started n1, n3\n"
-    assert re.match(r"added w2 as a worker in \S+ s\n$", screen("node", "add", "--worker"))
-    assert screen("cluster", "stop") == "c: stopped n1, n2, n3, w1, w2\n"
+    assert screen("cluster", "stop") == "c: stopped n1, n2, n3, w1\n"
     (ClusterDirectory("c").node("n1") / "crash").touch()
     assert screen("node", "start", "n1").startswith("last log lines of n1:\n")
     assert screen("cluster", "down") == "deleted c\n"
@@ -169,17 +167,6 @@ def test_workers_are_started_and_counted_separately(raftctl: CommandLine, launch
     assert "started w2, w5 in" in raftctl("cluster", "up")
     assert "n1 n2 n3 w2 w3 w4 w5 | w1" in raftctl("isolate", "w1")
     assert len(load_endpoints("c").addresses) == 3, "clients are not sent to workers"
-
-
-def test_a_worker_is_added_under_the_next_number(raftctl: CommandLine, launcher: Launcher) -> None:
-    raftctl("cluster", "up", "-n", "1", "--workers", "1")
-    assert "added w2 as a worker in" in raftctl("node", "add", "--worker")
-    assert "added gpu as a worker in" in raftctl("node", "add", "--worker", "gpu")
-    assert "there is already a node gpu" in raftctl("node", "add", "--worker", "gpu", code=ExitCode.REJECTED)
-    assert "--worker cannot be combined" in raftctl(
-        "node", "add", "--worker", "--learner", code=ExitCode.USAGE
-    )
-    assert [node.name for node in launcher.directory.require().workers] == ["w1", "w2", "gpu"]
 
 
 def test_up_in_json_is_one_value(raftctl: CommandLine) -> None:
@@ -455,7 +442,7 @@ def test_a_removed_node_leaves_the_file_of_cuts(raftctl: CommandLine, launcher: 
     raftctl("cluster", "up", "-n", "3")
     raftctl("isolate", "n1")
     joining.forget(launcher, "n3")
-    assert read_cuts(launcher.directory) == {("n1", "n2"), ("n2", "n1")}
+    assert launcher.directory.read_cuts() == {("n1", "n2"), ("n2", "n1")}
 
 
 def test_cuts_need_fault_injection(raftctl: CommandLine) -> None:
@@ -492,7 +479,7 @@ def test_for_a_node_without_files_a_replacement_is_suggested(
     log_lines = raftctl("node", "start", "n2", code=ExitCode.ERROR)
     assert log_lines.endswith(": raftctl cluster recover c --into FILE\n"), "a replacement needs a quorum"
     raftctl("kill", "w1")
-    (launcher.directory.data("w1") / "identity.json").unlink()
+    (launcher.directory.node("w1") / "damaged").touch()
     log_lines = raftctl("node", "start", "w1", code=ExitCode.ERROR)
     assert log_lines.endswith("\ntry: raftctl node remove w1, then raftctl node add --worker\n")
 

@@ -31,6 +31,7 @@ from raftctl.cluster.request import UpRequest
 from raftctl.cluster.spawn import MARK_VARIABLE, mark_of
 from raftctl.cluster.start_errors import Degraded, StartFailed, ended_early
 from raftctl.errors import CliError
+from raftd import join_file
 from raftd.errors import ExitCode
 from raftd.filesystem import RealFileSystem
 from raftd.storage.errors import CopiedDirectory, NotInitialised
@@ -60,14 +61,27 @@ def test_up_starts_every_node_and_down_leaves_nothing(launcher: Launcher, starte
 
 def test_every_founding_node_is_given_the_same_members(launcher: Launcher) -> None:
     up(launcher)
-    identities = [
-        json.loads((launcher.directory.data(name) / "identity.json").read_text())
-        for name in ("n1", "n2", "n3")
-    ]
-    assert [identity["name"] for identity in identities] == ["n1", "n2", "n3"]
     record = launcher.directory.require()
-    members = [f"--member={node.name}={node.store_id}@{node.address}" for node in record.nodes]
-    assert all(identity["members"] == members for identity in identities)
+    files = [join_file.read(launcher.directory.join_file(node)) for node in record.nodes]
+    assert [file.name for file in files] == ["n1", "n2", "n3"]
+    assert {file.members for file in files} == {tuple(node.word for node in record.nodes)}
+
+
+@pytest.mark.parametrize(("size", "try_"), [(1, "raftctl cluster recover"), (3, "raftctl node replace n1")])
+def test_a_member_whose_data_directory_is_gone_is_refused(launcher: Launcher, size: int, try_: str) -> None:
+    up(launcher, size=size)
+    launcher.stop_nodes(["n1"])
+    shutil.rmtree(launcher.directory.data("n1"))
+    with pytest.raises(StartFailed, match="data directory") as caught:
+        launcher.start_nodes(["n1"], TIMEOUT_S)
+    assert try_ in caught.value.try_
+    assert not launcher.directory.data("n1").exists()
+
+
+def test_members_have_data_directories_even_if_up_does_not_wait(launcher: Launcher) -> None:
+    launcher.up(UpRequest(size=2), wait=False, timeout_s=TIMEOUT_S)
+    launcher.stop()
+    assert launcher.start(wait=True, timeout_s=TIMEOUT_S).failures == ()
 
 
 def test_up_of_a_running_cluster_starts_nothing(launcher: Launcher, started: Started) -> None:
@@ -375,7 +389,7 @@ def test_clusters_created_at_the_same_time_get_different_ports(
     def make(name: str) -> None:
         directory = ClusterDirectory(name)
         one = Launcher(directory, FakeProbe(directory), launcher.command)
-        with one._new_record(UpRequest(size=3)) as record:
+        with one._new_cluster(UpRequest(size=3)) as (record, _):
             one.directory.create(record)
 
     def record_of(name: str) -> ClusterRecord:
@@ -399,17 +413,11 @@ def test_a_node_without_a_pid_file_is_found(launcher: Launcher, started: Started
 
 def test_a_second_process_on_the_same_directory_is_refused(launcher: Launcher) -> None:
     up(launcher, size=1)
-    record = launcher.directory.require()
-    moved = structs.replace(record, nodes=(structs.replace(record.nodes[0], port=ports.free_ports(1)[0]),))
-    (launcher.directory.node("n1") / "view.json").unlink()
-    kept = launcher.directory.process("n1")
-    assert kept is not None
-    launcher.directory.write(moved)
-    launcher.directory.forget_process("n1")
-    with pytest.raises(CliError, match="cannot be seen"):
-        launcher.start_nodes(["n1"], TIMEOUT_S)
-    assert is_alive(kept.identity)
-    launcher.directory.write_process("n1", kept.identity)
+    launcher.stop()
+    with open(launcher.directory.data("n1") / "lock") as lock:
+        fcntl.flock(lock, fcntl.LOCK_EX)
+        with pytest.raises(CliError, match="cannot be seen"):
+            launcher.start_nodes(["n1"], TIMEOUT_S)
 
 
 def test_a_directory_is_not_deleted_while_a_process_holds_its_lock(launcher: Launcher) -> None:

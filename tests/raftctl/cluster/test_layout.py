@@ -6,15 +6,18 @@ import json
 import os
 import socket
 import stat
+from collections.abc import Sequence
 from pathlib import Path
 
 import pytest
 from msgspec.structs import replace
 
-from raftctl.cluster import layout, locks, ports
+from raftctl.cluster import join_files, layout, locks, ports
 from raftctl.cluster.layout import BrokenState, ClusterDirectory, ClusterOptions, ClusterRecord, NodeRecord
 from raftctl.cluster.process import ProcessIdentity
 from raftctl.errors import CliError
+from raftd import join_file
+from raftd.certificates import create_signer
 from raftd.errors import ExitCode
 
 RECORD = ClusterRecord(
@@ -40,36 +43,48 @@ def test_a_cluster_reads_back_as_it_was_written(directory: ClusterDirectory) -> 
     assert directory.require() == replace(RECORD, complete=True)
 
 
-def test_version_010_can_read_a_cluster_without_new_options(directory: ClusterDirectory) -> None:
-    """It refuses unknown options, and users can go back to it."""
-    directory.create(RECORD)
-    written = json.loads((directory.path / "cluster.json").read_text())
-    assert written["options"].keys() == {"slots", "allow", "fault_injection", "config", "slow"}
-    changed = replace(RECORD, options=replace(RECORD.options, metrics=True, log_format="json"))
-    directory.write(changed)
-    assert directory.read() == changed
+def test_a_cluster_of_version_020_can_be_read_and_recognised(directory: ClusterDirectory) -> None:
+    directory.create(replace(RECORD, format=2))
+    assert json.loads((directory.path / "cluster.json").read_text())["format"] == 2
+    assert directory.read() == replace(RECORD, format=2)
+
+
+def found(directory: ClusterDirectory) -> Sequence[join_file.JoinFile]:
+    """Create the files of a cluster, and return the join files of its members."""
+    founders = join_file.prepare("c", ["127.0.0.1:4001", "127.0.0.1:4005"])
+    directory.create(RECORD.completed())
+    join_files.write_founders(directory, RECORD, founders)
+    return founders
 
 
 def test_only_the_owner_can_read_the_files(directory: ClusterDirectory) -> None:
-    directory.create(RECORD)
+    found(directory)
     assert stat.S_IMODE(directory.path.stat().st_mode) == 0o700
-    assert stat.S_IMODE(directory.token_file.stat().st_mode) == 0o600
-    assert len(directory.token()) == 64
-
-
-def test_every_cluster_has_a_token_of_its_own(directory: ClusterDirectory) -> None:
-    directory.create(RECORD)
-    other = ClusterDirectory("d")
-    other.create(replace(RECORD, name="d"))
-    assert directory.token() != other.token()
+    assert {stat.S_IMODE(directory.join_file(node).stat().st_mode) for node in RECORD.nodes} == {0o600}
 
 
 def test_endpoints_name_every_node_and_hide_the_token(directory: ClusterDirectory) -> None:
-    directory.create(RECORD.completed())
+    founders = found(directory)
     endpoints = layout.load_endpoints("c")
     assert endpoints.addresses == (("n1", "127.0.0.1:4001"), ("n2", "127.0.0.1:4002"))
-    assert endpoints.token == directory.token()
+    assert endpoints.token == founders[0].token
     assert endpoints.token not in repr(endpoints)
+
+
+def test_clients_and_workers_get_a_new_signing_key_that_one_member_has_missed(
+    directory: ClusterDirectory,
+) -> None:
+    _, second = found(directory)
+    join_files.write_invitation(directory, RECORD, "invited")
+    os.utime(directory.join_file(RECORD.nodes[0]), (1, 1))
+    new = create_signer(1)
+    renewed = replace(second, signing_key=new.key.decode(), signing_certificates=new.certificate.decode())
+    join_file.write(directory.join_file(RECORD.nodes[1]), renewed, replace=True)
+    assert layout.load_endpoints("c").certificates == renewed.signing_certificates
+    join_files.refresh_invitation(directory, RECORD)
+    invited = join_file.read(directory.invitation_file)
+    assert (invited.token, invited.signing_key) == ("invited", "")
+    assert invited.signing_certificates == renewed.signing_certificates
 
 
 def test_a_disk_without_file_locks_is_refused(
@@ -198,19 +213,14 @@ def test_a_node_that_joins_is_not_a_member_until_the_cluster_has_added_it(
     joining = NodeRecord("n7", "0000000000000007", 4007, joined=False)
     grown = RECORD.completed().with_node(joining)
     assert (grown.names, grown.numbers_given) == (("n1", "n2", "n7"), 7)
-    directory.create(grown)
+    found(directory)
+    directory.write(grown)
     assert directory.read() == grown
     assert [name for name, _ in layout.load_endpoints("c").addresses] == ["n1", "n2"]
     settled = grown.with_node(replace(joining, joined=True))
     assert [node.name for node in settled.members] == ["n1", "n2", "n7"]
     left = settled.without_node("n7").with_node(NodeRecord("blue", "0000000000000008", 4008))
     assert (left.names, left.numbers_given) == (("n1", "n2", "blue"), 7)
-
-
-def test_new_ids_have_sixteen_digits_and_differ() -> None:
-    ids = {layout.new_id() for _ in range(100)}
-    assert len(ids) == 100
-    assert all(len(one) == 16 and int(one, 16) > 0 for one in ids)
 
 
 def test_without_the_loopback_address_no_command_waits_for_a_port(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -8,7 +8,8 @@ from __future__ import annotations
 import functools
 import json
 from collections.abc import Callable, Iterator
-from typing import Any
+from types import SimpleNamespace
+from typing import Any, Self
 
 import pytest
 from msgspec.structs import replace
@@ -34,6 +35,8 @@ class FakeAdmin:
 
     def __init__(self, directory: ClusterDirectory) -> None:
         record = directory.require()
+        self.directory = directory
+        self.cluster = directory.name
         self.members_: dict[str, Member] = {
             node.name: Member(node.name, node.store_id, node.address, True) for node in record.members
         }
@@ -45,6 +48,12 @@ class FakeAdmin:
         self.failures: dict[str, RaftdError | KeyboardInterrupt] = {}
         self.down: set[str] = set()
         self.behind: set[str] = set()
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        pass
 
     def _fail(self, method: str) -> None:
         if method in self.failures:
@@ -88,8 +97,16 @@ class FakeAdmin:
         return type("Status", (), {"nodes": ()})
 
     def node_info(self, node: str, *, timeout_s: float) -> Any:
-        last_applied = 8 if node in self.behind else 9
-        return type("Info", (), {"peers": (), "last_index": 9, "last_applied": last_applied})
+        local = [one for one in self.directory.require().nodes if node in (one.name, one.address)]
+        return SimpleNamespace(
+            name=local[0].name if local else node,
+            store_id=self.directory.store_id(local[0]) if local else "",
+            address=local[0].address if local else "",
+            peers=(),
+            last_index=19,
+            last_applied=18 if node in self.behind else 19,
+            slots_ready=True,
+        )
 
     def ask_all_nodes(self, *, timeout_s: float = 1.0) -> tuple[dict[str, Any], tuple[str, ...]]:
         up = [name for name in {**self.members_, self.speaker: None} if name and name not in self.down]
@@ -135,6 +152,7 @@ def raftctl(
 
     nodes = type("Nodes", (Nodes,), {"cuts": {}, "deaf": set()})
     monkeypatch.setattr(local, "LocalNodes", nodes)
+    monkeypatch.setattr("raftctl.sdk.Client", lambda *_, **__: admin(made))
     monkeypatch.setattr(local, "Launcher", functools.partial(Launcher, command=RaftdCommand(FAKE)))
     monkeypatch.setattr(_membership_wait, "POLL_S", 0.01)
     monkeypatch.setenv("RAFTCTL_CLUSTER", launcher.name)
@@ -165,12 +183,21 @@ def test_an_added_node_counts_as_a_member(raftctl: CommandLine, started: Started
     assert (value["node"], value["role"], value["index"]) == ("n4", "voter", 17)
     assert value["voters"] == ["n1", "n2", "n3", "n4"]
     assert set(started()) == {"n1", "n2", "n3", "n4"}
-    identity = json.loads((raftctl.launcher.directory.data("n4") / "identity.json").read_text())
-    assert identity == {"name": "n4", "members": [], "config": ""}
+    assert raftctl.launcher.directory.require().node("n4").store_id == value["store_id"]
     assert "already running, 4 nodes" in raftctl("cluster", "up", "-n", "4")
     assert "4 nodes, not 3" in raftctl("cluster", "up", "-n", "3", code=ExitCode.REJECTED)
     raftctl("cluster", "stop")
     assert "started n1, n2, n3, n4" in raftctl("cluster", "start")
+
+
+def test_a_worker_is_added_under_the_next_number(raftctl: CommandLine) -> None:
+    assert "added w1 as a worker in" in raftctl("node", "add", "--worker")
+    assert "added gpu as a worker in" in raftctl("node", "add", "--worker", "gpu")
+    assert "there is already a node gpu" in raftctl("node", "add", "--worker", "gpu", code=ExitCode.REJECTED)
+    assert "--worker cannot be combined" in raftctl(
+        "node", "add", "--worker", "--learner", code=ExitCode.USAGE
+    )
+    assert [node.name for node in raftctl.launcher.directory.require().workers] == ["w1", "gpu"]
 
 
 def test_a_learner_stays_one(raftctl: CommandLine) -> None:
@@ -187,17 +214,11 @@ def test_a_node_is_removed_with_its_files(raftctl: CommandLine, started: Started
     assert raftctl("node", "add", "-q") == "n4\n"
 
 
-def test_a_member_on_another_machine_is_removed_by_address(raftctl: CommandLine) -> None:
-    elsewhere = Member("far", "00000000000000ff", "far:1", True)
-    admin(raftctl).members_["far"] = elsewhere
-    log_lines = raftctl("node", "remove", "far", code=ExitCode.NOT_FOUND)
-    leader = admin(raftctl).members_["n1"].address
-    assert log_lines == (
-        "error: far is a member, but does not run on this machine as part of cluster 'c'\n"
-        f"try: stop it where it runs, then raftctl node remove far --address {leader}\n"
-    )
-    assert "cluster 'c' has no node 'fat'" in raftctl("node", "remove", "fat", code=ExitCode.NOT_FOUND)
-    assert "far" in admin(raftctl).members_
+def test_a_member_that_the_launcher_has_not_started_must_be_stopped_by_hand(raftctl: CommandLine) -> None:
+    admin(raftctl).members_["far"] = Member("far", "00000000000000ff", "far:1", True)
+    assert "there is already a member far" in raftctl("node", "add", "far", code=ExitCode.REJECTED)
+    assert "stop it now" in raftctl("node", "remove", "far")
+    assert "far" not in admin(raftctl).members_
 
 
 def test_the_leader_can_be_removed(raftctl: CommandLine) -> None:
@@ -267,7 +288,7 @@ def test_a_node_is_kept_if_the_outcome_of_adding_it_is_unknown(
     log_lines = raftctl("node", "add", "--learner", code=ExitCode.UNAVAILABLE)
     assert "try: raftctl node add n4 --learner" in log_lines
     before = started()["n4"]
-    store_id = raftctl.launcher.directory.require().node("n4").store_id
+    store_id = admin(raftctl).members_["n4"].store_id
     raftctl("node", "kill", "n4")
     # n4 is not a member yet, and `cluster up` starts only members.
     assert "already running, 3 nodes" in raftctl("cluster", "up")
@@ -281,10 +302,12 @@ def test_a_node_is_kept_if_the_outcome_of_adding_it_is_unknown(
 def test_a_node_of_an_earlier_command_is_not_deleted(raftctl: CommandLine, started: Started) -> None:
     admin(raftctl).failures["add_member"] = OutcomeUnknown("not known")
     raftctl("node", "add", code=ExitCode.UNAVAILABLE)
-    store_id = raftctl.launcher.directory.require().node("n4").store_id
+    store_id = admin(raftctl).members_["n4"].store_id
+    del admin(raftctl).members_["n4"]
     admin(raftctl).failures["add_member"] = NoLeader("nobody leads")
     raftctl("node", "add", "n4", code=ExitCode.UNAVAILABLE)
-    assert raftctl.launcher.directory.require().node("n4").store_id == store_id
+    directory = raftctl.launcher.directory
+    assert directory.store_id(directory.require().node("n4")) == store_id
     assert "n4" in started()
 
 
@@ -421,12 +444,12 @@ def test_a_node_that_was_not_removed_is_a_normal_member(raftctl: CommandLine, st
     [
         (("add", "n2"), ExitCode.REJECTED),
         (("add", "leader"), ExitCode.USAGE),
-        (("add", "token"), ExitCode.USAGE),
+        (("add", ""), ExitCode.USAGE),
         (("add", "../n4"), ExitCode.USAGE),
         (("add", "--replace", "n9"), ExitCode.NOT_FOUND),
         (("add", "--address", "127.0.0.1:1"), ExitCode.USAGE),
         (("remove", "n9"), ExitCode.NOT_FOUND),
-        (("remove", "n1,n2"), ExitCode.USAGE),
+        (("remove", "n1,n2"), ExitCode.NOT_FOUND),
         (("replace", "n9"), ExitCode.NOT_FOUND),
     ],
 )

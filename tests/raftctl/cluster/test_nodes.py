@@ -64,7 +64,10 @@ class Script:
             return LEADER
         return self.rounds.pop(0) if len(self.rounds) > 1 else self.rounds[0]
 
-    def is_cut_off(self, node: NodeRecord, timeout_s: float) -> bool:
+    def invite_workers(self, timeout_s: float) -> str:
+        return "invited"
+
+    def is_cut_off(self, node: NodeRecord) -> bool:
         return self.cut_off
 
 

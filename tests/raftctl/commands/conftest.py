@@ -43,14 +43,20 @@ class Shell:
 
 
 @pytest.fixture
-def shell(cluster: FakeCluster, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch) -> Shell:
+def shell(cluster: FakeCluster, capsys: pytest.CaptureFixture[str], joined: str) -> Shell:
     """Return a shell for a cluster of three with the leader n1."""
-    monkeypatch.setenv("RAFTCTL_TOKEN", cluster.token)
     return Shell(cluster, capsys)
 
 
 @pytest.fixture
-def shell5(five: FakeCluster, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch) -> Shell:
+def shell5(
+    five: FakeCluster,
+    capsys: pytest.CaptureFixture[str],
+    monkeypatch: pytest.MonkeyPatch,
+    tmp_path_factory: pytest.TempPathFactory,
+) -> Shell:
     """Return a shell for a cluster of five with the leader n1."""
-    monkeypatch.setenv("RAFTCTL_TOKEN", five.token)
+    monkeypatch.setenv(
+        "RAFTCTL_JOIN_FILE", five.write_join_file(tmp_path_factory.mktemp("joined") / "n1.join")
+    )
     return Shell(five, capsys)

@@ -12,7 +12,7 @@ import pytest
 from raftctl import config, root
 from raftctl.app import run
 from raftctl.cluster.launcher import Launcher
-from raftctl.cluster.layout import ClusterDirectory, ClusterOptions, ClusterRecord, NodeRecord
+from raftctl.cluster.layout import ClusterDirectory
 from raftctl.cluster.spawn import RaftdCommand
 from raftctl.commands import local
 from raftd.errors import ExitCode
@@ -116,30 +116,19 @@ def servers() -> Iterator[tuple[FakeCluster, FakeCluster]]:
         yield default, meant
 
 
-def register(cluster: FakeCluster, name: str) -> ClusterDirectory:
-    """Create the files of a local cluster with the nodes of a fake one."""
-    directory = ClusterDirectory(name)
-    nodes = tuple(
-        NodeRecord(node.name, f"{pid:016x}", int(node.address.rpartition(":")[2]))
-        for pid, node in enumerate(cluster.nodes.values(), 1)
-    )
-    directory.create(ClusterRecord(name, "c" * 16, "now", ClusterOptions(), nodes, complete=True))
-    directory.token_file.write_text(cluster.token)
-    return directory
-
-
-def choose(way: str, meant: FakeCluster, monkeypatch: pytest.MonkeyPatch) -> list[str]:
+def choose(way: str, meant: FakeCluster, file: str, monkeypatch: pytest.MonkeyPatch) -> list[str]:
     """Choose the cluster `meant` in one of the possible ways. Return the options for the command line."""
     addresses = ",".join(node.address for node in meant.nodes.values())
     match way:
         case "RAFTCTL_ADDRESS":
             monkeypatch.setenv("RAFTCTL_ADDRESS", addresses)
+            monkeypatch.setenv("RAFTCTL_JOIN_FILE", file)
         case "RAFTCTL_CLUSTER":
             monkeypatch.setenv("RAFTCTL_CLUSTER", "meant")
         case "cluster use":
             config.write_setting("cluster", "meant")
         case "--address":
-            return ["--address", addresses]
+            return ["--address", addresses, "-c", "meant"]
         case "-c":
             return ["-c", "meant"]
     return []
@@ -165,12 +154,14 @@ def test_a_command_uses_only_the_chosen_cluster(
         monkeypatch.delenv(name)
     monkeypatch.setattr(local, "Launcher", functools.partial(Launcher, command=RaftdCommand(("false",))))
     default, meant = servers
-    other = register(default, "default")
-    register(meant, "meant")
+    other = default.register("default")
+    chosen = meant.register("meant")
     before = files(other)
     for node in (*default.nodes.values(), *meant.nodes.values()):
         node.calls.clear()
-    code = run([*choose(way, meant, monkeypatch), "--timeout", "1s", *command.split()])
+    code = run(
+        [*choose(way, meant, str(chosen.path / "n1.join"), monkeypatch), "--timeout", "1s", *command.split()]
+    )
     assert not any(node.calls.total() for node in default.nodes.values())
     assert files(other) == before
     reached = sum(node.calls.total() for node in meant.nodes.values())

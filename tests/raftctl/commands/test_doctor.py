@@ -14,7 +14,7 @@ import pytest
 
 from raftctl import __version__
 from raftctl.app import run
-from raftctl.cluster.layout import ClusterDirectory, ClusterOptions, ClusterRecord, NodeRecord
+from raftctl.cluster.layout import ClusterDirectory
 from raftctl.cluster.process import identify
 from raftctl.cluster.spawn import MARK_VARIABLE, mark_of
 from raftctl.commands import doctor
@@ -97,13 +97,7 @@ def test_a_lost_majority_is_named(
     """The fake nodes have no files, so the nodes that do not answer are lost."""
     monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path))
     monkeypatch.setattr(doctor, "check_machine", lambda: iter(()))
-    nodes = tuple(
-        NodeRecord(name, f"{node.pid:016x}", int(node.address.split(":")[1]))
-        for name, node in cluster.nodes.items()
-    )
-    directory = ClusterDirectory("default")
-    directory.create(ClusterRecord("default", "c1".zfill(16), "now", ClusterOptions(), nodes, complete=True))
-    cluster.token = directory.token_file.read_text().strip()
+    cluster.register("default")
     cluster.no_leader("n1")
     for name in ("n2", "n3"):
         cluster.pause(name)
@@ -140,14 +134,12 @@ def test_nodes_with_an_old_version_are_shown(shell: Shell, cluster: FakeCluster)
 
 
 @pytest.fixture
-def local(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> ClusterDirectory:
+def local(cluster: FakeCluster, monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> ClusterDirectory:
     """The files of a cluster whose only node has never run."""
     monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path))
     monkeypatch.setattr(doctor, "_renderer", lambda: doctor.Finding("ok", "the renderer is here"))
-    directory = ClusterDirectory("default")
-    node = NodeRecord("n1", "1" * 16, 1)
-    directory.create(ClusterRecord("default", "c" * 16, "now", ClusterOptions(), (node,), complete=True))
-    return directory
+    cluster.stop("n1")
+    return cluster.register("default", 1)
 
 
 def checked(capsys: pytest.CaptureFixture[str]) -> dict[str, tuple[str, str | None]]:
@@ -161,9 +153,10 @@ def test_a_token_that_others_can_read_is_an_error(
 ) -> None:
     found = checked(capsys)
     assert found.get("only you can read the token of the cluster") == ("ok", None), found
-    local.token_file.chmod(0o644)
-    [(level, try_)] = [how for what, how in checked(capsys).items() if "other users can read" in what]
-    assert (level, try_) == ("error", f"chmod go= {local.token_file}")
+    file = local.path / "n1.join"
+    file.chmod(0o644)
+    [(level, try_)] = [how for what, how in checked(capsys).items() if "with the cluster's token" in what]
+    assert (level, try_) == ("error", f"chmod go= {file}")
 
 
 def test_processes_of_a_deleted_cluster_are_named(

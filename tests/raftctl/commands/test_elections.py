@@ -68,6 +68,7 @@ def test_events_contain_the_elections_in_the_order_of_time(shell: Shell, electio
 
 
 @pytest.mark.parametrize("words", [("events", "--follow"), ("raft", "timeline", "--follow")])
+@pytest.mark.usefixtures("joined")
 def test_new_events_are_printed_until_ctrl_c(election: FakeCluster, words: tuple[str, ...]) -> None:
     with typed(election, *words) as following:
         following.line("n1 leads in term 2")

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from datetime import UTC, datetime
 from pathlib import Path
 
 import msgspec
@@ -13,12 +12,10 @@ from raftctl.client.peek import newest_tasks
 from raftctl.connecting import find_endpoints
 from raftd import join_file
 from raftd.backup_file import Restoration, checksum_of, encode_about, encode_member
-from raftd.certificates import create_key, issue, public_key
-from raftd.encryption import Encryption, Owner
 from raftd.errors import ExitCode
 from raftd.pb.scheduler_pb2 import Submission, SubmitRequest
 from tests.raftctl.commands.conftest import Shell
-from tests.raftctl.fake_server import FakeCluster
+from tests.raftctl.fake_server import CERTIFICATES, FakeCluster
 from tests.test_backup_file import ABOUT, WHOLE, content
 
 HOSTS = ("m1:7411", "m2:7411")
@@ -30,17 +27,8 @@ def _in_directory(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def write_file_of(cluster: FakeCluster) -> join_file.JoinFile:
-    """Let a fake cluster accept only encrypted connections, and write the join file of its member n1."""
-    prepared = join_file.prepare("farm", HOSTS)[0]
-    key, owner = create_key(), Owner(1, int(prepared.cluster_id, 16))
-    certificate = issue(prepared.signer, public_key(key), owner, datetime.now(UTC))
-    cluster.encrypt(Encryption(prepared.signing_certificates.encode(), key + certificate))
-    members = tuple(
-        f"{node.name}={number}@{node.address}" for number, node in enumerate(cluster.nodes.values(), 1)
-    )
-    content = msgspec.structs.replace(prepared, name="n1", members=members, token=cluster.token)
-    join_file.write(Path("n1.join"), content)
-    return content
+    """Write the join file of the member n1, and return its contents."""
+    return join_file.read(Path(cluster.write_join_file(Path("n1.join"))))
 
 
 def test_prepare_writes_a_file_for_each_machine(capsys: pytest.CaptureFixture[str]) -> None:
@@ -119,12 +107,33 @@ def test_a_join_file_contains_the_addresses_and_the_token(
     assert way in capsys.readouterr().err
 
 
+def test_an_address_needs_the_name_of_its_cluster_or_a_join_file(
+    cluster: FakeCluster, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str], tmp_path: Path
+) -> None:
+    monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path))
+    monkeypatch.setenv("RAFTCTL_TOKEN", cluster.token)
+    write_file_of(cluster)
+    cluster.register("lab")
+    only = ["--address", cluster.nodes["n2"].address]
+    assert run([*only, "task", "list"]) == ExitCode.USAGE
+    assert "--join-file FILE" in capsys.readouterr().err
+    assert not any(node.calls.total() for node in cluster.nodes.values())
+    for words in ([*only, "--join-file", "n1.join"], ["--join-file", "n1.join", *only], ["-c", "lab", *only]):
+        assert run([*words, "task", "list"]) == ExitCode.OK
+    monkeypatch.setenv("RAFTCTL_CLUSTER", "lab")
+    assert run([*only, "task", "list"]) == ExitCode.OK
+    assert [node.calls["List"] for node in cluster.nodes.values()] == [0, 4, 0]
+
+
 def test_in_a_task_the_address_of_its_node_is_used(
-    shell: Shell, cluster: FakeCluster, monkeypatch: pytest.MonkeyPatch
+    cluster: FakeCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """A task can inherit RAFTCTL_JOIN_FILE from the program that has submitted it."""
+    Path("trusted.pem").write_text(CERTIFICATES)
     monkeypatch.setenv("RAFTCTL_JOIN_FILE", "missing.join")
     monkeypatch.setenv("RAFTCTL_ADDRESS", cluster.nodes["n1"].address)
+    monkeypatch.setenv("RAFTCTL_TOKEN", cluster.token)
+    monkeypatch.setenv("RAFTCTL_OWN_NODE", f"1 {cluster.nodes['n1'].address} trusted.pem")
     assert run(["submit", "noop"]) == ExitCode.OK
     monkeypatch.delenv("RAFTCTL_ADDRESS")
     assert run(["submit", "noop"]) == ExitCode.USAGE

@@ -55,7 +55,7 @@ def test_a_program_that_needs_a_terminal_is_explained(capsys: pytest.CaptureFixt
     assert capsys.readouterr().err == "note: bash gets no input, because tasks have no terminal\n"
 
 
-def test_a_file_that_gets_only_the_id_is_explained(cluster: FakeCluster, tmp_path: Path) -> None:
+def test_a_file_that_gets_only_the_id_is_explained(cluster: FakeCluster, joined: str, tmp_path: Path) -> None:
     cluster.kinds.add("shell")
     command = (
         sys.executable,
@@ -75,7 +75,7 @@ def test_a_file_that_gets_only_the_id_is_explained(cluster: FakeCluster, tmp_pat
             stderr=subprocess.PIPE,
             text=True,
             check=True,
-            env={"RAFTCTL_TOKEN": cluster.token, "XDG_STATE_HOME": str(tmp_path)},
+            env={"RAFTCTL_JOIN_FILE": joined, "XDG_STATE_HOME": str(tmp_path)},
         )
     assert ended.stderr == "note: the file gets only the id of the task; for its output: raftctl run ls\n"
 

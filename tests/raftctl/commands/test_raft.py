@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from pathlib import Path
+
 import pytest
 
 from raftctl.app import run
@@ -130,11 +132,11 @@ def test_a_removal_that_would_lose_the_quorum_is_refused(shell: Shell, cluster: 
 
 
 def test_an_error_from_one_node_says_that_only_it_was_asked(
-    five: FakeCluster, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
+    five: FakeCluster, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
     # Wait longer than usual for answers: on a busy machine, an answer can take more than a second.
     monkeypatch.setattr(survey, "NODE_ANSWERS_S", 20.0)
-    monkeypatch.setenv("RAFTCTL_TOKEN", five.token)
+    monkeypatch.setenv("RAFTCTL_JOIN_FILE", five.write_join_file(tmp_path / "n1.join"))
     five.no_leader("n2")
     address = five.nodes["n2"].address
     assert run(["--address", address, "--timeout", "300ms", "submit", "noop"]) == ExitCode.UNAVAILABLE

@@ -64,6 +64,7 @@ def test_root_help_imports_neither_grpc_nor_rich_nor_a_command() -> None:
 
 SLOW_IMPORTS = {
     "google.protobuf.descriptor_pb2",
+    "cryptography.x509",
     "hmac",
     "multiprocessing",
     "plumbum",
@@ -74,7 +75,6 @@ SLOW_IMPORTS = {
     "raftctl.cluster.nodes",
     "raftctl.views.data",
     "raftd.backup_file",
-    "raftd.config",
     "rich.live",
     "secrets",
     "tarfile",
@@ -90,7 +90,7 @@ USED_BY_PYTHON = {"glob", "linecache"} if sys.version_info >= (3, 13) else set()
 
 @pytest.mark.parametrize("words", [("submit", "noop"), ("run", "true"), ("status",)])
 def test_frequent_commands_import_little_and_create_no_dataclasses(
-    words: tuple[str, ...], cluster: FakeCluster
+    words: tuple[str, ...], cluster: FakeCluster, joined: str
 ) -> None:
     """Most of the time of a short command goes to this. Python needs up to a millisecond to create one dataclass."""
     code = """if True:
@@ -117,10 +117,7 @@ def test_frequent_commands_import_little_and_create_no_dataclasses(
     cluster.kinds.add("shell")
     addresses = ",".join(node.address for node in cluster.nodes.values())
     command = [sys.executable, "-c", code, "--address", addresses, *words]
-    env = {**os.environ, "RAFTCTL_TOKEN": cluster.token}
-    with subprocess.Popen(
-        command, env=env, stdin=subprocess.DEVNULL, stdout=subprocess.PIPE, text=True
-    ) as process:
+    with subprocess.Popen(command, stdin=subprocess.DEVNULL, stdout=subprocess.PIPE, text=True) as process:
         if words[0] == "run":
             wait_until(lambda: "t1" in cluster.tasks, 60, "the task")
             cluster.end("t1")
@@ -345,7 +342,7 @@ def test_an_output_file_is_accepted_before_the_command(capsys: pytest.CaptureFix
 
 @pytest.mark.parametrize(("module", "code"), [("typer", -signal.SIGINT), ("grpc", ExitCode.INTERRUPTED)])
 def test_an_interrupt_while_modules_are_loaded_ends_it_without_a_traceback(
-    module: str, code: int, tmp_path: Path
+    module: str, code: int, tmp_path: Path, joined: str
 ) -> None:
     """Loading takes long enough for a user to press Ctrl-C."""
     program = f"""

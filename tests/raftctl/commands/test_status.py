@@ -202,11 +202,10 @@ def test_raft_status_asks_each_node(shell: Shell, cluster: FakeCluster) -> None:
 
 
 def test_one_address_is_enough_to_learn_the_others(
-    cluster: FakeCluster, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
+    cluster: FakeCluster, capsys: pytest.CaptureFixture[str], joined: str
 ) -> None:
     from raftctl.app import run
 
-    monkeypatch.setenv("RAFTCTL_TOKEN", cluster.token)
     assert run(["status", "-o", "json", "--address", cluster.nodes["n2"].address]) == 0
     value = json.loads(capsys.readouterr().out)
     assert [node["pid"] for node in value["nodes"]] == [9001, 9002, 9003]

@@ -27,6 +27,8 @@ from tests.support import wait_until
 CONTROL = re.compile(r"\x1b\[[0-9;?]*[A-Za-z]")
 """Control sequences that move the cursor or set styles."""
 
+pytestmark = pytest.mark.usefixtures("joined")
+
 
 class Typed:
     """A running command. A test can wait for its lines."""
@@ -51,7 +53,7 @@ class Typed:
             [sys.executable, "-m", "raftctl", "--address", addresses, *words],
             stdout=out[1],
             stderr=err[1],
-            env={**os.environ, "RAFTCTL_TOKEN": cluster.token, "NO_COLOR": "1", "TERM": "xterm"},
+            env={**os.environ, "NO_COLOR": "1", "TERM": "xterm"},
         )
         self.out: list[str] = []
         self.err: list[str] = []

@@ -439,8 +439,8 @@ def test_invalid_values_are_refused(shell: Shell, cluster: FakeCluster, words: t
     assert "bug" not in ran.err
 
 
-def test_a_refused_watch_prints_the_reason(shell: Shell, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setenv("RAFTCTL_TOKEN", "wrong")
+def test_a_refused_watch_prints_the_reason(shell: Shell, cluster: FakeCluster) -> None:
+    cluster.token = "another"
     ran = shell("status", "-w", "-o", "json")
     assert "bug" not in ran.err
     assert "token" in ran.err

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from pathlib import Path
+
 import pytest
 
 from raftctl.context import Invocation
@@ -10,27 +12,26 @@ from tests.raftctl.commands.conftest import Shell
 from tests.raftctl.fake_server import FakeCluster
 from tests.support import free_port
 
-CLUSTER_ID = "00000000000000c1"
+
+@pytest.fixture(autouse=True)
+def _in_directory(cluster: FakeCluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """The commands write the join files of new nodes."""
+    monkeypatch.chdir(tmp_path)
+    cluster.index = 11  # the fake nodes answer that a new member is added in this entry
 
 
 def test_the_command_says_how_to_start_the_node_and_changes_nothing_before(
     shell: Shell, cluster: FakeCluster
 ) -> None:
-    cluster.kinds.add("shell")
     at = f"127.0.0.1:{free_port()}"
     ran = shell("node", "add", "n4", "--at", at, "--timeout", "0.1s")
     assert ran.code == ExitCode.WAIT_TIMED_OUT
-    assert (
-        f"  raftd init --join --data-dir raft --name n4 --cluster-id {CLUSTER_ID}\n"
-        f"  raftd run --data-dir raft --listen {at} --insecure --token-file token --allow shell\n"
-        "error: n4 has not joined in time: "
-    ) in ran.err
+    assert "  raftd run --join-file n4.join\nerror: n4 has not joined in time: " in ran.err
     assert f"try: raftctl node add n4 --at {at} --address 127.0.0.1:" in ran.err
     assert "n4" not in cluster.membership.members
     ran = shell("node", "add", "w1", "--worker", "--timeout", "0.1s")
     assert ran.code == ExitCode.WAIT_TIMED_OUT
-    members = ",".join(node.address for node in cluster.nodes.values())
-    assert f"\n  raftd --role worker --join {members} --name w1 --data-dir raft --listen w1:7411 " in ran.err
+    assert "\n  raftd run --join-file workers.join --name w1\n" in ran.err
 
 
 def test_a_node_that_runs_is_added_once(shell: Shell, cluster: FakeCluster) -> None:
@@ -75,12 +76,11 @@ def test_a_wrong_name_or_address_is_an_error(
     assert said.format(n3=n3) in ran.err
 
 
-def test_a_new_node_needs_the_token_of_the_cluster(shell: Shell) -> None:
-    with FakeCluster(1, token="another") as other:
-        at = other.nodes["n1"].address
-        ran = shell("node", "add", "n4", "--at", at)
-    assert ran.code == ExitCode.REJECTED
-    assert ran.err.startswith(f"error: the node at {at} does not have the token of this cluster\n")
+def test_a_worker_that_still_runs_is_not_removed(shell: Shell, cluster: FakeCluster) -> None:
+    cluster.start_node("w1", 9004)
+    cluster.others["w1"] = "worker"
+    assert shell("--address", cluster.nodes["n1"].address, "node", "remove", "w1").code == ExitCode.REJECTED
+    assert "w1" in cluster.others
 
 
 def test_a_worker_that_is_gone_is_removed_from_the_list(shell: Shell, cluster: FakeCluster) -> None:
