@@ -2,15 +2,20 @@
 
 from __future__ import annotations
 
+from typing import Generic, TypeVar
 
-class GrowingPause:
+Time = TypeVar("Time", int, float)
+
+
+class GrowingPause(Generic[Time]):
     """The pause before the next try. It doubles after each failure, from ``first`` up to ``longest``, in any unit."""
 
-    def __init__(self, first: float, longest: float) -> None:
-        self._first = self._next = first
-        self._longest = longest
+    def __init__(self, first: Time, longest: Time) -> None:
+        self._first: Time = first
+        self._next: Time = first
+        self._longest: Time = longest
 
-    def take(self) -> float:
+    def take(self) -> Time:
         """Return the pause after this failure."""
         pause, self._next = self._next, min(2 * self._next, self._longest)
         return pause
@@ -27,7 +32,7 @@ def until_next_multiple_s(period_s: float) -> float:
     on the same machine. An idle process then wakes up once and not once for each loop. This saves CPU time,
     because the same code takes several times as long after a pause (docs/decisions/raft.md).
     """
-    import asyncio  # not at the top: it is slow to import, and slots need only the class above
+    import asyncio  # not at the top: it is slow to import, and the supervisor needs only the class above
 
     now_s = asyncio.get_running_loop().time()
     return period_s - now_s % period_s

@@ -11,7 +11,7 @@ counts as stored. So a crash during a write leaves nothing that has to be repair
 
 Nothing is overwritten. To delete a blob, it is only removed from the list in memory. When less than half of a pack is
 needed, the needed blobs are copied to the current pack, and the file is removed. A restart can bring deleted blobs
-back, but the cluster knows which blobs it needs, so they are deleted again (``cleanup``).
+back, but the cluster knows which blobs it needs, so they are deleted again.
 
 These functions block; see ``local`` for coroutines. docs/decisions/storage.md gives the reasons.
 """

@@ -94,8 +94,8 @@ Clock: TypeAlias = Callable[[], int]
 """Returns the time since the machine started, in ms, as ``kernel.boottime_ms`` does. It measures leases."""
 
 
-class ResultStore(Protocol):
-    """Stores large results."""
+class BlobStore(Protocol):
+    """Stores large results, and reads and stores blobs for tasks (``raftd.blobs.cluster.Blobs``)."""
 
     async def put(self, data: bytes, task_id: int) -> BlobRef:
         """Store the bytes; return when a majority of the voters has fsynced them, and the log lists these nodes.
@@ -108,10 +108,6 @@ class ResultStore(Protocol):
         """
         ...
 
-
-class BlobStore(Protocol):
-    """Reads and stores blobs for tasks."""
-
     async def fetch(self, digest: str) -> Path:
         """Return a local file with the content of a blob. If this node does not have the blob, copy it from a peer.
 
@@ -123,10 +119,10 @@ class BlobStore(Protocol):
         ...
 
     async def put_file(self, path: Path, task_id: int) -> BlobRef:
-        """Store a file as a blob, like ``ResultStore.put``.
+        """Store a file as a blob, like ``put``.
 
         Raises:
-            RaftdError: see ``ResultStore.put``.
+            RaftdError: see ``put``.
             OSError: the file cannot be read.
         """
         ...

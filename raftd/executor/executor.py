@@ -24,7 +24,6 @@ from raftd.executor.config import (
     ExecutorConfig,
     LeaderWatch,
     NextIncarnation,
-    ResultStore,
 )
 from raftd.executor.kernel import boottime_ms
 from raftd.executor.logs import LogStore
@@ -52,7 +51,6 @@ class Executor:
         next_incarnation: is called when the lease is lost, before the executor registers again.
         leaders: knows the current leader.
         transport: opens streams to leaders.
-        results: stores large results.
         blobs: reads and stores blobs for tasks.
         fatal: is called if the node must stop: its data directory is an old copy, its disk fails, or the cluster will
             never accept this worker.
@@ -72,7 +70,6 @@ class Executor:
         next_incarnation: NextIncarnation,
         leaders: LeaderWatch,
         transport: AttachTransport,
-        results: ResultStore,
         blobs: BlobStore,
         fatal: Callable[[BaseException], None],
     ) -> None:
@@ -84,7 +81,7 @@ class Executor:
             unread_limit_bytes=config.node.unread_output_bytes,
         )
         memory = OomMonitor(boottime_ms)
-        transfers = Results(results, blobs, config.fetch_timeout_ms)
+        transfers = Results(blobs, config.fetch_timeout_ms)
         self._pool = SlotPool(config, boottime_ms, transfers, self.logs, memory)
         self.slots = self._pool.core
         self.supervisor = self._pool.control = SupervisorClient(config, self._pool)

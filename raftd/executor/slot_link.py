@@ -21,7 +21,7 @@ from typing import Protocol, TypeVar
 from raftd.descriptors import is_exhausted
 from raftd.errors import RaftdError, Unavailable
 from raftd.executor import kernel
-from raftd.executor.config import BlobStore, ResultStore
+from raftd.executor.config import BlobStore
 from raftd.executor.frames import BlobAnswer, Decoder, Frame, OutputPipes, QueueWriter, encode
 from raftd.executor.logs import STDERR, STDOUT, AttemptOutput
 from raftd.executor.supervisor_client import SlotPipes
@@ -290,13 +290,10 @@ class Results:
     """Transfers results and blobs for the slots, with retries.
 
     Args:
-        store: stores large results.
-        blobs: reads and stores blobs.
         fetch_timeout_ms: how long to retry the transfer of a blob while no node that has it can be reached.
     """
 
-    def __init__(self, store: ResultStore, blobs: BlobStore, fetch_timeout_ms: int) -> None:
-        self._store = store
+    def __init__(self, blobs: BlobStore, fetch_timeout_ms: int) -> None:
         self._blobs = blobs
         self._fetch_timeout_s = fetch_timeout_ms / 1000
         self._transfers: dict[asyncio.Task[None], SlotLink] = {}
@@ -322,7 +319,7 @@ class Results:
     async def _put(self, data: bytes, task_id: int) -> BlobRef | str:
         try:
             return await _retry(
-                lambda: self._store.put(data, task_id), f"storing a result of {len(data)} bytes"
+                lambda: self._blobs.put(data, task_id), f"storing a result of {len(data)} bytes"
             )
         except RaftdError as error:
             return f"the result cannot be stored: {error.message}"

@@ -48,6 +48,7 @@ from raftd.executor.kernel import (
     process_table,
     send_signal,
 )
+from raftd.pauses import GrowingPause
 
 _LAYOUT = struct.Struct("!BBHIIxxxxq")
 
@@ -213,10 +214,12 @@ class Supervisor:
         self._serial = 0
         self._slots: list[SlotProcess] = []
         self._start_at_ms = dict.fromkeys(range(slots), 0)  # by slot: when to start its process
-        self._quick_deaths: defaultdict[int, int] = defaultdict(int)
+        self._start_pauses: defaultdict[int, GrowingPause[int]] = defaultdict(
+            lambda: GrowingPause(_RESPAWN_FIRST_MS, _RESPAWN_MAX_MS)
+        )
         self._wanted = set(range(slots))  # the slots that must have a process
         self._next_kill_ms = 0  # while a slot is dying: when to call _kill_dying next
-        self._kill_interval_ms = _KILL_INTERVAL_MS
+        self._kill_pause = GrowingPause(_KILL_INTERVAL_MS, _KILL_INTERVAL_MAX_MS)
         self._survivors: set[int] = set()  # the processes to which _kill_dying last sent SIGKILL
         self._inbox = b""
         self._outbox: deque[tuple[bytes, tuple[int, ...]]] = deque()
@@ -426,9 +429,7 @@ class Supervisor:
 
     def _start_later(self, index: int) -> None:
         if not self._closing:
-            delay = min(_RESPAWN_FIRST_MS << min(self._quick_deaths[index], 10), _RESPAWN_MAX_MS)
-            self._quick_deaths[index] += 1
-            self._start_at_ms[index] = kernel.boottime_ms() + delay
+            self._start_at_ms[index] = kernel.boottime_ms() + self._start_pauses[index].take()
 
     def _start_killing(self, slot: SlotProcess, cause: Cause) -> None:
         if not slot.dying:
@@ -475,13 +476,10 @@ class Supervisor:
         left = to_kill - send_signal(to_kill, signal.SIGKILL)
         if not kernel.LINUX:
             self._kill_groups()
-        self._kill_interval_ms = (
-            min(2 * self._kill_interval_ms, _KILL_INTERVAL_MAX_MS)
-            if left == self._survivors
-            else _KILL_INTERVAL_MS
-        )
+        if left != self._survivors:
+            self._kill_pause.reset()
         self._survivors = left
-        self._next_kill_ms = kernel.boottime_ms() + self._kill_interval_ms
+        self._next_kill_ms = kernel.boottime_ms() + self._kill_pause.take()
         self._reap()
         for slot in dying:
             if slot.status is not None and not slot.tree & left:
@@ -505,7 +503,7 @@ class Supervisor:
         if slot.cause is Cause.ITSELF and quick:
             self._start_later(slot.index)
         else:
-            self._quick_deaths[slot.index] = 0
+            self._start_pauses[slot.index].reset()
             self._start_at_ms[slot.index] = 0
 
 

@@ -7,6 +7,7 @@ import logging
 
 from raftd.errors import NotLeader, RaftdError, no_leader
 from raftd.node.protocols import LeaderDuties
+from raftd.pauses import GrowingPause
 from raftd.raft import types as raft
 from raftd.raft.progress import ProgressState
 from raftd.raft.raw_node import RawNode
@@ -127,7 +128,7 @@ class DiskFailover:
         self._raw = raw
         self._next_tick = 0
         """Do not transfer the leadership again before this tick of the core."""
-        self._pause_elections = RETRY_ELECTIONS
+        self._pause_elections = GrowingPause(RETRY_ELECTIONS, LONGEST_RETRY_ELECTIONS)
         self._tried: set[raft.NodeId] = set()
         """Nodes to which this node has transferred the leadership since its disk became full or slow.
 
@@ -158,14 +159,14 @@ class DiskFailover:
         reason = "the disk is full" if disk_full else "the disk is stalled" if stalled_ms > STALL_MS else ""
         state = self._raw.state
         if not reason:
-            self._next_tick, self._pause_elections = 0, RETRY_ELECTIONS
+            self._next_tick = 0
+            self._pause_elections.reset()
             self._tried.clear()
             return
         if state.ticks < self._next_tick or state.role is not raft.Role.LEADER:
             return
         if successor := self.successor():
-            self._next_tick = state.ticks + self._pause_elections * state.config.election_ticks
-            self._pause_elections = min(2 * self._pause_elections, LONGEST_RETRY_ELECTIONS)
+            self._next_tick = state.ticks + self._pause_elections.take() * state.config.election_ticks
             if successor in self._tried:
                 self._tried.clear()  # Every voter was tried; start again.
             self._tried.add(successor)

@@ -174,7 +174,7 @@ class Snapshots:
         self._tasks: set[asyncio.Task[Any]] = set()
         self._streams: dict[NodeId, tuple[InstallSnapshot, asyncio.Task[None]]] = {}
         """For each follower, the snapshot that is being sent to it. The core waits for the end of the transfer."""
-        self._resend_pauses: dict[NodeId, GrowingPause] = {}
+        self._resend_pauses: dict[NodeId, GrowingPause[float]] = {}
         """For each follower, how long to wait if the next stream to it fails. Each failure increases this."""
         self._closed = False
 

@@ -157,7 +157,7 @@ class Server:
         keys = signing_keys(config, parts.caller, member.members.remotes)
         return ServingMember(
             **vars(member),
-            executor=parts.executor("voter", MemberLeaderWatch(member), member.blobs, member.blobs),
+            executor=parts.executor("voter", MemberLeaderWatch(member), member.blobs),
             caller=parts.caller,
             faults=parts.faults,
             started_at_ms=parts.started_at_ms,

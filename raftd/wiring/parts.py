@@ -13,7 +13,7 @@ from raftd.blobs.local import LocalBlobs
 from raftd.blobs.packs import Packs
 from raftd.config import ALLOW_ALL, Config
 from raftd.errors import DiskFull, OldCopy, StorageError, StoreTwice
-from raftd.executor.config import BlobStore, ExecutorConfig, LeaderWatch, ResultStore
+from raftd.executor.config import BlobStore, ExecutorConfig, LeaderWatch
 from raftd.executor.copies import Outbox
 from raftd.executor.executor import Executor
 from raftd.filesystem import RealFileSystem
@@ -72,7 +72,7 @@ class Parts:
         blobs = config.data_dir / BLOBS_DIRECTORY
         self.blobs = LocalBlobs(DiskBlobs(blobs), Packs(RealFileSystem(), str(blobs / "packs")))
 
-    def executor(self, role: str, leaders: LeaderWatch, results: ResultStore, blobs: BlobStore) -> Executor:
+    def executor(self, role: str, leaders: LeaderWatch, blobs: BlobStore) -> Executor:
         """Make the executor, which runs attempts for the current leader."""
         config, local = self.config, self.local
         return Executor(
@@ -91,7 +91,6 @@ class Parts:
             next_incarnation=self.next_incarnation,
             leaders=leaders,
             transport=AttachTransport(self.caller),
-            results=results,
             blobs=blobs,
             fatal=self.halt,
         )

@@ -56,7 +56,7 @@ class WorkerServer:
         peers = GrpcPeerBlobs(parts.caller, self.members.remote)
         asked = RemoteDirectory(self.members, peers)
         self.blobs = Blobs(parts.local.name, parts.blobs, peers, asked, asked.enter, is_worker=True)
-        self.executor = parts.executor("worker", self.members, self.blobs, self.blobs)
+        self.executor = parts.executor("worker", self.members, self.blobs)
         self._copier = parts.copier(self.executor, self.members.members)
         self._worker = worker = ServingWorker(
             config=config,

@@ -195,7 +195,7 @@ class FakeNetwork:
 
 
 class FakeStore:
-    """A result store and blob store in memory; each call first raises the next error of `refusals`, if there is one."""
+    """A blob store in memory; each call first raises the next error of `refusals`, if there is one."""
 
     def __init__(self, directory: Path | None = None) -> None:
         self._directory = directory
@@ -345,7 +345,6 @@ class Rig(AbstractAsyncContextManager["Rig"]):
             next_incarnation=self.incarnations.next,
             leaders=self.leaders,
             transport=self.network,
-            results=self.store,
             blobs=self.store,
             fatal=self.fatal.append,
         )

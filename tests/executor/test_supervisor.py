@@ -391,7 +391,7 @@ def test_process_that_does_not_die_blocks_only_its_own_slot(
         look_until(lambda: one._slots == [first], "only the second process to be forgotten")
         assert decode(ours.recv(RECORD_BYTES)).serial == second.serial
         looks = processes.looks
-        look_until(lambda: one._kill_interval_ms >= 320, "the checks to become less frequent")
+        look_until(lambda: one._next_kill_ms - boottime_ms() > 160, "the checks to become less frequent")
         assert processes.looks - looks < 10
         processes.immortal.clear()
         look_until(lambda: not one._slots, "the first process to be forgotten")

@@ -69,7 +69,7 @@ class NodeBlobs:
     """The parts of one process that handle blobs, connected as ``raftd.wiring`` does.
 
     It replaces the gRPC calls between them (``PeerBlobs``, ``Enter``), and gives the slots a store
-    (``ResultStore``, ``BlobStore``).
+    (``BlobStore``).
     """
 
     def __init__(self, host: SimulatedNode) -> None:

@@ -106,7 +106,7 @@ class SimulatedResults(Results):
     """Stores results after a random time. Some cannot be read."""
 
     def __init__(self, blobs: NodeBlobs, random: Random) -> None:
-        super().__init__(blobs, blobs, 0)
+        super().__init__(blobs, 0)
         self._random = random
 
     async def store(self, path: bytes, task_id: int) -> BlobRef | str:
