@@ -17,7 +17,15 @@ from msgspec import structs
 
 from raftctl.cluster import join_files, ports
 from raftctl.cluster.faults import is_paused, resume_nodes
-from raftctl.cluster.layout import HOST, BrokenState, ClusterDirectory, ClusterRecord, NodeRecord, utc_now
+from raftctl.cluster.layout import (
+    HOST,
+    BrokenState,
+    ClusterDirectory,
+    ClusterRecord,
+    NodeRecord,
+    OldCluster,
+    utc_now,
+)
 from raftctl.cluster.locks import exclusive
 from raftctl.cluster.nodes import (
     POLL_S,
@@ -184,6 +192,8 @@ class Launcher:
                     "choose another NAME for the new cluster",
                     ExitCode.REJECTED,
                 )
+            if record.is_old:
+                raise OldCluster(record)
             if differences := request.differences(record):
                 raise Conflict(self.name, differences, request.suggested_fix(record))
             return self._converge(record, wait, deadline)
@@ -466,7 +476,7 @@ class Launcher:
             CliError: there is no such cluster (exit code 3).
         """
         with exclusive(self.name, self.lock_timeout_s):
-            record = self.directory.require()
+            record = self.directory.require(may_be_old=True)
             running = self._running_or_found(record, record.names)
             self._end(record, running, signal_number=signal.SIGQUIT)
             return tuple(running)

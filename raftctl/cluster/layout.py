@@ -33,8 +33,8 @@ from raftd.errors import ExitCode
 from raftd.replacing import replacing
 
 FORMAT: Final = 3
-READ_FORMATS: Final = (2, FORMAT)
-"""Version 0.2.0 has written format 2. Such a cluster has no join files."""
+OLD_FORMAT: Final = 2
+"""The format of versions 0.1.0 and 0.2.0. Such a cluster can only be stopped, recovered and deleted."""
 HOST: Final = "127.0.0.1"
 REPLACE = "node replace"
 MOVED = "start it with --moved"
@@ -51,6 +51,19 @@ only the owner of the cluster can read its join files."""
 
 class BrokenState(CliError):
     """The files of a local cluster are damaged, or have another format."""
+
+
+class OldCluster(CliError):
+    """The cluster has `OLD_FORMAT`. This version can neither start its nodes nor talk to them."""
+
+    def __init__(self, record: "ClusterRecord") -> None:
+        name = record.name
+        super().__init__(
+            f"cluster {name!r} was made by version 0.2.0 or older, and this version cannot use it",
+            f"stop it and move its tasks to a new cluster: raftctl cluster recover {name} --force --into "
+            f"{name}.backup && raftctl cluster up {name}-2 -n {len(record.members)} --from {name}.backup && "
+            f"raftctl -c {name}-2 node uncordon --all. Or delete it with its tasks: raftctl cluster down {name}",
+        )
 
 
 class ClusterOptions(Record):
@@ -131,6 +144,11 @@ class ClusterRecord(Record):
         if re.fullmatch(_WORK_ID, name):
             one_of = f"raftctl task cancel {name}, to end a task or job"
         raise CliError(f"cluster {self.name!r} has no node {name!r}", one_of, ExitCode.NOT_FOUND)
+
+    @property
+    def is_old(self) -> bool:
+        """Return whether version 0.2.0 or older has made the cluster (`OldCluster`)."""
+        return self.format == OLD_FORMAT
 
     @property
     def names(self) -> tuple[str, ...]:
@@ -299,14 +317,20 @@ class ClusterDirectory:
             return None
         try:
             found = json.loads(text)
-            if found["format"] not in READ_FORMATS:
+            if found["format"] not in (OLD_FORMAT, FORMAT):
                 self._refuse(f"has format {found['format']}, but this raftctl reads format {FORMAT}")
             return _record_from_json(found)
         except (ValueError, KeyError, TypeError, AttributeError, RecursionError):
             self._refuse("cannot be read")
 
-    def require(self) -> ClusterRecord:
-        """Return the cluster's record. Raises CliError (exit code 3) if there is no such cluster, or BrokenState."""
+    def require(self, *, may_be_old: bool = False) -> ClusterRecord:
+        """Return the cluster's record.
+
+        Raises:
+            CliError: there is no such cluster (exit code 3).
+            OldCluster: an old version has made it. Pass `may_be_old` if you use only its files and process ids.
+            BrokenState: its files are damaged.
+        """
         record = self.read()
         if record is None or not record.complete:
             raise CliError(
@@ -314,6 +338,8 @@ class ClusterDirectory:
                 f"raftctl cluster up {self.name} -n 5, or raftctl cluster list",
                 ExitCode.NOT_FOUND,
             )
+        if record.is_old and not may_be_old:
+            raise OldCluster(record)
         return record
 
     def write(self, record: ClusterRecord) -> None:

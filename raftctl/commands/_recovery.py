@@ -43,13 +43,18 @@ def recover(
 
     `raftctl cluster up NAME --from FILE` makes a new cluster from it.
 
+    This is also the way to upgrade a cluster of version 0.2.0. --force stops such a cluster first.
+
     Examples:
       raftctl cluster recover farm --lost n1,n2 --into farm.backup --dry-run
       raftctl cluster recover farm --lost n1,n2 --into farm.backup
     """
     asked = invocation(ctx, name)
     with local_cluster(asked) as cluster:
-        directories = _directories(cluster, cluster.record(), [node for node in lost.split(",") if node])
+        record = cluster.directory.require(may_be_old=True)
+        if record.is_old and force and not dry_run and (stopped := cluster.launcher.stop()):
+            say(asked, f"{cluster.name}: stopped {', '.join(stopped)}")
+        directories = _directories(cluster, record, [node for node in lost.split(",") if node])
         arguments = ["recover", *directories, "--into", str(into), "-o", "json"]
         arguments += ["--dry-run"] * dry_run + ["--accept-loss"] * accept_loss + ["--force"] * force
         cluster.launcher.progress("reading the disks")
@@ -69,7 +74,7 @@ def _directories(cluster: LocalCluster, record: ClusterRecord, lost: Collection[
         record.node(name)
     running = [name for name in record.names if cluster.directory.state(name) is not ProcessState.GONE]
     if running:
-        raise CliError(f"these nodes still run: {', '.join(running)}", "raftctl cluster stop")
+        raise CliError(f"these nodes still run: {', '.join(running)}", f"raftctl cluster stop {cluster.name}")
     found = []
     for node in record.nodes:
         if node.name in lost:

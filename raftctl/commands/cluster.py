@@ -426,9 +426,14 @@ def list_(ctx: typer.Context) -> None:
         table = style.table("Local clusters", "NAME", "STATE", ">NODES", ">RUNNING", "CREATED", "")
         for row in rows:
             count = "?" if row["nodes"] is None else str(row["nodes"])
-            use = "in use" if row["in_use"] else ""
+            notes = ["in use"] * row["in_use"] + ["old version"] * row["old_version"]
             table.add_row(
-                row["name"], style.state(row["state"]), count, str(row["running"]), row["created_at"], use
+                row["name"],
+                style.state(row["state"]),
+                count,
+                str(row["running"]),
+                row["created_at"],
+                ", ".join(notes),
             )
         return table if rows else "no local clusters; to create one: raftctl cluster up -n 5"
 
@@ -561,6 +566,7 @@ def _list_row(name: str) -> dict[str, Any]:
             "nodes": None,
             "running": len(directory.processes()),
             "created_at": None,
+            "old_version": False,
         }
     states = [directory.state(node) for node in record.names]
     return {
@@ -569,6 +575,7 @@ def _list_row(name: str) -> dict[str, Any]:
         "nodes": len(record.nodes),
         "running": states.count(ProcessState.RUNNING) + states.count(ProcessState.ELSEWHERE),
         "created_at": record.created_at,
+        "old_version": record.is_old,
     }
 
 

@@ -34,7 +34,7 @@ from raftctl.client.cluster_view import ClusterView, with_lost_entries
 from raftctl.client.models import NodeRow
 from raftctl.client.nodes import NodeInfo
 from raftctl.cluster import ports
-from raftctl.cluster.layout import BrokenState, ClusterDirectory, ClusterRecord, cluster_names
+from raftctl.cluster.layout import BrokenState, ClusterDirectory, ClusterRecord, OldCluster, cluster_names
 from raftctl.cluster.process import ProcessState, started_with
 from raftctl.cluster.spawn import MARK_VARIABLE, mark_of
 from raftctl.commands._running import run
@@ -84,6 +84,9 @@ def _findings(asked: Invocation) -> Iterator[Finding]:
         directory = ClusterDirectory(asked.cluster_name())
         try:
             record = directory.require()
+        except OldCluster as error:
+            yield Finding(ERROR, error.message, error.try_)
+            return
         except RaftdError as error:
             if asked.cluster is None:
                 yield Finding(OK, error.message, error.try_)

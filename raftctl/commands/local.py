@@ -13,7 +13,7 @@ import typer
 from raftctl.cluster import faults
 from raftctl.cluster.faults import FaultChange, node_status
 from raftctl.cluster.launcher import Launcher, UpOutcome
-from raftctl.cluster.layout import ClusterDirectory, ClusterRecord, NodeRecord
+from raftctl.cluster.layout import ClusterDirectory, ClusterRecord, NodeRecord, OldCluster
 from raftctl.cluster.nodes import LocalNodes, NotReady, has_stayed
 from raftctl.cluster.ports import metrics_address
 from raftctl.cluster.process import ProcessState
@@ -132,7 +132,7 @@ def _what_is_left(directory: ClusterDirectory, *, stops: bool) -> str:
     if not directory.exists():
         return f"interrupted: nothing is left of cluster {directory.name!r}"
     try:
-        nodes = directory.require().nodes
+        nodes = directory.require(may_be_old=True).nodes
     except CliError:  # its files were being written or deleted
         return f"interrupted: cluster {directory.name!r} is incomplete"
     states = {node.name: node_status(directory, node).word for node in nodes}
@@ -182,6 +182,8 @@ def print_preview(asked: Invocation, cluster: LocalCluster, request: UpRequest) 
     """Print what ``cluster up`` would start."""
     record = cluster.directory.read()
     if record is not None:
+        if record.is_old:
+            raise OldCluster(record)
         statuses = [faults.node_status(cluster.directory, node) for node in record.expected]
         start = [one.record.name for one in statuses if one.state is not ProcessState.RUNNING]
         differences = request.differences(record)

@@ -107,7 +107,7 @@ class OldDirectory(StorageError):
 
     def __init__(self, path: str, version: str) -> None:
         super().__init__(
-            f"{path} is a data directory of raftd {version}, from which raftd {__version__} cannot start",
+            f"{path} was created by raftd {version}, which is too old for raftd {__version__}",
             try_="stop all nodes, and copy the data directories of all members to one machine. There: raftd recover "
             "DIR... --into old.backup; raftctl cluster prepare NAME HOST:PORT... --from old.backup. On each machine, "
             "with old.backup and a new data directory: raftd run --join-file HOST.join. Then: raftctl --join-file "
