@@ -148,19 +148,21 @@ class Session:
     def _take(self) -> AttachDown:
         message = self._queue.popleft()
         size = message_bytes(message)
-        while self._queue and len(message.start) + len(message.recorded) < MAX_PER_MESSAGE:
+        while self._queue and len(message.start) + len(message.stop) + len(message.recorded) < MAX_PER_MESSAGE:
             following = self._queue[0]
             size += message_bytes(following)
-            if size > MESSAGE_BYTES or message.stop or following.welcome is not None:
+            if size > MESSAGE_BYTES or following.welcome is not None:
                 break
             if message.renewal and following.renewal:
                 break
+            if message.stop and (following.start or following.renewal):
+                break  # the executor would handle these parts before the stop
             self._queue.popleft()
             message = AttachDown(
                 welcome=message.welcome,
                 renewal=following.renewal or message.renewal,
                 start=message.start + following.start,
-                stop=following.stop,
+                stop=message.stop + following.stop,
                 recorded=message.recorded + following.recorded,
             )
         return message

@@ -459,6 +459,7 @@ def test_messages_are_merged_without_changing_their_meaning() -> None:
             AttachDown(renewal=Renewal(1)),
             AttachDown(start=(task(1),)),
             stop,
+            stop,
             AttachDown(start=(task(2),)),
             AttachDown(renewal=Renewal(2)),
             AttachDown(renewal=Renewal(3)),
@@ -479,7 +480,7 @@ def test_messages_are_merged_without_changing_their_meaning() -> None:
             for m in told
         ]
         assert shape == [
-            (True, 1, [1], 1),  # a start that follows a stop must not overtake it
+            (True, 1, [1], 2),  # a start that follows a stop must not overtake it
             (False, 2, [2], 0),
             (False, 3, [3], 0),
             (False, None, [4], 0),
