@@ -116,6 +116,11 @@ async def view_cluster(
     answers = survey.Survey(router, min(timeout_s, survey.NODE_ANSWERS_S))
     while True:
         await answers.ask(router.addresses, request, timeout_s)
+        # A task on a worker knows only its own node, which has no status. So also ask the leader that it names.
+        if all(info.role == "worker" for info in answers.infos.values()):
+            for info in answers.infos.values():
+                router.learn(info.leader or "", info.leader_address or "")
+            await answers.ask(set(router.addresses) - answers.asked, request, timeout_s)
         if answers.status is not None or stale or not answers.infos or loop.time() >= give_up_at:
             break
         await asyncio.sleep(POLL_S)
