@@ -237,11 +237,10 @@ def test_an_emptied_directory_and_that_of_another_node_are_refused(three: Cluste
     empty.mkdir()
     for other, reason in (
         (three.directory / "n2" / "data", "belongs to node n2"),
-        (empty, "last log lines of n1:"),
+        (empty, "is missing or empty"),
     ):
         with swapped(own, other):
             refused = three.run("node", "start", "n1", code=1)
-        assert "n1 exited during its start (exit code 3)" in refused.stderr
         assert reason in refused.stderr
         assert three.nodes()["n1"]["process"] == "down"
 

@@ -1,0 +1,142 @@
+"""A local cluster on a machine with other users, who can listen on its free ports and perhaps read its traffic."""
+
+import socket
+import socketserver
+import ssl
+import sys
+import threading
+from collections.abc import Iterator
+from contextlib import ExitStack, contextmanager, suppress
+from datetime import UTC, datetime
+from pathlib import Path
+
+import pytest
+
+from raftctl.client import Client
+from raftctl.client.models import Submission
+from raftd import join_file
+from raftd.addresses import node_port, split_address
+from raftd.certificates import create_signer, validity_of
+from raftd.encryption import Owner
+from tests.certificates import certified
+from tests.e2e.conftest import Cluster, ClusterFactory
+from tests.e2e.test_encryption import CAPTURE
+from tests.hosts import network
+from tests.support import wait_until
+
+SETTINGS = b"\0\0\0\4\0\0\0\0\0"
+"""The first frame of a server of HTTP/2. A client without encryption answers it with its call."""
+
+
+class Impostor(socketserver.ThreadingTCPServer):
+    """A program of another user that listens on a free port of a node.
+
+    Attributes:
+        received: what each caller has sent. With TLS, only what came after the handshake.
+    """
+
+    allow_reuse_address = True
+
+    def __init__(self, port: int, tls: ssl.SSLContext | None) -> None:
+        super().__init__(("127.0.0.1", port), socketserver.BaseRequestHandler)
+        self._tls = tls
+        self.received: list[bytearray] = []
+
+    def finish_request(self, request: object, client_address: object) -> None:
+        assert isinstance(request, socket.socket)
+        self.received.append(data := bytearray())
+        request.settimeout(1)
+        with (
+            suppress(OSError),  # the caller has refused this server, or says nothing more
+            request if self._tls is None else self._tls.wrap_socket(request, server_side=True) as connection,
+        ):
+            connection.sendall(SETTINGS)
+            while part := connection.recv(65536):
+                data += part
+
+
+@contextmanager
+def impostors(*ports: int, tls: ssl.SSLContext | None = None) -> Iterator[list[Impostor]]:
+    with ExitStack() as stack:
+        servers = [stack.enter_context(Impostor(port, tls)) for port in ports]
+        for server in servers:
+            threading.Thread(target=server.serve_forever, args=(0.05,)).start()
+            stack.callback(server.shutdown)
+        yield servers
+
+
+def forged(cluster: Cluster, node: str, directory: Path) -> ssl.SSLContext:
+    """Return TLS with a certificate that has all the names of a member, but was signed with another key."""
+    cluster_id = int(join_file.read(cluster.join_file).cluster_id, 16)
+    owner = Owner(int(cluster.nodes()[node]["store_id"], 16), cluster_id)
+    (directory / "forged.pem").write_bytes(certified(owner, create_signer(cluster_id)).own)
+    context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+    context.load_cert_chain(directory / "forged.pem")
+    context.set_alpn_protocols(["h2"])
+    return context
+
+
+def test_no_token_goes_to_a_program_on_the_port_of_a_killed_leader(
+    cluster: ClusterFactory, tmp_path: Path
+) -> None:
+    made = cluster(3, "--workers", "1")
+    made.run("node", "label", "w1", "at=w1")
+    leader = made.leader()
+    address, own_tls = made.nodes()[leader]["address"], forged(made, leader, tmp_path)
+    _, port = split_address(address)
+    made.run("kill", leader)
+    for tls in (None, own_tls):
+        with impostors(port, node_port(port), tls=tls) as (for_clients, for_nodes):
+            made.run("--address", address, "--timeout", "1s", "task", "list", code=4)
+            # The task on the worker has a token of its own, and calls the cluster with it.
+            status = (sys.executable, "-m", "raftctl", "status")
+            made.run("submit", "--wait", "--require", "at=w1", "shell", "--", *status)
+            with Client(made.endpoints(address, *(one for _, one in made.endpoints().addresses))) as client:
+                assert client.submit(Submission("noop")).task_id
+            wait_until(lambda: for_nodes.received, 30, "the other nodes call the port")
+        assert for_clients.received
+        received = b"".join((*for_clients.received, *for_nodes.received))
+        if tls is None:
+            assert not any(word in received for word in (made.token.encode(), b"authorization", b"raftd-"))
+        else:
+            assert not received
+
+
+def test_a_worker_outlives_the_ports_of_all_members_its_invitation_and_any_date(
+    cluster: ClusterFactory,
+) -> None:
+    made = cluster(1, "--workers", "1")
+    made.run("node", "label", "w1", "at=w1")
+    on_worker = ("submit", "--wait", "--require", "at=w1", "--timeout", "60s", "noop")
+    made.run("cluster", "uninvite", "local-workers")
+    worker, (_, port) = made.pid("w1"), split_address(made.nodes()["n1"]["address"])
+    made.run("node", "stop", "n1")
+    with impostors(port):
+        assert "n1 now uses port" in made.run("cluster", "start").stderr
+    made.run(*on_worker)
+    assert made.pid("w1") == worker
+
+    made.run("cluster", "restart")
+    made.run(*on_worker)
+    of_member = ssl.get_server_certificate(split_address(made.nodes()["n1"]["address"])).encode()
+    for certificate in (of_member, (made.directory / "w1" / "data" / "certificate.pem").read_bytes()):
+        validity = validity_of(certificate)
+        assert validity.issued < datetime(1971, 1, 1, tzinfo=UTC)
+        assert not validity.has_ended(datetime(9000, 1, 1, tzinfo=UTC))
+
+
+@pytest.mark.hosts
+def test_the_traffic_on_loopback_shows_no_token_argument_or_output(tmp_path: Path) -> None:
+    with network("laptop", directory=tmp_path) as hosts:
+        laptop, capture = hosts["laptop"], hosts["laptop"].home / "capture"
+        laptop.start(CAPTURE)
+        wait_until(capture.exists, 30, "the capture")
+        laptop.run("raftctl cluster up -n 1 --workers 1 && raftctl node cordon n1", timeout_s=120)
+        argument = "a-secret-argument"
+        assert argument[::-1] in laptop.run(f"raftctl run sh -c 'echo {argument} | rev'")
+        laptop.run("echo the-end >/dev/udp/127.0.0.1/9")
+        wait_until(lambda: b"the-end" in capture.read_bytes(), 30, "the capture shows what is not encrypted")
+        tokens = [join_file.read(file).token for file in laptop.home.rglob("*.join")]
+        assert len(tokens) == 2
+        for word in (*tokens, "Bearer", argument, argument[::-1]):
+            assert word.encode() not in capture.read_bytes()
