@@ -53,7 +53,7 @@ class TraceWriter(RotatingFileHandler):
             )
             self._failure_count = 0
 
-    def handleError(self, record: logging.LogRecord) -> None:  # noqa: N802  # the name in the base class
+    def handleError(self, record: logging.LogRecord) -> None:  # noqa:N802  # the name in the base class
         """Log the first of a series of failures. The base class would print a traceback for each line."""
         if not self._failure_count:
             log.error(
