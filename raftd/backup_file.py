@@ -300,21 +300,18 @@ class Restoration:
             clusters that were made from one file differ.
         checksum: the checksum of the backup, in hex.
         path: the backup.
-        is_local: whether all members are on this machine.
     """
 
     epoch: int
     checksum: str
     path: Path
-    is_local: bool = True
 
     @classmethod
-    def parse(cls, word: str, directory: Path | None = None, *, is_local: bool = False) -> Restoration:
+    def parse(cls, word: str, directory: Path) -> Restoration:
         """Parse ``EPOCH:CHECKSUM:FILE``.
 
         Args:
-            directory: the directory of the join file that contains the word, and of the backup. None if the word is an
-                option of a node of a local cluster.
+            directory: the directory of the join file that contains the word, and of the backup.
 
         Raises:
             ConfigError: the word has another form.
@@ -323,7 +320,7 @@ class Restoration:
         checksum, _, path = rest.partition(":")
         if not epoch.isdecimal() or not path:
             raise ConfigError(f"the backup must be EPOCH:CHECKSUM:FILE, not {word}")
-        return cls(int(epoch), checksum, (directory or Path()) / path, is_local or directory is None)
+        return cls(int(epoch), checksum, directory / path)
 
     def __str__(self) -> str:
         return f"{self.epoch}:{self.checksum}:{self.path}"
@@ -335,9 +332,10 @@ class Restoration:
             StorageError: the file is missing or damaged, or is another backup.
             UnknownFormat: a newer version has written it.
         """
-        again = f"copy the backup with which the cluster was prepared to {self.path}"
-        if not self.is_local:
-            again += "; or, if this node has run before, it has lost its data: raftctl node replace NODE"
+        again = (
+            f"copy the backup with which the cluster was prepared to {self.path}; or, if this node has run before, it "
+            "has lost its data: raftctl node replace NODE"
+        )
         try:
             if checksum_of(self.path) != self.checksum:
                 raise StorageError(

@@ -8,7 +8,7 @@ Exit codes:
     1    an error that no other code describes
     2    a wrong flag or setting
     3    the data directory cannot be used: it belongs to another node, was removed from the cluster, is in use, is
-         damaged or not initialized, or its disk has failed
+         damaged, or its disk has failed
     130  interrupted
 """
 
@@ -19,14 +19,13 @@ import json
 import logging
 import os
 import sys
-from collections.abc import Sequence
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated, Any, NoReturn
+from typing import Annotated, Any, NoReturn
 
 import typer
 from typer.core import TyperCommand, TyperOption
 
-from raftd.config import SETTINGS, Config, hex_id, load
+from raftd.config import HOW_TO_JOIN, IN_JOIN_FILE, SETTINGS, load, replaced_by_join_file
 from raftd.errors import (
     ConfigError,
     NameTaken,
@@ -36,9 +35,7 @@ from raftd.errors import (
     UnknownFormat,
     WrongIdentity,
 )
-
-if TYPE_CHECKING:
-    from raftd.join_file import JoinFile
+from raftd.join_file import read
 
 MOVED_HELP = (
     "Accept a data directory that was copied while its node was stopped. Never start the original again."
@@ -85,81 +82,6 @@ def say(error: RaftdError) -> None:
         print(f"try: {error.try_}", file=sys.stderr)
 
 
-@app.command()
-def init(
-    data_dir: Annotated[Path, typer.Option(help="The directory to create; it may exist if it is empty.")],
-    name: Annotated[
-        str, typer.Option(help="The node's name. A founding node needs one of the --member names.")
-    ],
-    cluster_id: Annotated[str, typer.Option(help="Id of the cluster: 16 hex digits, the same on all nodes.")],
-    member: Annotated[
-        list[str] | None,
-        typer.Option(
-            help="One founding node, as NAME=STORE_ID@HOST:PORT. Give the option once for each founding node. "
-            "All of them need the same list."
-        ),
-    ] = None,
-    join: Annotated[
-        bool, typer.Option("--join", help="Prepare a node that joins an existing cluster.")
-    ] = False,
-    worker: Annotated[
-        bool, typer.Option("--worker", help="Prepare a worker, which runs tasks but has no log.")
-    ] = False,
-    store_id: Annotated[
-        str | None,
-        typer.Option(help="For --join and --worker: a new id of 16 hex digits. [default: random]"),
-    ] = None,
-    segment_bytes: Annotated[
-        int | None, typer.Option(help="Size of the first log file, in bytes. [default: as for raftd run]")
-    ] = None,
-    config: Annotated[
-        Path | None, typer.Option(help="The node's settings file (TOML). Only segment_bytes is read from it.")
-    ] = None,
-    output: Annotated[str, typer.Option("--output", "-o", help="Output format: plain or json.")] = "plain",
-) -> None:
-    """Create the data directory of a founding node, a joining node (--join) or a worker (--worker).
-
-    For a joining node and a worker, the command prints the store id. A worker can also create its directory itself
-    when it starts for the first time.
-    """
-    from raftd import founding
-
-    _check_output(output)
-    if join + worker + bool(member) > 1:
-        raise ConfigError(
-            "--join, --worker and --member cannot be combined: use --member for the nodes that found a cluster, and "
-            "--join or --worker for a node that is added later"
-        )
-    if not (join or worker) and (not member or store_id is not None):
-        raise ConfigError(
-            "without --join or --worker, --member is required and --store-id is not allowed",
-            try_="add --member NAME=STORE_ID@HOST:PORT for each founding node, or add --join or --worker",
-        )
-    settings = load({"data_dir": data_dir, "segment_bytes": segment_bytes}, os.environ, config)
-    if worker:
-        wanted = None if store_id is None else hex_id("store id", store_id)
-        store = f"{founding.create_worker_dir(data_dir, name, hex_id('cluster id', cluster_id), wanted):016x}"
-    elif join:
-        store = f"{founding.create_joining_dir(data_dir, name, cluster_id, store_id, settings.segment_bytes):016x}"
-    else:
-        store = f"{founding.create_founder_dir(data_dir, name, cluster_id, member or (), settings.segment_bytes):016x}"
-    if output == "json":
-        typer.echo(
-            json.dumps(
-                {"data_dir": str(data_dir), "name": name, "store_id": store, "joins": join, "worker": worker}
-            )
-        )
-    elif join or worker:
-        typer.echo(store)
-    else:
-        typer.echo(f"{data_dir} is ready for {name}")
-
-
-def _check_output(output: str) -> None:
-    if output not in ("plain", "json"):
-        raise ConfigError(f"--output must be plain or json, not {output}")
-
-
 class _RunCommand(TyperCommand):
     """``raftd run``, which has an option for each setting. Their values reach the function as ``context.obj``."""
 
@@ -198,21 +120,11 @@ def run(
     ] = None,
     config: Annotated[Path | None, typer.Option(help="A TOML file with settings.")] = None,
     moved: Annotated[bool, typer.Option("--moved", help=MOVED_HELP, hidden=True)] = False,
-    founders: Annotated[
-        list[str] | None,
-        typer.Option("--member", help="Create --data-dir first, as `raftd init` does.", hidden=True),
-    ] = None,
-    restore: Annotated[
-        str | None,
-        typer.Option(
-            metavar="EPOCH:CHECKSUM:FILE", help="With --member: begin with this backup.", hidden=True
-        ),
-    ] = None,
     help_all: Annotated[bool, typer.Option("--help-all", help="Show all options and exit.")] = False,
 ) -> None:
     """Run a node until SIGTERM or Ctrl-C.
 
-    With --join-file, no other option is necessary. The first start creates the data directory, below
+    Only --join-file is necessary. The first start creates the data directory, below
     ~/.local/state/raftd unless --data-dir names another. It waits until all members are up.
 
     --help shows the ten settings that people change first, and --help-all shows all. Each setting is also an
@@ -224,47 +136,13 @@ def run(
     if help_all:
         _show_all_options(context)
         return
-    settings, joined = _load(context.obj, config, join_file)
-    if founders or restore:
-        _create_founder(settings, founders or (), restore)
+    if join_file is None:
+        raise ConfigError("a node needs its join file", try_=HOW_TO_JOIN)
+    joined = read(join_file)
+    settings = load(context.obj, os.environ, config, joined.node_settings(join_file), joined.nodes_dir)
     from raftd.process import serve
 
-    raise typer.Exit(serve(settings, moved=moved, joined=joined))
-
-
-def _create_founder(settings: Config, founders: Sequence[str], restore: str | None) -> None:
-    """Create the data directory of a founding node, from a backup if there is one."""
-    from raftd import founding
-
-    if not founders:
-        raise ConfigError("--restore needs --member", try_="raftctl cluster up NAME --from FILE")
-    backup = None
-    if restore is not None:
-        from raftd.backup_file import Restoration  # few starts need it
-
-        backup = Restoration.parse(restore)
-    cluster = f"{settings.cluster_id or 0:x}"
-    founding.create_founder_dir(
-        settings.data_dir, settings.name, cluster, founders, settings.segment_bytes, backup
-    )
-
-
-def _load(flags: dict[str, Any], file: Path | None, join_file: Path | None) -> tuple[Config, JoinFile | None]:
-    """Return the settings of the node, and its join file."""
-    if join_file is None:
-        return load(flags, os.environ, file), None
-    from raftd.join_file import read
-
-    joined = read(join_file)
-    certificates = join_file.absolute() if joined.signing_certificates else None
-    settings = load(
-        flags, os.environ, file, joined.node_settings(join_file), joined.nodes_dir, join_file=certificates
-    )
-    if settings.role != joined.role:
-        raise ConfigError(
-            f"{join_file} is for a {joined.role}, and --role is {settings.role}", try_="leave out --role"
-        )
-    return settings, joined
+    raise typer.Exit(serve(settings, joined, moved=moved))
 
 
 @app.command()
@@ -291,7 +169,8 @@ def recover(
 
     `raftctl cluster up NAME --from FILE` makes a new cluster from the backup.
     """
-    _check_output(output)
+    if output not in ("plain", "json"):
+        raise ConfigError(f"--output must be plain or json, not {output}")
     from raftd import recovering
 
     found = recovering.recover(directories, None if dry_run else into, accept_loss=accept_loss, force=force)
@@ -307,7 +186,12 @@ def version() -> None:
 
 
 def _words(words: list[str]) -> list[str]:
-    """Insert ``run`` if the command is missing: ``raftd --role worker ...``."""
+    """Insert ``run`` if the command is missing: ``raftd --join-file FILE``. Refuse what only 0.2.0 knows."""
+    if words[:1] == ["init"]:
+        raise replaced_by_join_file("`raftd init`")
+    for option in (word.partition("=")[0] for word in words if word.startswith("--")):
+        if option.removeprefix("--").replace("-", "_") in IN_JOIN_FILE:
+            raise replaced_by_join_file(option)
     return ["run", *words] if words and words[0].startswith("--") and words[0] != "--help" else words
 
 

@@ -48,13 +48,11 @@ class Config(msgspec.Struct, frozen=True):
     ``RAFTD_TICK_MS`` and the key ``tick_ms`` of the file; its description is the help text. ``raftd run --help`` shows
     the first ten, so keep those that people change most often at the top.
 
-    A field without a ``Meta`` is not a setting: only the join file gives it a value.
+    ``join_file`` is not a setting. That file says who the node is, and gives some settings other default values.
     """
 
     data_dir: Annotated[Path, Meta(description="The directory for the node's log, blobs and output.")]
-    name: Annotated[
-        str, Meta(description="The node's name. A data directory of another name is refused.")
-    ] = ""
+    name: Annotated[str, Meta(description="The name of a worker, if it is not that of its machine.")] = ""
     listen: Annotated[str, Meta(description="HOST:PORT for clients. Other nodes call the next port.")] = (
         f"127.0.0.1:{DEFAULT_PORT}"
     )
@@ -81,13 +79,7 @@ class Config(msgspec.Struct, frozen=True):
     ] = ""
 
     # The node in its cluster.
-    join_file: Path | None = None
-    role: Annotated[Literal["member", "worker"], Meta(description="A worker only runs tasks.")] = "member"
-    join: Annotated[tuple[str, ...], Meta(description="For a worker: HOST:PORT of a member.")] = ()
-    store_id: Annotated[int | None, Meta(description="Start only if the node has this store id.")] = None
-    cluster_id: Annotated[int | None, Meta(description="Start only if the cluster has this id.")] = None
-    token_file: Annotated[Path | None, Meta(description="File with the secret that each call needs.")] = None
-    insecure: Annotated[bool, Meta(description="Serve other machines without encryption.")] = False
+    join_file: Path = Path()
     peers: Annotated[
         tuple[str, ...],
         Meta(
@@ -223,8 +215,6 @@ class Setting:
 
     def parse(self, source: str, value: object) -> object:
         """Convert and check a value. ``source`` names the option, variable or file that it came from, for the error."""
-        if self.name in ("store_id", "cluster_id"):
-            return hex_id(source, value)
         try:
             return msgspec.convert(self._split(value), self._field.type, strict=False, dec_hook=_to_path)
         except msgspec.ValidationError:
@@ -262,6 +252,21 @@ SETTINGS = {
 
 REMOVED = frozenset({"fault_injection", "lease_reads"})
 """Settings of earlier versions. They have no effect, but files that contain them must still load."""
+
+IN_JOIN_FILE = frozenset(
+    {"cluster_id", "insecure", "join", "member", "restore", "role", "store_id", "token_file"}
+)
+"""Settings and options of 0.2.0 that said who a node is. To ignore one could start another node than the user means."""
+
+HOW_TO_JOIN = (
+    "raftd run --join-file FILE. `raftctl cluster prepare` writes the files of a new cluster, `raftctl node add` that "
+    "of a new member, and `raftctl cluster invite` that of workers"
+)
+
+
+def replaced_by_join_file(what: str) -> ConfigError:
+    """Return the error for a command, an option or a setting that the join file has replaced."""
+    return ConfigError(f"{what} does not exist any more: the join file says who a node is", try_=HOW_TO_JOIN)
 
 
 def hex_id(source: str, value: object) -> int:
@@ -346,9 +351,8 @@ def load(
     flags: Mapping[str, Any],
     environment: Mapping[str, str],
     file: Path | None,
-    joined: Mapping[str, Any] | None = None,
-    nodes_dir: Path | None = None,
-    join_file: Path | None = None,
+    joined: Mapping[str, Any],
+    nodes_dir: Path,
 ) -> Config:
     """Combine and check all settings of a node.
 
@@ -358,24 +362,25 @@ def load(
         file: a TOML file, or None.
         joined: settings from a join file. Each of the others overrides them.
         nodes_dir: if no data directory is given, the node uses a directory with its own name in this one.
-        join_file: the join file, if it contains certificates. Then the node encrypts all its connections.
 
     Raises:
         ConfigError: a value is wrong, a key is unknown, or two values contradict each other.
     """
-    values: dict[str, Any] = {"join_file": join_file}
+    values: dict[str, Any] = {}
     sources = {key: f"the default of {key}" for key in SETTINGS}
 
     def take(key: str, value: object, source: str) -> None:
         values[key] = SETTINGS[key].parse(source, value) if key in SETTINGS else value
         sources[key] = source
 
-    for key, value in (joined or {}).items():
+    for key, value in joined.items():
         take(key, value, f"{key} in the join file")
     if file is not None:
         for key, value in _read_file(file).items():
             if key in SETTINGS:
                 take(key, value, f"{file}: {key}")
+            elif key in IN_JOIN_FILE:
+                raise replaced_by_join_file(f"{file}: {key}")
             elif key not in REMOVED:
                 raise ConfigError(f"{file}: unknown setting {key!r}", try_=_suggest(key))
     for key in SETTINGS:
@@ -385,12 +390,7 @@ def load(
     for key, value in flags.items():
         if value not in (None, ()):
             take(key, value, SETTINGS[key].option)
-    if "data_dir" not in values and nodes_dir is not None:
-        values["data_dir"] = nodes_dir / values["name"]
-    if "data_dir" not in values:
-        raise ConfigError(
-            "no data directory given", try_="raftd run --data-dir DIR (raftd init creates the directory)"
-        )
+    values.setdefault("data_dir", nodes_dir / check_name(sources["name"], values["name"]))
     config = Config(**values)
     _check(config, sources)
     return config
@@ -412,26 +412,10 @@ def _read_file(file: Path) -> dict[str, Any]:
 
 
 def _check_addresses(config: Config, sources: Mapping[str, str]) -> None:
-    """Raise ConfigError if others could not reach this node, or could control it without a token."""
+    """Raise ConfigError if others could not reach this node."""
     for key in ("listen", "advertise"):
-        address = getattr(config, key)
-        if not address:
-            continue
-        host, _ = split_reachable_address(sources[key], address)
-        if is_loopback(host) or config.join_file is not None:
-            continue
-        if not config.insecure:
-            raise ConfigError(
-                f"{sources[key]} = {address} is not a loopback address, and without a join file, nothing is encrypted",
-                try_="raftctl cluster prepare writes join files. Or use 127.0.0.1, or add --insecure if everyone on "
-                "that network may read and control this node",
-            )
-        if config.token_file is None:
-            raise ConfigError(
-                f"{sources[key]} = {address}: without a token, everyone on that network could run programs as the user "
-                "of this node",
-                try_="add --token-file FILE, with the same secret on all nodes: head -c 24 /dev/urandom | base64 >FILE",
-            )
+        if address := getattr(config, key):
+            split_reachable_address(sources[key], address)
     host, port = split_address(config.address)
     if _is_any_address(host):
         raise ConfigError(
@@ -443,21 +427,8 @@ def _check_addresses(config: Config, sources: Mapping[str, str]) -> None:
 
 def _check(config: Config, sources: Mapping[str, str]) -> None:
     _check_addresses(config, sources)
-    if config.insecure and config.join_file is not None:
-        raise ConfigError(
-            f"{sources['insecure']}: a node with the join file {config.join_file} always encrypts its connections, and "
-            "could not reach others without encryption",
-            try_="leave out --insecure",
-        )
-    for address in config.join:
-        split_reachable_address(sources["join"], address)
     for peer in config.peers:
         parse_member(sources["peers"], peer)
-    if config.join and config.role != "worker":
-        raise ConfigError(
-            f"{sources['join']} is only for workers, and {sources['role']} is {config.role}",
-            try_="add --role worker, or run raftd init --join to become a member",
-        )
     if config.election_ticks <= 2 * config.heartbeat_ticks:
         raise ConfigError(
             f"{sources['election_ticks']} = {config.election_ticks} must be more than twice "

@@ -1,7 +1,7 @@
 """How the connections of a cluster are encrypted, and which node is at the other end.
 
-A cluster that was made with join files has a signing key, and each node has a certificate (``raftd.certificates``). A
-certificate contains names instead of addresses, so that a node keeps its certificate if it moves:
+Each cluster has a signing key, and each node has a certificate (``raftd.certificates``). A certificate
+contains names instead of addresses, so that a node keeps its certificate if it moves:
 
 - ``<store id>.raftd``: the store that the certificate was issued to. Other nodes check it, because they know whom they
   call.
@@ -11,8 +11,8 @@ certificate contains names instead of addresses, so that a node keeps its certif
 A node has two ports: PORT for clients, which have tokens and no certificates, and PORT+1 for other nodes, which must
 have a certificate.
 
-``open_channel`` is the only place that decides how to connect with gRPC. Without encryption, as on local clusters, all
-gRPC calls use PORT.
+``open_channel`` is the only place that decides how to connect with gRPC. No token or key is sent before the other end
+has shown its certificate.
 """
 
 from __future__ import annotations
@@ -20,8 +20,7 @@ from __future__ import annotations
 import os
 import re
 import ssl
-from collections.abc import Iterable, Iterator, Sequence
-from contextlib import contextmanager
+from collections.abc import Iterable, Sequence
 from functools import cache
 from typing import Any
 
@@ -76,18 +75,13 @@ class Owner(Struct, frozen=True):
         return (store_name(self.store_id), *of_cluster)
 
 
-def owner_of(names: Iterable[str | bytes]) -> Owner:
-    """Return the node that has a certificate with these names.
-
-    The certificate must have been verified: gRPC does this for each connection.
-
-    Args:
-        names: the names in the certificate, as ``names_of_caller`` returns them.
+def owner_of(names: Iterable[bytes]) -> Owner:
+    """Return the node that has a certificate with these names. The certificate must have been verified.
 
     Raises:
         WrongIdentity: these are not the names of a node.
     """
-    texts = [name.decode("ascii", "replace") if isinstance(name, bytes) else name for name in names]
+    texts = [name.decode("ascii", "replace") for name in names]
     stores = [int(found[1], 16) for text in texts if (found := re.fullmatch(_STORE_NAME, text))]
     clusters = [int(found[1], 16) for text in texts if (found := re.fullmatch(_CLUSTER_NAME, text))]
     if len(stores) != 1 or len(clusters) > 1 or len(texts) != len(stores) + len(clusters):
@@ -97,20 +91,14 @@ def owner_of(names: Iterable[str | bytes]) -> Owner:
     return Owner(stores[0], clusters[0] if clusters else None)
 
 
-def names_of_caller(context: grpc.aio.ServicerContext[Any, Any]) -> frozenset[str]:
-    """Return the names in the certificate of a gRPC caller. Clients have no certificate, so there are none."""
-    found = context.auth_context().get("x509_subject_alternative_name", ())
-    return frozenset(name.decode("ascii", "replace") for name in found)
-
-
 _CLOCKS = (
     "check the clocks of both machines; if they are right, start the node again: raftd run --join-file FILE"
 )
 _REFUSALS = (
     (
         "WRONG_VERSION_NUMBER",
-        "does not encrypt its connections",
-        "start the node with its join file, or call it without one: raftctl --address HOST:PORT",
+        "does not encrypt its connections: it is another program, or raftd 0.2.0",
+        "check the address, and which program listens there",
     ),
     ("certificate has expired", "has a certificate that has expired", _CLOCKS),
     ("not yet valid", "has a certificate that is not valid yet", _CLOCKS),
@@ -124,8 +112,8 @@ _REFUSALS = (
 """Parts of gRPC's error texts, what they say about the node, and what to do."""
 
 
-def explain_refusal(details: str, encryption: Encryption | None) -> tuple[str, str] | None:
-    """Return why the certificates or the encryption of two machines do not fit together, and what to do about it.
+def explain_refusal(details: str, encryption: Encryption) -> tuple[str, str] | None:
+    """Return why the certificates of two machines do not fit together, and what to do about it.
 
     Args:
         details: gRPC's text about a failed call.
@@ -134,17 +122,11 @@ def explain_refusal(details: str, encryption: Encryption | None) -> tuple[str, s
     Returns:
         None if the call has failed for another reason.
     """
-    if "failed to connect" in details and "Socket closed" in details:
-        if encryption is None:
-            return (
-                "closes each connection at once: it probably accepts only encrypted ones",
-                "raftctl --join-file FILE, or raftd run --join-file FILE",
-            )
-        if encryption.own:
-            return (
-                "refuses the certificate of this node: it has expired, belongs to another cluster, or has an old key",
-                "check the clocks, and start this node again; after cluster renew-key, see docs/many-machines.md",
-            )
+    if encryption.own and "failed to connect" in details and "Socket closed" in details:
+        return (
+            "refuses the certificate of this node: it has expired, belongs to another cluster, or has an old key",
+            "check the clocks, and start this node again; after cluster renew-key, see docs/many-machines.md",
+        )
     return next(((said, try_) for part, said, try_ in _REFUSALS if part in details), None)
 
 
@@ -226,50 +208,35 @@ def node_address(address: str) -> str:
 
 
 def open_channel(
-    address: str, options: Options, encryption: Encryption | None, store_id: int = 0
+    address: str, options: Options, encryption: Encryption, store_id: int = 0
 ) -> grpc.aio.Channel:
     """Open a gRPC channel to a node.
 
     Args:
-        address: ``host:port`` of the node's port for clients. Nodes use another port if the cluster is encrypted.
-        options: the options of the channel.
-        encryption: None if the cluster is not encrypted.
+        address: ``host:port`` of the node's port for clients. Nodes call the next port.
         store_id: the store of the node; 0 if only its address is known. It must be a member then.
     """
-    if encryption is None:
-        with _silent_grpc():
-            return grpc.aio.insecure_channel(address, options=options)
     return grpc.aio.secure_channel(*encryption.channel(address, options, store_id))
 
 
-def open_blocking_channel(address: str, options: Options, encryption: Encryption | None) -> grpc.Channel:
+def open_blocking_channel(address: str, options: Options, encryption: Encryption) -> grpc.Channel:
     """Open a channel as ``open_channel`` does, for programs without an event loop."""
-    if encryption is None:
-        return grpc.insecure_channel(address, options=options)
     return grpc.secure_channel(*encryption.channel(address, options, 0))
 
 
 @cache
 def _silence_handshakes() -> None:
-    """Prevent gRPC from printing a line for each failed handshake. ``explain_refusal`` says the same once."""
-    with _silent_grpc():
-        grpc.insecure_channel("localhost:1").close()
+    """Prevent gRPC from printing a line for each failed handshake. ``explain_refusal`` says the same once.
 
-
-@contextmanager
-def _silent_grpc() -> Iterator[None]:
-    """If the first channel of this process is created in this block, gRPC prints nothing about connections.
-
-    It would write such lines between the output of a program on stderr, for example when a node stops.
+    gRPC would write such lines between the output of a program on stderr, for example when a node stops.
     """
     if "GRPC_VERBOSITY" in os.environ:
-        yield
         return
-    # gRPC reads this variable when the first channel is created. Do not change `os.environ`: another thread may be
-    # copying it for a task.
+    # gRPC reads this variable when the first channel is created; this one never connects. Do not change `os.environ`:
+    # another thread may be copying it for a task.
     os.putenv("GRPC_VERBOSITY", "NONE")
     try:
-        yield
+        grpc.insecure_channel("localhost:1").close()
     finally:
         os.unsetenv("GRPC_VERBOSITY")
 

@@ -59,8 +59,8 @@ from typing import ClassVar
 # raftctl looks for "node replace" in the last error of a node that ended, and then suggests this command.
 REPLACE_STORE = (
     "do not start a node on this directory again: its state may be wrong, or a vote may be missing. Keep a copy of it, "
-    "remove this store from the cluster, and bring the node back with a new, empty data directory; on a local "
-    "cluster: raftctl node replace NODE"
+    "remove this store from the cluster, and bring the node back with a new, empty data directory: "
+    "raftctl node replace NODE"
 )
 
 HANDLER_FAILED = "internal error; the log of this node has the details"

@@ -108,35 +108,31 @@ class JoinFile(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=
         """Return the settings of the node (``raftd.config.Config``).
 
         Args:
-            path: this file, which has the token.
+            path: this file.
 
         Raises:
             ConfigError: the file belongs to a person; or this machine cannot find any member.
         """
-        common = {"role": self.role, "cluster_id": self.cluster_id, "allow": self.allow, "token_file": path}
+        common = {"join_file": path.absolute(), "allow": self.allow}
         if self.role == MEMBER:
             return {**common, **self._member_settings()}
         if self.role == WORKER:
             addresses = tuple(address for _, address in self.addresses)
             name = re.sub(r"[^A-Za-z0-9-]", "-", socket.gethostname().partition(".")[0]).strip("-")
             listen = f"{_own_host(addresses)}:{DEFAULT_PORT}"
-            return {**common, "name": name or "worker", "join": addresses, "listen": listen}
+            return {**common, "name": name or "worker", "listen": listen}
         raise ConfigError(
             f"{path} is for a person, not for a node: its role is {self.role}",
             try_=f"raftctl --join-file {path} status. For workers: raftctl cluster invite NAME --role worker",
         )
 
     def _member_settings(self) -> dict[str, Any]:
-        address, identity = self.address, {}
-        if not address:
-            _, store_id, address = next(one for one in map(_parsed, self.members) if one[0] == self.name)
-            identity = {"store_id": f"{store_id:x}"}
+        address = self.address or dict(self.addresses)[self.name]
         host, port = split_reachable_address("members", address)
         # The name of a machine often belongs to a loopback address on that machine itself (Debian's /etc/hosts). So
         # listen on all addresses, unless the others are on this machine, too.
         everywhere = "[::]" if ":" in host else "0.0.0.0"
         return {
-            **identity,
             "name": self.name,
             "listen": address if is_loopback(host) else f"{everywhere}:{port}",
             "advertise": address,
@@ -333,32 +329,6 @@ def read(path: Path) -> JoinFile:
     except (msgspec.ValidationError, ConfigError) as error:
         raise ConfigError(f"the join file {path} is damaged: {error}", try_=_COPY_AGAIN) from None
     return content
-
-
-def read_token(path: Path | None) -> str:
-    """Return the token in a file, or an empty string for None.
-
-    Args:
-        path: a join file, or a file that contains only a token.
-
-    Raises:
-        ConfigError: the file cannot be read, or contains neither.
-        UnknownFormat: a newer version wrote the join file.
-    """
-    if path is None:
-        return ""
-    try:
-        token = path.read_text(encoding="ascii").strip()
-    except (OSError, UnicodeDecodeError) as error:
-        raise ConfigError(f"cannot read the token file {path}: {error}") from None
-    if f"{FORMAT_KEY} = " in token:
-        return read(path).token
-    if not token or any(not "!" <= character <= "~" for character in token):
-        raise ConfigError(
-            f"the token file {path} does not hold a valid token",
-            try_="write one line of printable characters without blanks into it",
-        )
-    return token
 
 
 def _check(content: JoinFile) -> None:

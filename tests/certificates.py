@@ -6,11 +6,17 @@ returns an object that no other test has.
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from datetime import UTC, datetime
 from functools import cache
+from pathlib import Path
+from typing import cast
+
+from msgspec.structs import replace
 
 from raftd.certificates import Signer, create_key, create_signer, issue, public_key
 from raftd.encryption import Encryption, Owner
+from raftd.join_file import MEMBER, JoinFile, write
 from raftd.services.tokens import attempt_key
 from raftd.transport.base import LocalNode
 
@@ -41,13 +47,38 @@ def client_encryption(cluster_id: int) -> Encryption:
 def member_node(cluster_id: int, store_id: int, name: str) -> LocalNode:
     """Return a member with its certificate and ``TOKEN``. ``msgspec.structs.replace`` sets the other fields."""
     encryption = certified(Owner(store_id, cluster_id), signer_of(cluster_id))
-    return LocalNode(cluster_id, store_id, name, token=TOKEN, encryption=encryption)
+    return LocalNode(cluster_id, store_id, name, encryption, TOKEN)
 
 
 @cache
 def worker_node(cluster_id: int, store_id: int, name: str) -> LocalNode:
     """Return a worker with its certificate, and with the key for the tokens of attempts."""
     encryption = certified(Owner(store_id), signer_of(cluster_id))
-    return LocalNode(
-        cluster_id, store_id, name, token="", encryption=encryption, attempt_key=attempt_key(TOKEN)
+    return LocalNode(cluster_id, store_id, name, encryption, attempt_key=attempt_key(TOKEN))
+
+
+def simulated_node(cluster_id: int, store_id: int, name: str, address: str = "") -> LocalNode:
+    """Return a member on a simulated network. It has no certificate, so that gRPC starts no threads."""
+    return LocalNode(cluster_id, store_id, name, cast("Encryption", None), address=address)
+
+
+def member_file(cluster_id: int, name: str, members: Sequence[str]) -> JoinFile:
+    """Return the contents of the join file of a founding member, with ``signer_of`` and ``TOKEN``."""
+    signer = signer_of(cluster_id)
+    return JoinFile(
+        role=MEMBER,
+        name=name,
+        cluster="test",
+        cluster_id=f"{cluster_id:016x}",
+        members=tuple(members),
+        token=TOKEN,
+        signing_certificates=signer.certificate.decode(),
+        signing_key=signer.key.decode(),
     )
+
+
+def write_join_file(path: Path, cluster_id: int, name: str, members: Sequence[str], **changes: str) -> Path:
+    """Write ``member_file`` with these changes of its fields, and return the path."""
+    path.parent.mkdir(parents=True, exist_ok=True)
+    write(path, replace(member_file(cluster_id, name, members), **changes), replace=True)
+    return path

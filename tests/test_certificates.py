@@ -82,8 +82,8 @@ def connect(client: Node, server: Node, name: str) -> tuple[Owner, Owner]:
     return client_seen, server_seen
 
 
-def names_in(certificate: Any) -> list[str]:
-    return [name for _, name in certificate["subjectAltName"]]
+def names_in(certificate: Any) -> list[bytes]:
+    return [name.encode() for _, name in certificate["subjectAltName"]]
 
 
 def test_nodes_know_each_other_by_their_certificates(tmp_path: Path) -> None:
@@ -215,12 +215,12 @@ def test_a_certificate_is_renewed_after_a_twelfth_of_its_time(owner: Owner, leng
         (store_name(1), store_name(2)),
         (store_name(1), "m1.example.org"),
         (store_name(1), cluster_name(1), cluster_name(2)),
-        (b"\xff.raftd",),
+        ("\xff.raftd",),
     ],
 )
-def test_a_certificate_with_other_names_belongs_to_no_node(names: tuple[str | bytes, ...]) -> None:
+def test_a_certificate_with_other_names_belongs_to_no_node(names: tuple[str, ...]) -> None:
     with pytest.raises(WrongIdentity, match="does not belong to a node"):
-        owner_of(names)
+        owner_of(name.encode("latin-1") for name in names)
 
 
 def test_only_public_keys_of_the_usual_kind_are_signed() -> None:

@@ -9,13 +9,16 @@ import pytest
 
 from raftd import addresses, config
 from raftd.addresses import split_address
-from raftd.config import SETTINGS, Config, is_loopback, load, split_reachable_address
+from raftd.config import SETTINGS, Config, is_loopback, split_reachable_address
 from raftd.errors import ConfigError
 from raftd.scheduler import model, nodes
 
 DATA = {"data_dir": "/data"}
-OPEN = {"insecure": True, "token_file": "/token"}
-"""What a node needs to listen on an address other than loopback."""
+
+
+def load(flags: dict[str, Any], environment: dict[str, str], file: Path | None) -> Config:
+    """Return the settings of a node whose join file gives it only its name."""
+    return config.load(flags, environment, file, {"name": "n1"}, Path("/nodes"))
 
 
 def refused(
@@ -33,13 +36,10 @@ def toml(path: Path, text: str) -> Path:
     return file
 
 
-def test_only_the_data_directory_is_required() -> None:
-    found = load(DATA, {}, None)
-    assert found == Config(Path("/data"))
+def test_no_setting_is_required() -> None:
+    found = load({}, {}, None)
+    assert found == Config(Path("/nodes/n1"), name="n1")
     assert found.address == found.listen
-    with pytest.raises(ConfigError, match="no data directory") as caught:
-        load({}, {}, None)
-    assert "raftd init" in caught.value.try_
 
 
 def test_a_flag_overrides_the_environment_which_overrides_the_file(tmp_path: Path) -> None:
@@ -58,13 +58,13 @@ def test_an_empty_flag_overrides_a_list_in_the_file(tmp_path: Path) -> None:
 def test_a_setting_can_be_a_flag_a_variable_or_in_the_file(tmp_path: Path) -> None:
     text = {
         "data_dir": "/d", "listen": "127.0.0.1:1", "advertise": "127.0.0.1:2", "slots": "4", "allow": "shell",
-        "labels": "a=1,b=2", "token_file": "/t", "cuts_file": "/c", "insecure": "on", "tick_ms": "60",
+        "labels": "a=1,b=2", "cuts_file": "/c", "tick_ms": "60",
         "heartbeat_ticks": "3", "election_ticks": "9", "segment_bytes": "65536", "slot_nice": "0",
         "stop_grace_ms": "0", "output_limit_bytes": "1024", "log_file": "/l", "log_file_bytes": "4096",
-        "log_level": "error", "name": "n1", "cluster_id": "c1", "snapshot_entries": "7", "snapshot_log_bytes": "4096",
+        "log_level": "error", "name": "n1", "snapshot_entries": "7", "snapshot_log_bytes": "4096",
         "kept_entries": "0", "comparison_s": "9", "trace": "/t.jsonl",
         "task_cpu_ms": "1", "task_memory_bytes": "2", "task_file_bytes": "3", "task_output_bytes": "4",
-        "task_processes": "5", "role": "worker", "join": "127.0.0.1:3,127.0.0.1:4", "store_id": "ab",
+        "task_processes": "5",
         "certificate_s": "60", "unread_output_bytes": "2048", "vote_delay_ms": "100",
         "peers": "n2=c@127.0.0.1:5,n3=d@127.0.0.1:6", "log_format": "json", "metrics": "127.0.0.1:7",
         "one_machine": "true",
@@ -75,8 +75,6 @@ def test_a_setting_can_be_a_flag_a_variable_or_in_the_file(tmp_path: Path) -> No
     assert load(text, {}, None) == by_variable
     assert by_variable.labels == {"a": "1", "b": "2"}
     assert by_variable.address == "127.0.0.1:2"
-    assert (by_variable.name, by_variable.cluster_id) == ("n1", 0xC1)
-    assert (by_variable.join, by_variable.store_id) == (("127.0.0.1:3", "127.0.0.1:4"), 0xAB)
 
 
 def test_a_peer_consists_of_name_store_and_address() -> None:
@@ -136,35 +134,26 @@ def test_every_setting_has_a_help_text_and_every_number_has_limits(setting: conf
         ({"listen": "::1:7411"}, "not a host:port address"),
         ({"listen": "a b:7411"}, "not a host:port address"),
         ({"listen": "127.0.0.1:0"}, "--listen = 127.0.0.1:0: a node needs a fixed port"),
-        ({"listen": "127.0.0.1:65534"}, "--listen = 127.0.0.1:65534: a node needs a fixed port, and also"),
+        ({"listen": "127.0.0.1:65535"}, "--listen = 127.0.0.1:65535: a node needs a fixed port, and also"),
         ({"advertise": "127.0.0.1:0"}, "--advertise = 127.0.0.1:0: a node needs a fixed port"),
-        ({"advertise": "h" * 300 + ":1", "insecure": True}, "at most 256 characters"),
-        ({"listen": "0.0.0.0:7411", **OPEN}, "--listen = 0.0.0.0:7411 does not tell other nodes which address to call"),
-        ({"listen": "[::]:7411", **OPEN}, "--listen = [::]:7411 does not tell other nodes which address to call"),
-        ({"advertise": "0.0.0.0:1", **OPEN}, "--advertise = 0.0.0.0:1 does not tell other nodes which address to call"),
+        ({"advertise": "h" * 300 + ":1"}, "at most 256 characters"),
+        ({"listen": "0.0.0.0:7411"}, "--listen = 0.0.0.0:7411 does not tell other nodes which address to call"),
+        ({"listen": "[::]:7411"}, "--listen = [::]:7411 does not tell other nodes which address to call"),
+        ({"advertise": "0.0.0.0:1"}, "--advertise = 0.0.0.0:1 does not tell other nodes which address to call"),
         ({"peers": ["m1=1@0.0.0.0:1"]}, "--peer m1=1@0.0.0.0:1 does not tell other nodes which address to call"),
-        ({"listen": "m1:1", "insecure": True}, "--listen = m1:1: without a token, everyone on that network could run"),
-        ({"advertise": "m1:1", "insecure": True}, "--advertise = m1:1: without a token"),
+        ({"name": "../w1"}, "--name '../w1' is not a valid name"),
     ],
 )  # fmt: skip
 def test_the_error_names_the_wrong_setting(flags: dict[str, Any], said: str) -> None:
     assert said in refused(flags)
 
 
-@pytest.mark.parametrize("key", ["listen", "advertise"])
-@pytest.mark.parametrize("host", ["192.0.2.1", "example.org", "127.1", "[::ffff:192.0.2.1]"])
-def test_only_loopback_addresses_are_allowed_without_insecure(key: str, host: str) -> None:
-    assert "is not a loopback address" in refused({key: f"{host}:7411"})
-    assert getattr(load({**DATA, key: f"{host}:7411", **OPEN}, {}, None), key) == f"{host}:7411"
-
-
 @pytest.mark.parametrize("host", ["0.0.0.0", "[::]"])
 def test_a_node_can_listen_on_all_addresses_if_it_names_one_of_them(host: str) -> None:
-    assert "is not a loopback address" in refused({"listen": f"{host}:7411"})
     with pytest.raises(ConfigError) as raised:
-        load({**DATA, "listen": f"{host}:7411", **OPEN}, {}, None)
+        load({**DATA, "listen": f"{host}:7411"}, {}, None)
     assert raised.value.try_ == "add --advertise HOST:7411, with the name or an address of this machine"
-    assert load({**DATA, "listen": f"{host}:7411", "advertise": "m1:1", **OPEN}, {}, None).address == "m1:1"
+    assert load({**DATA, "listen": f"{host}:7411", "advertise": "m1:1"}, {}, None).address == "m1:1"
 
 
 @pytest.mark.parametrize("host", ["127.0.0.1", "127.9.9.9", "localhost", "::1"])
@@ -183,6 +172,7 @@ def test_addresses_are_split_into_host_and_port() -> None:
     [
         ("slots = ", "is not valid TOML"),
         ("slot = 1", "unknown setting 'slot'"),
+        ('role = "worker"', "role does not exist any more: the join file says who a node is"),
         ("slots = 1.5", "slots = 1.5 must be a whole number"),
         ("[slots]\na = 1", "must be a whole number"),
     ],

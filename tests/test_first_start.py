@@ -9,18 +9,19 @@ from contextlib import asynccontextmanager
 from pathlib import Path
 
 import pytest
-from msgspec.structs import replace
 
 from raftd.config import Config
-from raftd.errors import ConfigError, Unavailable, WrongIdentity
+from raftd.errors import PeerUnreachable, Unavailable
+from raftd.join_file import read
 from raftd.services.waiting import WaitingServer
 from raftd.storage.errors import LostStore
 from raftd.storage.starts import Start
-from raftd.transport.base import LocalNode, RemoteNode
+from raftd.transport.base import RemoteNode
 from raftd.transport.caller import Caller
 from raftd.transport.faults import FaultTable
 from raftd.transport.member_calls import ask_latest_start
 from raftd.wiring.first_start import confirm_first_start
+from tests.certificates import member_node, write_join_file
 from tests.support import eventually, free_port, free_ports
 
 CLUSTER = 0xC1
@@ -40,16 +41,14 @@ class Machines:
         return Config(
             self._path / f"n{number}",
             name=f"n{number}",
-            cluster_id=CLUSTER,
+            join_file=write_join_file(self._path / f"n{number}.join", CLUSTER, f"n{number}", self.founders),
             listen=listen or address,
             advertise=address,
         )
 
     def start(self, number: int, listen: str = "") -> asyncio.Task[None]:
-        return asyncio.create_task(confirm_first_start(self.config(number, listen), self.founders))
-
-    def local(self, number: int) -> LocalNode:
-        return LocalNode(CLUSTER, number, f"n{number}", "", self.addresses[number - 1])
+        config = self.config(number, listen)
+        return asyncio.create_task(confirm_first_start(config, read(config.join_file)))
 
     def member(
         self,
@@ -65,7 +64,7 @@ class Machines:
         address = self.addresses[number - 1]
         return WaitingServer(
             address,
-            self.local(number),
+            member_node(CLUSTER, number, f"n{number}"),
             FaultTable(f"n{number}", None),
             lambda store: starts.get(store, Start()),
             lambda: members,
@@ -148,15 +147,10 @@ def test_only_the_machine_at_the_address_of_the_member_can_start(
 
 def test_an_answer_of_another_store_does_not_count(machines: Machines, tmp_path: Path) -> None:
     async def scenario() -> None:
-        caller = Caller(machines.local(1), FaultTable("n1", None))
+        caller = Caller(member_node(CLUSTER, 1, "n1"), FaultTable("n1", None))
         async with serving(machines.member(2)):
-            with pytest.raises(WrongIdentity, match="n1 calls store 0000000000000003; this is n2"):
+            with pytest.raises(PeerUnreachable, match="n3 is a worker, or another node than expected"):
                 await ask_latest_start(caller, RemoteNode("n3", 3, machines.addresses[1]), 30)
         await caller.close()
 
     asyncio.run(scenario())
-
-
-def test_a_file_of_another_cluster_is_refused(machines: Machines) -> None:
-    with pytest.raises(ConfigError, match="n9 is not one of the members: n1, n2, n3"):
-        asyncio.run(confirm_first_start(replace(machines.config(1), name="n9"), machines.founders))

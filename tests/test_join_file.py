@@ -13,7 +13,7 @@ from raftd.certificates import Signer, create_key, issue, public_key
 from raftd.config import Config, load
 from raftd.encryption import Owner
 from raftd.errors import ConfigError, UnknownFormat
-from raftd.join_file import JoinFile, prepare, read, read_token, write
+from raftd.join_file import JoinFile, prepare, read, write
 from tests.test_certificates import NOW
 
 HOSTS = ("m1:7411", "m2.example.org:7411", "m3:7411")
@@ -28,7 +28,7 @@ def file(tmp_path: Path) -> Path:
 
 def settings(path: Path) -> Config:
     joined = read(path)
-    return load({"insecure": True}, {}, None, joined.node_settings(path), joined.nodes_dir)
+    return load({}, {}, None, joined.node_settings(path), joined.nodes_dir)
 
 
 def refused(path: Path, text: str) -> ConfigError:
@@ -73,7 +73,6 @@ def test_members_without_host_names_of_their_own_get_numbers(addresses: tuple[st
         ("0.0.0.0:7411",),
         ("m1:7411", "m1:7411"),
         ("m1:7411", "m1:7412"),
-        ("m1:7411", "m1:7413"),
     ],
 )
 def test_wrong_addresses_are_refused(addresses: tuple[str, ...]) -> None:
@@ -85,11 +84,10 @@ def test_a_node_needs_no_other_settings(file: Path, monkeypatch: pytest.MonkeyPa
     monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path))
     found, joined = settings(file), read(file)
     assert (found.name, found.listen, found.address) == ("m1", "0.0.0.0:7411", "m1:7411")
-    assert f"m1={found.store_id:016x}@m1:7411" == joined.members[0]
-    assert found.cluster_id == int(joined.cluster_id, 16)
+    assert f"m1={joined.store_id:016x}@m1:7411" == joined.members[0]
     assert found.allow == ("all",)
     assert found.data_dir == tmp_path / "raftd" / f"farm-{joined.cluster_id}" / "m1"
-    assert read_token(found.token_file) == joined.token
+    assert found.join_file == file
 
 
 def test_other_settings_override_the_join_file(file: Path, tmp_path: Path) -> None:
@@ -153,21 +151,10 @@ def test_files_of_newer_versions_are_refused(file: Path) -> None:
     file.write_text(file.read_text().replace(f"join_file = {join_file.FORMAT}", "join_file = 2\nnew = 1"))
     with pytest.raises(UnknownFormat, match="has format 2, and this version of raftd knows only format 1"):
         read(file)
-    with pytest.raises(UnknownFormat):
-        read_token(file)
 
 
 def test_a_name_of_a_cluster_is_a_part_of_a_path(file: Path) -> None:
     assert "damaged" in refused(file, file.read_text().replace('"farm"', '"../../etc"')).message
-
-
-def test_a_token_file_can_contain_only_the_token(tmp_path: Path) -> None:
-    path = tmp_path / "token"
-    path.write_text("secret\n")
-    assert (read_token(path), read_token(None)) == ("secret", "")
-    path.write_text("two words")
-    with pytest.raises(ConfigError, match="does not hold a valid token"):
-        read_token(path)
 
 
 def invited(path: Path, role: str, *addresses: str) -> Path:
@@ -191,8 +178,7 @@ def test_a_worker_is_named_after_its_machine_and_listens_where_members_reach_it(
 ) -> None:
     monkeypatch.setattr("socket.gethostname", lambda: "node_7.example.org")
     found = settings(invited(tmp_path, "worker", "127.0.0.1:7401", "127.0.0.1:7402"))
-    assert (found.role, found.name, found.listen) == ("worker", "node-7", "127.0.0.1:7411")
-    assert found.join == ("127.0.0.1:7401", "127.0.0.1:7402")
+    assert (found.name, found.listen) == ("node-7", "127.0.0.1:7411")
     assert found.data_dir.name == "node-7"
 
 

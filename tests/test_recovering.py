@@ -37,6 +37,7 @@ from raftd.scheduler.machine import StateMachine
 from raftd.scheduler.model import TaskSpec
 from raftd.storage.directory import DataDirectory
 from raftd.storage.errors import DataDirectoryLocked, WrongState
+from raftd.storage.identity import Identity
 from raftd.storage.starts import Start
 from tests.scheduler.world import START_MS, registration, submission
 
@@ -238,7 +239,7 @@ def test_a_learner_does_not_count_for_the_majority(cluster: Cluster) -> None:
     added = MembershipChange(MembershipChangeKind.ADD_LEARNER, 4, "n4", "127.0.0.1:7004")
     cluster.change_members(1, added, committed=True)
     learners = [cluster.path / "n4"]
-    founding.create_joining_dir(learners[0], "n4", "c1", "4", SEGMENT_BYTES)
+    founding.create_joining_dir(learners[0], Identity(0xC1, 4, "n4"), SEGMENT_BYTES)
     assert recover([cluster.stores[0], *learners], None).lost_nodes == ("n2", "n3")
 
 
@@ -281,7 +282,7 @@ def test_directories_must_be_stopped_members_of_one_cluster(cluster: Cluster) ->
     shutil.copytree(cluster.stores[0], cluster.path / "copy")
     with pytest.raises(WrongIdentity, match="copies of the same directory, that of n1"):
         recover([cluster.stores[0], cluster.path / "copy"], None)
-    founding.create_worker_dir(cluster.path / "worker", "w1", 0xC1, None)
+    founding.create_worker_dir(cluster.path / "worker", "w1", 0xC1)
     with pytest.raises(ConfigError, match="workers have no log"):
         recover([cluster.path / "worker"], None)
     running = DataDirectory.open(str(cluster.stores[0]), segment_bytes=SEGMENT_BYTES)

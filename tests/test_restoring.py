@@ -140,7 +140,7 @@ def test_members_refuse_a_file_that_has_changed(backup: Path) -> None:
     with pytest.raises(NotInitialised):
         start(backup.parent / "new" / "n1" / "data")
     with pytest.raises(ConfigError, match="EPOCH:CHECKSUM:FILE"):
-        Restoration.parse("a.backup")
+        Restoration.parse("a.backup", Path())
 
 
 def restore_with_crashes(backup: Path) -> None:

@@ -9,6 +9,7 @@ import shutil
 from collections.abc import AsyncIterator, Awaitable
 from contextlib import asynccontextmanager
 from datetime import UTC, datetime, timedelta
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -37,11 +38,12 @@ from raftd.storage.directory import DataDirectory, init_directory
 from raftd.storage.errors import Condemned, CopiedDirectory, StorageFailed
 from raftd.storage.identity import Identity
 from raftd.tasks import registry
-from raftd.transport.base import LocalNode, RemoteNode, call_metadata
-from raftd.wiring.local import Renewal
+from raftd.transport.base import RemoteNode, call_metadata
+from raftd.wiring.local import keep_renewed
 from raftd.wiring.member import Server
 from raftd.wiring.parts import Parts
-from tests.services.hosts import failure_of, run
+from tests.certificates import worker_node, write_join_file
+from tests.services.hosts import CLUSTER, channel_of, channel_to, failure_of, run
 from tests.sim.disk import SimulatedDisk
 from tests.support import eventually, free_ports, put_back
 
@@ -61,7 +63,9 @@ def founded(path: Path, founders: int, **changes: Any) -> Config:
     ports = free_ports(founders)
     members = [f"n{number}={number}@127.0.0.1:{port}" for number, port in enumerate(ports, 1)]
     create_founder_dir(path / "data", "n1", "c1", members, SEGMENT_BYTES)
-    return Config(path / "data", listen=f"127.0.0.1:{ports[0]}", segment_bytes=SEGMENT_BYTES, **changes)
+    file = write_join_file(path / "n1.join", CLUSTER, "n1", members)
+    listen = f"127.0.0.1:{ports[0]}"
+    return Config(path / "data", listen=listen, join_file=file, segment_bytes=SEGMENT_BYTES, **changes)
 
 
 def opened(config: Config) -> DataDirectory:
@@ -73,7 +77,7 @@ async def running(config: Config) -> AsyncIterator[tuple[Server, SchedulerStub]]
     server = Server(config, opened(config), fatal)
     await server.start()
     try:
-        async with grpc.aio.insecure_channel(config.listen) as channel:
+        async with channel_to(config.listen) as channel:
             yield server, SchedulerStub(channel)
     finally:
         await asyncio.wait_for(server.stop(), 30)
@@ -152,13 +156,13 @@ def test_a_node_stops_while_calls_of_every_kind_wait(tmp_path: Path) -> None:
 
 def test_a_node_stops_while_streams_are_open(tmp_path: Path) -> None:
     async def scenario() -> None:
-        config = founded(tmp_path, 1)
-        async with running(config) as (server, stub):
+        config, worker = founded(tmp_path, 1), worker_node(CLUSTER, 9, "w9")
+        async with running(config) as (server, stub), channel_of(worker, config.listen) as of_worker:
             await eventually(lambda: server.member.slots_ready, 30, "its slot")
             watch = stub.Watch(pb.WatchRequest())
             assert await watch.read()
-            worker = call_metadata(LocalNode(0xC1, 9, "w9", ""), RemoteNode("", 0, config.listen))
-            attach, runs = stub.Attach(metadata=worker), stub.Run()
+            metadata = call_metadata(worker, RemoteNode("", 0, config.listen))
+            attach, runs = SchedulerStub(of_worker).Attach(metadata=metadata), stub.Run()
             await attach.write(pb.AttachUp(hello=pb.Hello(incarnation=1, role="worker", format=FORMAT)))
             await attach.read()
             await runs.initial_metadata()
@@ -195,25 +199,12 @@ def test_the_started_parts_are_stopped_if_another_part_fails_to_start(
     run(scenario())
 
 
-@pytest.mark.parametrize("token", ["", "two words", "\n\n", "smörgås"])
-def test_a_file_without_a_token_is_refused(tmp_path: Path, token: str) -> None:
-    async def scenario() -> None:
-        file = tmp_path / "token"
-        file.write_text(token, encoding="utf-8")
-        config = founded(tmp_path, 1, token_file=file)
-        directory = opened(config)
-        with pytest.raises(ConfigError, match="token file"):
-            Server(config, directory, fatal)
-        directory.close()
-
-    run(scenario())
-
-
-def joined(path: Path, number: int, **changes: Any) -> Config:
+def joined(path: Path, number: int, cluster_id: int = CLUSTER, **changes: Any) -> Config:
     """Return the settings of a new node that can join the cluster that `founded` creates. `number` is its store id."""
-    (port,) = free_ports(1)
-    create_joining_dir(path / f"data{number}", f"n{number}", "c1", f"{number}", SEGMENT_BYTES)
-    return Config(path / f"data{number}", listen=f"127.0.0.1:{port}", segment_bytes=SEGMENT_BYTES, **changes)
+    name, listen = f"n{number}", f"127.0.0.1:{free_ports(1)[0]}"
+    create_joining_dir(path / name, Identity(cluster_id, number, name), SEGMENT_BYTES)
+    file = write_join_file(path / f"{name}.join", cluster_id, name, ["n1=1@127.0.0.1:1"], address=listen)
+    return Config(path / name, listen=listen, join_file=file, segment_bytes=SEGMENT_BYTES, **changes)
 
 
 @pytest.mark.parametrize("by_snapshot", [False, True])
@@ -347,31 +338,19 @@ def test_only_a_full_disk_can_delay_a_new_incarnation(tmp_path: Path, code: int)
 def test_only_a_running_node_of_this_cluster_can_be_added(tmp_path: Path) -> None:
     async def scenario() -> None:
         first, second = founded(tmp_path, 1), joined(tmp_path, 2)
-        (port,) = free_ports(1)
-        create_joining_dir(tmp_path / "stranger", "n3", "c2", "3", SEGMENT_BYTES)
-        stranger = Config(tmp_path / "stranger", listen=f"127.0.0.1:{port}", segment_bytes=SEGMENT_BYTES)
+        stranger = joined(tmp_path, 3, cluster_id=0xC2)
         async with running(first) as (founder, _), running(stranger):
             await eventually(lambda: founder.member.node.leads, 30, "it leads")
-            for store_id, name, address, error, said in (
-                (2, "n2", second.address, PeerUnreachable, f"cannot reach n2 at {second.address}"),
-                (
-                    3,
-                    "n3",
-                    stranger.address,
-                    WrongIdentity,
-                    "n1 belongs to cluster 00000000000000c1, n3 to cluster",
-                ),
-            ):
-                with pytest.raises(error, match=said):
-                    await founder.member.membership.add(
-                        name, store_id, address, learner=True, replaces="", timeout=20
-                    )
+            add = partial(founder.member.membership.add, learner=True, replaces="", timeout=20)
+            with pytest.raises(PeerUnreachable, match="cannot reach n2 at"):
+                await add("n2", 2, second.address)
+            with pytest.raises(PeerUnreachable, match="n3 belongs to another cluster"):
+                await add("n3", 3, stranger.address)
             async with running(second):
-                for store_id, name, said in ((7, "n2", "n1 calls store"), (2, "n9", "not n9, store")):
-                    with pytest.raises(WrongIdentity, match=said):
-                        await founder.member.membership.add(
-                            name, store_id, second.address, learner=True, replaces="", timeout=20
-                        )
+                with pytest.raises(PeerUnreachable, match="another node than expected"):
+                    await add("n2", 7, second.address)
+                with pytest.raises(WrongIdentity, match="not n9, store"):
+                    await add("n9", 2, second.address)
                 assert not founder.member.node.configuration.learners
                 await founder.member.membership.add(
                     "n2", 2, second.address, learner=True, replaces="", timeout=20
@@ -476,7 +455,7 @@ def test_a_certificate_is_renewed_after_a_failure(failure: Exception) -> None:
         encryption.renew(new)
 
     async def scenario() -> None:
-        renewing = asyncio.create_task(Renewal(encryption, renew).run())
+        renewing = asyncio.create_task(keep_renewed(encryption, renew))
         await eventually(lambda: encryption.own == new or renewing.done(), 20, "the new certificate")
         assert not renewing.done()
         renewing.cancel()

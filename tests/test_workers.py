@@ -8,13 +8,15 @@ from contextlib import asynccontextmanager
 from pathlib import Path
 from typing import Any
 
-import grpc
 import pytest
+from google.protobuf.message import Message
 from msgspec.structs import replace
 
 from raftd.config import Config
-from raftd.errors import ConfigError, NameTaken
+from raftd.errors import NameTaken, Unauthenticated, Unavailable
+from raftd.filesystem import RealFileSystem
 from raftd.founding import create_worker_dir
+from raftd.join_file import WORKER, read
 from raftd.pb import admin_pb2, blobs_pb2
 from raftd.pb import scheduler_pb2 as pb
 from raftd.pb.admin_pb2_grpc import AdminStub
@@ -22,9 +24,15 @@ from raftd.pb.blobs_pb2_grpc import BlobsStub
 from raftd.pb.scheduler_pb2_grpc import SchedulerStub
 from raftd.scheduler.blobs import find_blob
 from raftd.storage.directory import WorkerDirectory
-from raftd.wiring import build
+from raftd.storage.identity import read_identity
+from raftd.transport.base import NODE_KEY, RemoteNode
+from raftd.transport.caller import CallFailed
+from raftd.wiring import build, local
+from raftd.wiring.local import accept_invitation
+from raftd.wiring.member import Server
 from raftd.wiring.worker import WorkerServer
-from tests.services.hosts import failure_of, run
+from tests.certificates import TOKEN, write_join_file
+from tests.services.hosts import channel_to, failure_of, run
 from tests.support import eventually, free_port
 from tests.test_wiring import fatal, founded, running
 
@@ -32,14 +40,15 @@ CLUSTER = 0xC1
 
 
 def worker_config(path: Path, join: str, name: str = "w1", **changes: Any) -> Config:
-    create_worker_dir(path / name, name, CLUSTER, None)
-    return Config(
-        path / name, role="worker", join=(join,), listen=f"127.0.0.1:{free_port()}", slot_nice=0, **changes
-    )
+    """Return the settings of a new worker for the member with the address ``join``."""
+    create_worker_dir(path / name, name, CLUSTER)
+    file = write_join_file(path / f"{name}.join", CLUSTER, "workers", [f"n1=1@{join}"], role=WORKER)
+    return Config(path / name, join_file=file, listen=f"127.0.0.1:{free_port()}", slot_nice=0, **changes)
 
 
 @asynccontextmanager
 async def working(config: Config, on_fatal: Any = fatal) -> AsyncIterator[WorkerServer]:
+    await accept_invitation(str(config.data_dir), read(config.join_file))
     worker = build(config, WorkerDirectory.open(str(config.data_dir)), on_fatal)
     assert isinstance(worker, WorkerServer)
     await worker.start()
@@ -49,11 +58,18 @@ async def working(config: Config, on_fatal: Any = fatal) -> AsyncIterator[Worker
         await asyncio.wait_for(worker.stop(), 30)
 
 
-async def until(ask: Callable[[], Awaitable[bool]], what: str) -> None:
+async def ask(member: Server, config: Config, method: str, request: Message) -> bytes:
+    """Let the member call a worker. Clients cannot do this, because they send their tokens only to members."""
+    store_id = read_identity(RealFileSystem(), str(config.data_dir)).store_id
+    remote = RemoteNode(config.data_dir.name, store_id, config.listen)
+    return await member.member.caller.unary(remote, f"/raftd.v1.{method}", request.SerializeToString(), 20)
+
+
+async def until(condition: Callable[[], Awaitable[bool]], what: str) -> None:
     """Wait until the condition holds."""
 
     def asked() -> bool | Awaitable[bool]:
-        return ask()
+        return condition()
 
     await eventually(asked, 60, what)
 
@@ -84,7 +100,7 @@ def test_a_worker_runs_tasks_and_its_output_is_read_from_any_member(tmp_path: Pa
     async def scenario() -> None:
         member = founded(tmp_path, 1, allow=("shell",), slots=1)
         config = worker_config(tmp_path, member.listen, allow=("shell",))
-        async with running(member) as (_, stub), working(config) as worker:
+        async with running(member) as (server, stub), working(config) as worker:
             await eventually(lambda: worker.slots_ready, 30, "its slot")
             await eventually(lambda: worker.members.leader_known, 30, "its leader")
             # The member's slot is busy, so the next task runs on the worker.
@@ -100,18 +116,18 @@ def test_a_worker_runs_tasks_and_its_output_is_read_from_any_member(tmp_path: Pa
             first = (await stub.Get(pb.GetRequest(task_id=holder), timeout=20)).task.attempts[0].node
             task = await done(stub, "shell", "echo", "hello")
             assert {first, task.attempts[0].node} == {"n1", "w1"}
-            async with grpc.aio.insecure_channel(config.listen) as channel:
-                on_worker = task.task_id if task.attempts[0].node == "w1" else holder
-                if on_worker == task.task_id:
-                    assert await log_of(stub, on_worker, 0) == b"hello\n"
-                    assert await log_of(SchedulerStub(channel), on_worker, 1) == b"hello\n"
-                code, trailing = await failure_of(
-                    SchedulerStub(channel).Get(pb.GetRequest(task_id="t1"), timeout=20)
-                )
-                assert code is grpc.StatusCode.UNAVAILABLE
-                assert trailing["raftd-leader"] == f"n1={member.listen}"
-                info = await AdminStub(channel).NodeInfo(admin_pb2.NodeInfoRequest(), timeout=20)
+            assert await log_of(stub, task.task_id, 0) == b"hello\n"
+            with pytest.raises(CallFailed) as refused:
+                await ask(server, config, "Scheduler/Get", pb.GetRequest(task_id="t1"))
+            assert dict(refused.value.trailing)["raftd-leader"] == f"n1={member.listen}"
+            async with channel_to(member.listen) as channel:
+                node_info = AdminStub(channel).NodeInfo
+                info = await node_info(admin_pb2.NodeInfoRequest(), metadata=((NODE_KEY, "w1"),))
                 assert (info.name, info.role, info.leader, info.slots_ready) == ("w1", "worker", "n1", True)
+                _, trailing = await failure_of(
+                    node_info(admin_pb2.NodeInfoRequest(), metadata=((NODE_KEY, "w2"),))
+                )
+                assert trailing["raftd-error"] == "node_not_found"
             status = await stub.Status(pb.StatusRequest(), timeout=20)
             assert {row.name: row.role for row in status.nodes} == {"n1": "voter", "w1": "worker"}
             await stub.Cancel(pb.CancelRequest(ids=[holder]), timeout=20)
@@ -151,7 +167,7 @@ def test_a_worker_reads_blobs_from_members_and_stores_results_there(tmp_path: Pa
         async with (
             running(member) as (server, _),
             working(config) as worker,
-            grpc.aio.insecure_channel(member.listen) as channel,
+            channel_to(member.listen) as channel,
         ):
             await eventually(lambda: worker.slots_ready, 30, "its slot")
             content = b"scene" * 10_000
@@ -177,10 +193,8 @@ def test_a_worker_reads_blobs_from_members_and_stores_results_there(tmp_path: Pa
             assert known.holders == ("n1",), "the worker's copy does not count as a replica"
             here = {path.name: path.parent.name for path in (config.data_dir / "blobs").glob("*/*")}
             assert here == dict.fromkeys((put.blob.digest, kept.digest, ref.digest), "cache")
-            async with grpc.aio.insecure_channel(config.listen) as of_worker:
-                request = blobs_pb2.StatBlobRequest(digest=ref.digest)
-                _, trailing = await failure_of(BlobsStub(of_worker).Stat(request, timeout=20))
-                assert trailing["raftd-error"] == "not_leader", "clients then ask the leader"
+            with pytest.raises(CallFailed, match="w1 is a worker"):
+                await ask(server, config, "Blobs/Stat", blobs_pb2.StatBlobRequest(digest=ref.digest))
             got = [
                 frame.data
                 async for frame in BlobsStub(channel).Get(
@@ -220,13 +234,22 @@ def test_a_second_worker_with_the_same_name_ends(tmp_path: Path) -> None:
     run(scenario())
 
 
-def test_a_worker_without_members_reports_an_error(tmp_path: Path) -> None:
-    config = replace(worker_config(tmp_path, "127.0.0.1:1"), join=())
-    directory = WorkerDirectory.open(str(config.data_dir))
-
+def test_a_worker_needs_its_invitation_only_until_it_has_a_certificate(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     async def scenario() -> None:
-        with pytest.raises(ConfigError, match="needs the address of a member"):
-            WorkerServer(config, directory, fatal)
-        directory.close()
+        member = founded(tmp_path, 1)
+        config = worker_config(tmp_path, member.listen)
+        path, invitation = str(config.data_dir), read(config.join_file)
+        monkeypatch.setattr(local, "JOIN_S", 0.2)
+        with pytest.raises(Unavailable, match=f"none of {member.listen} answers"):
+            await accept_invitation(path, invitation)
+        monkeypatch.undo()
+        async with running(member):
+            with pytest.raises(Unauthenticated):
+                await accept_invitation(path, replace(invitation, token="wrong"))
+            await accept_invitation(path, invitation)
+        await accept_invitation(path, replace(invitation, token="wrong"))
+        assert not any(TOKEN.encode() in file.read_bytes() for file in config.data_dir.iterdir())
 
     run(scenario())

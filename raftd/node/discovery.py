@@ -244,7 +244,7 @@ class Discovery:
         try:
             await asyncio.to_thread(self._remember, members)
         except RaftdError as error:
-            # The node can continue. Only after a restart it may need --join again, to find the members.
+            # The node can continue. Only after a restart it may need a new join file, to find the members.
             log.error("cannot store the list of members: %s", error.message)
 
     def _mark_certain(self) -> None:

@@ -85,7 +85,7 @@ class OwnMembership:
         if self._was_removed or 0 < self._removed_at <= known:
             raise StoreRemoved(
                 f"{self._name}, store {self._store_id:016x}, was removed from its cluster",
-                try_="bring the node back with a new data directory: raftd init --join",
+                try_="bring the node back with a new data directory: raftctl node add",
             )
 
     async def _wait_until_removal_is_known(self) -> None:

@@ -148,7 +148,9 @@ class Session:
     def _take(self) -> AttachDown:
         message = self._queue.popleft()
         size = message_bytes(message)
-        while self._queue and len(message.start) + len(message.stop) + len(message.recorded) < MAX_PER_MESSAGE:
+        while (
+            self._queue and len(message.start) + len(message.stop) + len(message.recorded) < MAX_PER_MESSAGE
+        ):
             following = self._queue[0]
             size += message_bytes(following)
             if size > MESSAGE_BYTES or following.welcome is not None:

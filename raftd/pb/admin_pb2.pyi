@@ -550,7 +550,7 @@ class AddMemberRequest(_message.Message):
     REPLACES_FIELD_NUMBER: _builtins.int
     name: _builtins.str
     store_id: _builtins.str
-    """16 hex digits; printed by raftd init --join"""
+    """16 hex digits; NodeInfo of the new node returns it"""
     address: _builtins.str
     learner: _builtins.bool
     """stay a learner until PromoteMember is called"""
@@ -1387,20 +1387,17 @@ Global___RenewKeyResponse: _TypeAlias = RenewKeyResponse  # noqa: Y015
 class JoinRequest(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
-    STORE_ID_FIELD_NUMBER: _builtins.int
     PUBLIC_KEY_FIELD_NUMBER: _builtins.int
-    store_id: _builtins.str
     public_key: _builtins.bytes
-    """PEM; only if the cluster is encrypted. The store id must be computed from it."""
+    """PEM; the store id of the worker is computed from it"""
     def __init__(
         self,
         *,
-        store_id: _builtins.str = ...,
         public_key: _builtins.bytes = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["public_key", b"public_key", "store_id", b"store_id"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["public_key", b"public_key"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1410,11 +1407,11 @@ Global___JoinRequest: _TypeAlias = JoinRequest  # noqa: Y015
 class JoinResponse(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
-    TOKEN_FIELD_NUMBER: _builtins.int
+    ATTEMPT_KEY_FIELD_NUMBER: _builtins.int
     CERTIFICATE_FIELD_NUMBER: _builtins.int
     TRUSTED_FIELD_NUMBER: _builtins.int
-    token: _builtins.str
-    """the token of the cluster; if the cluster is encrypted, only the key for tokens of attempts"""
+    attempt_key: _builtins.str
+    """the key with which the worker makes the tokens of its attempts"""
     certificate: _builtins.bytes
     """PEM; the certificate for the public key"""
     trusted: _builtins.bytes
@@ -1422,13 +1419,13 @@ class JoinResponse(_message.Message):
     def __init__(
         self,
         *,
-        token: _builtins.str = ...,
+        attempt_key: _builtins.str = ...,
         certificate: _builtins.bytes = ...,
         trusted: _builtins.bytes = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["certificate", b"certificate", "token", b"token", "trusted", b"trusted"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["attempt_key", b"attempt_key", "certificate", b"certificate", "trusted", b"trusted"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

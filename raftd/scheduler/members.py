@@ -20,7 +20,7 @@ class Member(Record):
 
 
 class Genesis(Record):
-    """The first log entry of every cluster, written by ``raftd init`` only."""
+    """The first log entry of every cluster, which each founding member writes at its first start."""
 
     cluster_id: int
     epoch: int

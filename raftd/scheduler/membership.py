@@ -160,7 +160,7 @@ def _refuse(state: State, change: MembershipChange) -> Refused | None:
         return Refused(
             "store_removed",
             f"store {change.store_id:016x} was removed from this cluster and cannot be added again",
-            "make a new data directory: raftd init --join",
+            "add the node with a new data directory: raftctl node add",
         )
     refusal = _refuse_new_member(state, change) if own is None else _refuse_member(state, change, own)
     return refusal or _refuse_replacement(state, change)

@@ -322,7 +322,7 @@ def _refuse_identity(state: State, command: RegisterNode) -> Refused | None:
         return Refused(
             "store_removed",
             f"store {command.store_id:016x} was removed from this cluster and cannot be added again",
-            "make a new data directory: raftd init --join",
+            "add the node with a new data directory: raftctl node add",
         )
     for member in state.members:
         if (member.name == command.name) != (member.store_id == command.store_id):

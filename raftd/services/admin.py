@@ -13,7 +13,7 @@ from msgspec.structs import fields
 
 from raftd.config import hex_id as parse_hex_id
 from raftd.config import split_reachable_address
-from raftd.errors import DeadlinePassed, InvalidRequest
+from raftd.errors import DeadlinePassed, InvalidRequest, NodeNotFound
 from raftd.pb import admin_pb2 as pb
 from raftd.pb.admin_pb2_grpc import AdminServicer
 from raftd.raft.ready import Status
@@ -21,13 +21,13 @@ from raftd.scheduler.commands import DeclareDead, ForgetNode, SetEligibility, Se
 from raftd.scheduler.model import MAX_DURATION_MS, Eligibility, Settings
 from raftd.scheduler.replies import NodeSet
 from raftd.scheduler.settings import LIMITS
-from raftd.services.certified import required_keys
 from raftd.services.invitations import InvitationCalls
 from raftd.services.proved_caller import proved_caller
 from raftd.services.raft_view import RaftCalls
 from raftd.services.serving_member import on_leader
 from raftd.services.status import Context, remaining_s, served
-from raftd.transport.base import hex_id
+from raftd.transport.base import NODE_KEY, hex_id
+from raftd.transport.member_calls import NODE_INFO
 
 HEARTBEAT_S = 5.0
 """While a node prepares the next piece of a backup, it sends an empty one this often. Before it sends a large result,
@@ -45,8 +45,10 @@ class AdminService(InvitationCalls, RaftCalls, AdminServicer):
 
     @served
     async def NodeInfo(self, request: pb.NodeInfoRequest, context: Context) -> pb.NodeInfoResponse:
-        """Return what this node knows about itself."""
+        """Return what this node knows about itself, or what the node in ``NODE_KEY`` knows."""
         member = self._member
+        if name := str(dict(context.invocation_metadata() or ()).get(NODE_KEY, "")):
+            return await self._info_of(name, context)
         status, storage, snapshot = member.node.status(), member.storage.metrics(), member.snapshots.newest
         leader = member.members.by_store_id(status.leader)
         info = pb.NodeInfoResponse(
@@ -74,6 +76,14 @@ class AdminService(InvitationCalls, RaftCalls, AdminServicer):
         )
         info.MergeFrom(member.node_info())
         return info
+
+    async def _info_of(self, name: str, context: Context) -> pb.NodeInfoResponse:
+        """Ask a worker for a client. Clients send their tokens only to members: a worker could use such a token."""
+        node = self._member.members.node(name)
+        if node is None:
+            raise NodeNotFound(f"there is no node {name!r}", try_="raftctl node list")
+        answer = await self._member.caller.unary(node.remote, NODE_INFO, b"", remaining_s(context))
+        return pb.NodeInfoResponse.FromString(answer)
 
     def _membership(self) -> str:
         members, store_id = self._member.members, self._member.local.store_id
@@ -262,7 +272,7 @@ class AdminService(InvitationCalls, RaftCalls, AdminServicer):
     @on_leader()
     async def RenewKey(self, request: pb.RenewKeyRequest, context: Context) -> pb.RenewKeyResponse:
         """Replace the key that signs certificates; see admin.proto."""
-        return await required_keys(self._member.signing_keys).replace()
+        return await self._member.signing_keys.replace()
 
     @served
     async def TakeSnapshot(

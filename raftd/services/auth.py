@@ -44,7 +44,6 @@ class ClientInterceptor(grpc.aio.ServerInterceptor):
     def __init__(
         self, local: LocalNode, is_running: AttemptCheck, is_invited: InvitationCheck = accept_no_invitation
     ) -> None:
-        self._is_encrypted = local.encryption is not None
         self._cluster_token = local.token.encode()
         self._strangers = StrangerLimits()
         self._attempts = AttemptTokens(local)
@@ -78,7 +77,7 @@ class ClientInterceptor(grpc.aio.ServerInterceptor):
             Refused: its owner may not make this call.
             RaftdError: this node cannot know whether the token is still valid.
         """
-        if self._is_encrypted and (FROM_NAME in metadata or rights.is_only_for_nodes(method)):
+        if FROM_NAME in metadata or rights.is_only_for_nodes(method):
             raise Refused(
                 f"{method.rpartition('/')[2]} is a call between nodes, which need a certificate",
                 try_="start the node with its join file: raftd run --join-file FILE",
@@ -92,8 +91,6 @@ class ClientInterceptor(grpc.aio.ServerInterceptor):
         if (invitation := self._invitations.read(token)) is not None:
             await self._check_invitation(invitation, token.decode(), method)
             return ProvedCaller(user=invitation.name)
-        if not self._cluster_token and not self._is_encrypted:
-            return ProvedCaller(user=named_user(metadata))
         raise Unauthenticated(
             f"the call has {'a wrong token' if token else 'no token'}",
             try_="use a join file of this cluster: raftctl --join-file FILE",

@@ -8,12 +8,11 @@ test has cut the network between the two nodes.
 from __future__ import annotations
 
 from collections.abc import AsyncIterator
-from datetime import UTC, datetime
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import grpc
 
-from raftd.encryption import names_of_caller, owner_of
+from raftd.encryption import owner_of
 from raftd.errors import PeerUnreachable, RaftdError, Refused, WrongIdentity
 from raftd.services import rights
 from raftd.services.handlers import (
@@ -31,9 +30,6 @@ from raftd.transport.admission import Identity, Stores
 from raftd.transport.base import CallerIdentity, LocalNode, caller_identity, hex_id
 from raftd.transport.caller import PEER_REFUSED_KEY
 from raftd.transport.faults import FaultTable
-
-if TYPE_CHECKING:  # slow to import
-    from raftd.services.signing_keys import SigningKeys
 
 RAFT_STREAM = "/raftd.v1.Consensus/Stream"
 
@@ -56,8 +52,6 @@ class NodeInterceptor(grpc.aio.ServerInterceptor):
         handler = await continuation(handler_call_details) or refusing_unknown(handler_call_details)
         method, metadata = handler_call_details.method, dict(handler_call_details.invocation_metadata)
         sender = caller_identity(metadata)
-        if self._local.encryption is None and not sender.name:
-            return handler
         try:
             self._identity.check(sender, means_store=method.startswith(rights.CONSENSUS_SERVICE))
         except RaftdError as error:
@@ -76,8 +70,7 @@ class NodeInterceptor(grpc.aio.ServerInterceptor):
 
         async def answer(request: Any, context: Context) -> Any:
             try:
-                if self._local.encryption is not None:
-                    _check_certificate(context, method, sender)
+                _check_certificate(context, method, sender)
             except RaftdError as error:
                 await abort_with(context, error, more=(_PEER_REFUSED,))
             set_proved_caller(ProvedCaller(user, sender.name, sender.store_id))
@@ -114,7 +107,7 @@ class NodeInterceptor(grpc.aio.ServerInterceptor):
 
 def _check_certificate(context: Context, method: str, sender: CallerIdentity) -> None:
     """Refuse a call if the certificate belongs to another store than its sender, or does not allow the call."""
-    owner = owner_of(names_of_caller(context))
+    owner = owner_of(context.auth_context().get("x509_subject_alternative_name", ()))
     if sender.store_id != owner.store_id:
         raise WrongIdentity(
             f"the call names store {hex_id(sender.store_id)} as its sender, but the certificate belongs to store "
@@ -123,26 +116,3 @@ def _check_certificate(context: Context, method: str, sender: CallerIdentity) ->
         )
     if not owner.is_member and not rights.is_for_workers(method):
         raise Refused(f"{sender.name} is a worker, and only members may call {method.rpartition('/')[2]}")
-
-
-def old_certificate_ends_ms(local: LocalNode) -> int:
-    """Return when the certificate of this node ends, in Unix milliseconds, if half of its time has passed; otherwise 0.
-
-    The node renews it much earlier, so the renewal has failed for a long time.
-    """
-    if local.encryption is None:
-        return 0
-    from raftd.certificates import validity_of  # not at the top, because local clusters do not need it
-
-    validity = validity_of(local.encryption.own)
-    return int(validity.ends.timestamp() * 1000) if validity.is_overdue(datetime.now(UTC)) else 0
-
-
-def required_keys(keys: SigningKeys | None) -> SigningKeys:
-    """Return the signing keys of this member. Raises ``Refused`` if the cluster is not encrypted."""
-    if keys is None:
-        raise Refused(
-            "this cluster has no signing key, because it is not encrypted",
-            try_="raftctl cluster prepare NAME HOST:PORT...",
-        )
-    return keys

@@ -13,7 +13,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import AsyncIterator, Callable, Iterable, Sequence
 from contextlib import suppress
-from typing import TYPE_CHECKING, Protocol
+from typing import Protocol
 from zlib import crc32
 
 from raftd.codec.digest import DIGEST, StateDigest
@@ -23,8 +23,8 @@ from raftd.pb import consensus_pb2 as pb
 from raftd.pb.consensus_pb2_grpc import ConsensusServicer
 from raftd.raft.messages import InstallSnapshot, Message
 from raftd.raft.types import NodeId
-from raftd.services.certified import required_keys
 from raftd.services.proved_caller import ProvedCaller, proved_caller
+from raftd.services.signing_keys import SigningKeys
 from raftd.services.status import Context, remaining_s, served
 from raftd.storage.errors import StorageFailed
 from raftd.storage.starts import Start, Starts
@@ -33,9 +33,6 @@ from raftd.transport.base import LocalNode, RemoteNode, hex_id
 from raftd.transport.faults import FaultTable
 from raftd.transport.snapshot_sender import CHUNK_BYTES
 from raftd.transport.stream import respond
-
-if TYPE_CHECKING:  # slow to import
-    from raftd.services.signing_keys import SigningKeys
 
 IDLE_S = 30.0
 """If the sender of a snapshot is silent for this long, the partial snapshot is deleted."""
@@ -99,7 +96,7 @@ class ConsensusService(ConsensusServicer):
         snapshots: receives snapshots.
         reads: confirms that this node leads, so that a follower can answer a read.
         compare: takes the digest of another member's state, and returns that of this node (``Comparison.receive``).
-        signing_keys: the keys that sign certificates; None if the cluster is not encrypted.
+        signing_keys: the keys that sign certificates.
         stream_ended: called with the store id of a sender whose stream has ended.
         idle_s: how long the sender of a snapshot may be silent.
     """
@@ -116,7 +113,7 @@ class ConsensusService(ConsensusServicer):
         snapshots: SnapshotIntake,
         reads: ReadIndices,
         compare: Callable[[NodeId, StateDigest], StateDigest],
-        signing_keys: SigningKeys | None = None,
+        signing_keys: SigningKeys,
         stream_ended: Callable[[NodeId], None] = lambda _: None,
         idle_s: float = IDLE_S,
     ) -> None:
@@ -272,7 +269,7 @@ class ConsensusService(ConsensusServicer):
     @served
     async def ShareKeys(self, request: pb.ShareKeysRequest, context: Context) -> pb.ShareKeysResponse:
         """Store the keys that sign certificates; see consensus.proto."""
-        required_keys(self._signing_keys).accept(request)
+        self._signing_keys.accept(request)
         return pb.ShareKeysResponse()
 
     def _latest_start(self, name: str, store_id: NodeId) -> Start:

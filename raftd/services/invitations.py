@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import hashlib
 
+from raftd.certificates import store_id_of
 from raftd.config import check_name
-from raftd.config import hex_id as parse_hex_id
 from raftd.errors import InvalidRequest, NameTaken, StoreRemoved
 from raftd.join_file import INVITED_ROLES
 from raftd.pb import admin_pb2 as pb
@@ -26,10 +26,6 @@ class InvitationCalls(MemberService):
         """Make a token for a person or for workers; see admin.proto."""
         if request.role not in INVITED_ROLES:
             raise InvalidRequest(f"{request.role!r} is not a role", try_=f"one of {', '.join(INVITED_ROLES)}")
-        if not self._member.local.token:
-            raise InvalidRequest(
-                "this cluster has no token, so it accepts every call", try_="raftd run --token-file"
-            )
         token = InvitationTokens(self._member.local).make(request.role, check_name("the name", request.name))
         await self._execute(Invite(request.name, request.role, _digest(token), request.duration_ms), context)
         return pb.InviteResponse(token=token)
@@ -59,31 +55,24 @@ class InvitationCalls(MemberService):
     async def Join(self, request: pb.JoinRequest, context: Context) -> pb.JoinResponse:
         """Return what a new worker needs for its calls to other nodes. Only here does it get any credentials.
 
-        The worker has chosen its store id. It must not be that of a member: the worker could vote in its place.
-
-        If the cluster is encrypted, the worker gets a certificate, and the key for the tokens of attempts instead of
-        the cluster's token. So it cannot make the calls of an operator.
-
-        Raises:
-            NameTaken: the store id belongs to a member, or to another key.
-            StoreRemoved: the store was removed from the cluster.
+        The worker gets a certificate, and the key for the tokens of attempts. It never gets the token of the cluster,
+        so it cannot make the calls of an operator.
         """
-        store_id = parse_hex_id("store id", request.store_id)
+        # The store id depends on the key, so a worker cannot choose it. Still never sign for the store of a member: the
+        # worker could then answer in its place.
+        store_id = store_id_of(request.public_key)
         if member := self._member.members.name_of(store_id):
             raise NameTaken(
-                f"store {hex_id(store_id)} belongs to the member {member}", try_="choose another store id"
+                f"store {hex_id(store_id)} belongs to the member {member}", try_="use a new data directory"
             )
         if self._member.members.is_removed(store_id):
             raise StoreRemoved(
                 f"store {hex_id(store_id)} was removed from the cluster", try_="use a new data directory"
             )
-        encryption = self._member.local.encryption
-        if encryption is None:
-            return pb.JoinResponse(token=self._member.local.token)
         return pb.JoinResponse(
-            token=attempt_key(self._member.local.token),
-            certificate=self._member.sign_worker(request.public_key, store_id),
-            trusted=encryption.trusted,
+            attempt_key=attempt_key(self._member.local.token),
+            certificate=self._member.signing_keys.sign_worker(request.public_key),
+            trusted=self._member.local.encryption.trusted,
         )
 
     async def is_invited(self, token: str) -> bool:

@@ -1,4 +1,4 @@
-"""The gRPC server of a node: its port, its services, health checking and reflection."""
+"""The gRPC server of a node: its ports, its services, health checking and reflection."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ import asyncio
 import errno
 import os
 import socket
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Protocol
 
@@ -41,8 +41,8 @@ _SERVING = health_pb2.HealthCheckResponse.SERVING
 _NOT_SERVING = health_pb2.HealthCheckResponse.NOT_SERVING
 
 
-def server_options(servers: int = 1) -> list[tuple[str, int]]:
-    """Return the options of a server. ``servers`` is the number of servers in this process.
+def server_options() -> list[tuple[str, int]]:
+    """Return the options of each of the two servers of a node.
 
     Peers ping every 10 s, also on idle connections. A server with default settings would close such connections. A
     second server on the same port gets an error. Connections over the limit are closed at once: otherwise clients could
@@ -56,7 +56,7 @@ def server_options(servers: int = 1) -> list[tuple[str, int]]:
     """
     return [
         ("grpc.so_reuseport", 0),
-        ("grpc.max_allowed_incoming_connections", max_connections() // servers),
+        ("grpc.max_allowed_incoming_connections", max_connections() // 2),
         ("grpc.max_concurrent_streams", MAX_CALLS),
         ("grpc.max_send_message_length", MAX_MESSAGE_BYTES),
         ("grpc.max_receive_message_length", MAX_MESSAGE_BYTES),
@@ -88,7 +88,6 @@ class Services:
         stores: knows which data directories (stores) belong to members of the cluster.
         is_running: returns whether an attempt is running. After its end, calls with its token are refused.
         is_invited: returns whether the token of an invitation is valid.
-        relay: passes calls about workers on to them; only on members.
     """
 
     scheduler: SchedulerServicer
@@ -98,50 +97,35 @@ class Services:
     consensus: ConsensusServicer | None = None
     blobs: BlobsServicer | None = None
     is_invited: InvitationCheck = accept_no_invitation
-    relay: grpc.aio.ServerInterceptor | None = None
-
-
-Interceptors = Sequence[grpc.aio.ServerInterceptor]
 
 
 class Ports:
-    """The gRPC ports of a node: one for all callers; or if the cluster is encrypted, one for clients and one for nodes.
+    """The two gRPC ports of a node: one for clients, and the next one for other nodes.
 
     Args:
-        listen: ``host:port`` of the port for clients. Without encryption, port 0 chooses a free port.
-        encryption: None if the cluster is not encrypted.
+        listen: ``host:port`` of the port for clients.
         add_services: adds the services to a server. It is called for each port.
-        for_clients, for_nodes: check the calls of clients and of other nodes.
 
     Raises:
         ConfigError: a port is in use, or the address does not belong to this machine.
-
-    Attributes:
-        port: the port for clients.
     """
 
     def __init__(
         self,
         listen: str,
-        encryption: Encryption | None,
+        encryption: Encryption,
         add_services: Callable[[grpc.aio.Server], None],
-        for_clients: Interceptors,
-        for_nodes: Interceptors,
+        for_clients: ClientInterceptor,
+        for_nodes: NodeInterceptor,
     ) -> None:
-        if encryption is None:
-            clients = grpc.aio.server(interceptors=(*for_clients, *for_nodes), options=server_options())
-            self._servers = [clients]
-        else:
-            # Each port has a server of its own, because a server has the same interceptors for all its ports.
-            clients = grpc.aio.server(interceptors=for_clients, options=server_options(2))
-            nodes = grpc.aio.server(interceptors=for_nodes, options=server_options(2))
-            self._servers = [clients, nodes]
-        add_services(clients)
-        credentials = None if encryption is None else encryption.server_credentials(for_nodes=False)
-        self.port = bind(clients, listen, credentials)
-        if encryption is not None:
-            add_services(self._servers[1])
-            bind(self._servers[1], node_address(listen), encryption.server_credentials(for_nodes=True))
+        # Each port has a server of its own, because a server has the same interceptors for all its ports.
+        clients = grpc.aio.server(interceptors=(for_clients,), options=server_options())
+        nodes = grpc.aio.server(interceptors=(for_nodes,), options=server_options())
+        self._servers = (clients, nodes)
+        for server in self._servers:
+            add_services(server)
+        _bind(clients, listen, encryption.server_credentials(for_nodes=False))
+        _bind(nodes, node_address(listen), encryption.server_credentials(for_nodes=True))
 
     async def start(self) -> None:
         """Start to answer calls."""
@@ -157,11 +141,8 @@ class ServerHost:
     """Serves one node.
 
     Args:
-        listen: ``host:port``; port 0 chooses a free port.
-        local: this node. It has the token of the cluster, with which calls are checked.
-        faults: the injected network faults.
+        listen: ``host:port`` of the port for clients.
         node: knows whether there is a leader, for health checking.
-        services: the services.
 
     Raises:
         ConfigError: the port is in use, or the address does not belong to this machine.
@@ -183,13 +164,9 @@ class ServerHost:
             listen,
             local.encryption,
             self._add_services,
-            (
-                ClientInterceptor(local, services.is_running, services.is_invited),
-                *(() if services.relay is None else (services.relay,)),
-            ),
-            (NodeInterceptor(local, faults, services.stores),),
+            ClientInterceptor(local, services.is_running, services.is_invited),
+            NodeInterceptor(local, faults, services.stores),
         )
-        self.port = self._ports.port
 
     async def start(self) -> None:
         """Start to answer calls."""
@@ -237,19 +214,11 @@ class ServerHost:
             await self._health.set(service, _SERVING if leader_known else _NOT_SERVING)
 
 
-def bind(server: grpc.aio.Server, listen: str, credentials: grpc.ServerCredentials | None = None) -> int:
-    """Let a server listen on ``host:port``, and return the port. Raises ``ConfigError``."""
+def _bind(server: grpc.aio.Server, listen: str, credentials: grpc.ServerCredentials) -> None:
     try:
-        port = (
-            server.add_insecure_port(listen)
-            if credentials is None
-            else server.add_secure_port(listen, credentials)
-        )
+        server.add_secure_port(listen, credentials)
     except RuntimeError as error:
         raise _cannot_listen(listen, str(error)) from None
-    if port == 0:
-        raise _cannot_listen(listen, "gRPC gives no reason")
-    return port
 
 
 def _cannot_listen(listen: str, otherwise: str) -> ConfigError:

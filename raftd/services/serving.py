@@ -5,12 +5,13 @@ from __future__ import annotations
 import os
 import time
 from dataclasses import dataclass
+from datetime import UTC, datetime
 
 import raftd
+from raftd.certificates import validity_of
 from raftd.config import Config
 from raftd.executor.executor import Executor
 from raftd.pb import admin_pb2
-from raftd.services.certified import old_certificate_ends_ms
 from raftd.transport.base import LocalNode, hex_id
 from raftd.transport.caller import Caller
 from raftd.transport.faults import FaultTable
@@ -55,3 +56,12 @@ class ServingNode:
             old_certificate_ends_ms=old_certificate_ends_ms(self.local),
             clock_ms=time.time_ns() // 1_000_000,
         )
+
+
+def old_certificate_ends_ms(local: LocalNode) -> int:
+    """Return when the certificate of this node ends, in Unix milliseconds, if half of its time has passed; otherwise 0.
+
+    The node renews it much earlier, so the renewal has failed for a long time.
+    """
+    validity = validity_of(local.encryption.own)
+    return int(validity.ends.timestamp() * 1000) if validity.is_overdue(datetime.now(UTC)) else 0

@@ -5,7 +5,7 @@ from __future__ import annotations
 import functools
 from collections.abc import Callable, Coroutine
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any, TypeVar, cast
+from typing import Any, TypeVar, cast
 
 from google.protobuf.message import Message
 
@@ -23,13 +23,11 @@ from raftd.scheduler.commands import Command
 from raftd.scheduler.replies import Refused, Reply
 from raftd.services.forwarding import Forwarder
 from raftd.services.serving import ServingNode
+from raftd.services.signing_keys import SigningKeys
 from raftd.services.status import Context, remaining_s
 from raftd.storage.directory import DataDirectory
 from raftd.storage.thread import StorageThread
 from raftd.tasks.registry import Registry
-
-if TYPE_CHECKING:  # slow to import
-    from raftd.services.signing_keys import SigningKeys
 
 
 @dataclass(frozen=True, kw_only=True, eq=False)
@@ -42,8 +40,7 @@ class ServingMember(Member, ServingNode):
         history: the latest changes of tasks, jobs and nodes.
         awaited: reports the ends of the tasks that clients wait for.
         copies: the output of other nodes' attempts that this node stores.
-        signing_keys: the keys that sign certificates; None if the cluster is not encrypted.
-        sign_worker: returns a certificate for a worker's public key and store id.
+        signing_keys: the keys that sign certificates.
     """
 
     directory: DataDirectory
@@ -59,8 +56,7 @@ class ServingMember(Member, ServingNode):
     history: History
     awaited: AwaitedTasks
     copies: CopyStore
-    signing_keys: SigningKeys | None
-    sign_worker: Callable[[bytes, int], bytes]
+    signing_keys: SigningKeys
 
 
 class MemberService:

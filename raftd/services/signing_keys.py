@@ -1,4 +1,4 @@
-"""Replaces the key that signs certificates while the cluster runs.
+"""Signs certificates on a member, and replaces the key that signs them while the cluster runs.
 
 Each member has the key in its join file. A removed member keeps its file, so it can still sign certificates for itself.
 ``raftctl cluster renew-key`` creates a new key on the leader. From then on, each member gives it to the others until
@@ -12,14 +12,23 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import Callable, Sequence
-from datetime import UTC, datetime
-from pathlib import Path
+from datetime import UTC, datetime, timedelta
 
 import msgspec
 
 from raftd import join_file
-from raftd.certificates import Signer, create_signer, valid_keys
-from raftd.encryption import Encryption
+from raftd.certificates import (
+    Signer,
+    create_key,
+    create_signer,
+    issue,
+    issue_endless,
+    public_key,
+    store_id_of,
+    valid_keys,
+)
+from raftd.config import Config
+from raftd.encryption import Encryption, Owner
 from raftd.errors import ConfigError, RaftdError, WrongIdentity
 from raftd.filesystem import RealFileSystem
 from raftd.pb import admin_pb2 as pb
@@ -35,6 +44,20 @@ CHECK_S = 60.0
 """How often a member checks which keys are valid, and whether another member still lacks the new one."""
 
 
+def sign_own(config: Config, signer: Signer, owner: Owner) -> bytes:
+    """Return a new private key for a member, and its certificate, in one PEM text."""
+    key = create_key()
+    return key + _issue(config, signer, public_key(key), owner)
+
+
+def _issue(config: Config, signer: Signer, public: bytes, owner: Owner) -> bytes:
+    if config.certificate_s:
+        return issue(signer, public, owner, datetime.now(UTC), timedelta(seconds=config.certificate_s))
+    if config.one_machine:
+        return issue_endless(signer, public, owner)
+    return issue(signer, public, owner, datetime.now(UTC))
+
+
 class SigningKeys:
     """The signing keys of this member.
 
@@ -42,37 +65,36 @@ class SigningKeys:
     is deleted, or if another file is copied over it.
 
     Args:
-        path: the join file.
-        joined: its contents when this member started.
-        directory: the data directory. Programs of tasks read there which keys are valid.
-        encryption: uses the certificate of this node.
-        caller: calls other members.
-        others: returns the other members.
-        sign: returns a new private key for this node and its certificate, which the given key has signed.
-        now: returns the time.
+        joined: the contents of the join file when this member started.
+        members: returns all members.
     """
 
     def __init__(
         self,
-        path: Path,
+        config: Config,
         joined: join_file.JoinFile,
-        directory: str,
-        encryption: Encryption,
         caller: Caller,
-        others: Callable[[], Sequence[RemoteNode]],
-        sign: Callable[[Signer], bytes],
+        members: Callable[[], Sequence[RemoteNode]],
         now: Callable[[], datetime] = lambda: datetime.now(UTC),
     ) -> None:
-        self._path = path
+        self._config = config
+        self._path = config.join_file
         self._joined = joined
-        self._directory = directory
-        self._encryption = encryption
         self._caller = caller
-        self._others = others
-        self._sign = sign
+        self._encryption = caller.local.encryption
+        self._owner = Owner(caller.local.store_id, caller.local.cluster_id)
+        self._members = members
         self._now = now
         self._used: Signer | None = None
         self._informed: set[int] = set()
+
+    def sign_worker(self, public: bytes) -> bytes:
+        """Return a certificate for the worker that has this public key."""
+        return _issue(self._config, self.valid(), public, Owner(store_id_of(public)))
+
+    async def renew_own(self) -> None:
+        """Give this member a new certificate."""
+        self._encryption.renew(sign_own(self._config, self.valid(), self._owner))
 
     def valid(self, *further: Signer) -> Signer:
         """Return which of the keys of this member, and of these further keys, are valid now."""
@@ -139,8 +161,9 @@ class SigningKeys:
 
     def _use(self, keys: Signer) -> None:
         if keys != self._used:
-            write_trusted(RealFileSystem(), self._directory, keys.certificate)
-            self._encryption.renew(self._sign(keys), keys.certificate)
+            # Programs of tasks read in the data directory which keys are valid.
+            write_trusted(RealFileSystem(), str(self._config.data_dir), keys.certificate)
+            self._encryption.renew(sign_own(self._config, keys, self._owner), keys.certificate)
             self._used = keys
             self._informed.clear()
 
@@ -164,11 +187,13 @@ class SigningKeys:
 
     async def _share(self, keys: Signer) -> dict[str, str]:
         """Give the keys to all members that lack them. Return the names of those that still do, and why."""
-        waiting = [one for one in self._others() if one.store_id not in self._informed]
+        waiting = [
+            one for one in self._members() if one.store_id not in {self._owner.store_id, *self._informed}
+        ]
         if not keys.is_being_replaced or not waiting:
             return {}
         # A member that was down accepts only certificates of the old key, which signed when the new one was created.
-        own = self._sign(valid_keys(keys.created_at, keys))
+        own = sign_own(self._config, valid_keys(keys.created_at, keys), self._owner)
         caller = self._caller.with_encryption(Encryption(keys.certificate, own))
         missing = {}
         for remote in waiting:

@@ -63,8 +63,8 @@ class WaitingServer:
             listen,
             local.encryption,
             lambda server: server.add_generic_rpc_handlers(handlers),
-            (ClientInterceptor(local, _no_attempt_runs),),
-            (NodeInterceptor(local, faults, self),),
+            ClientInterceptor(local, _no_attempt_runs),
+            NodeInterceptor(local, faults, self),
         )
 
     async def start(self) -> None:

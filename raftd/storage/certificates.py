@@ -1,12 +1,13 @@
-"""The certificate of a node in its data directory.
+"""The certificate and the keys of a node in its data directory.
 
 ::
 
     DATA/certificate.pem    the private key and the certificate of the node, in one file: so after a crash, the
                             certificate always belongs to the key
     DATA/trusted.pem        the certificates of the signing keys that this node accepts
+    DATA/attempt-key        only on a worker: the key for the tokens of attempts
 
-Only the user of the node can read them. ``ssl.SSLContext`` reads both files as they are.
+Only the user of the node can read them.
 """
 
 from __future__ import annotations
@@ -20,6 +21,7 @@ from raftd.storage.identity import replace_file
 
 CERTIFICATE_FILE = "certificate.pem"
 TRUSTED_FILE = "trusted.pem"
+ATTEMPT_KEY_FILE = "attempt-key"
 
 
 def write_certificate(fs: FileSystem, directory: str, key: bytes, certificate: bytes, trusted: bytes) -> None:
@@ -35,18 +37,24 @@ def write_certificate(fs: FileSystem, directory: str, key: bytes, certificate: b
     """
     # In this order, a crash between the two steps leaves a node that already accepts nodes with a new signing key.
     write_trusted(fs, directory, trusted)
-    try:
-        replace_file(fs, directory, CERTIFICATE_FILE, key + certificate)
-    except OSError as error:
-        raise StorageFailed(f"writing the certificate in {directory}", error) from error
+    _write(fs, directory, CERTIFICATE_FILE, key + certificate)
 
 
 def write_trusted(fs: FileSystem, directory: str, trusted: bytes) -> None:
     """Replace the accepted signing certificates of a node, durably. Raises ``StorageFailed``."""
+    _write(fs, directory, TRUSTED_FILE, trusted)
+
+
+def write_attempt_key(fs: FileSystem, directory: str, key: str) -> None:
+    """Store the key with which a worker makes the tokens of attempts, durably. Raises ``StorageFailed``."""
+    _write(fs, directory, ATTEMPT_KEY_FILE, key.encode())
+
+
+def _write(fs: FileSystem, directory: str, name: str, data: bytes) -> None:
     try:
-        replace_file(fs, directory, TRUSTED_FILE, trusted)
+        replace_file(fs, directory, name, data)
     except OSError as error:
-        raise StorageFailed(f"writing the certificates in {directory}", error) from error
+        raise StorageFailed(f"writing {directory}/{name}", error) from error
 
 
 def read_own(directory: str) -> bytes:
@@ -61,6 +69,11 @@ def read_own(directory: str) -> bytes:
 def read_trusted(directory: str) -> bytes:
     """Return the certificates of the signing keys that a node accepts. Raises ``ConfigError``."""
     return _read(Path(directory, TRUSTED_FILE))
+
+
+def read_attempt_key(directory: str) -> str:
+    """Return the key with which a worker makes the tokens of attempts. Raises ``ConfigError``."""
+    return _read(Path(directory, ATTEMPT_KEY_FILE)).decode()
 
 
 def _read(path: Path) -> bytes:

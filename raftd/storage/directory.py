@@ -260,6 +260,7 @@ class DataDirectory(OpenDirectory):
         *,
         name: str | None = None,
         cluster_id: int | None = None,
+        store_id: int | None = None,
         fs: FileSystem | None = None,
         segment_bytes: int = DEFAULT_SEGMENT_BYTES,
         kept_entries: int | None = None,
@@ -270,8 +271,7 @@ class DataDirectory(OpenDirectory):
 
         Args:
             path: the data directory.
-            name: the name of the node that the directory must belong to; None accepts every name.
-            cluster_id: the cluster that the directory must belong to; None accepts every cluster.
+            name, cluster_id, store_id: the node that the directory must belong to; None accepts every value.
             fs: the file system; None for the one of this machine.
             segment_bytes: the size of new segments.
             kept_entries: how many entries to keep in the log although the newest snapshot contains them; older ones are
@@ -292,8 +292,11 @@ class DataDirectory(OpenDirectory):
             with ExitStack() as unless_opened:
                 lock = take_lock(fs, path)
                 unless_opened.callback(lock.release)
+                check_initialised(fs, path)
+                identity = read_identity(fs, path)
+                check_identity(identity, path, name=name, cluster_id=cluster_id, store_id=store_id)
                 opened = cls._open_locked(
-                    fs, path, lock, name, cluster_id, segment_bytes, kept_entries, kept_bytes, moved
+                    fs, path, lock, identity, segment_bytes, kept_entries, kept_bytes, moved
                 )
                 unless_opened.pop_all()
                 return opened
@@ -306,16 +309,12 @@ class DataDirectory(OpenDirectory):
         fs: FileSystem,
         path: str,
         lock: Lock,
-        name: str | None,
-        cluster_id: int | None,
+        identity: Identity,
         segment_bytes: int,
         kept_entries: int | None,
         kept_bytes: int,
         moved: bool,
     ) -> DataDirectory:
-        check_initialised(fs, path)
-        identity = read_identity(fs, path)
-        check_identity(identity, path, name=name, cluster_id=cluster_id)
         check_condemned(fs, path)
         if fs.exists(f"{path}/{INITIALISING_FILE}"):
             fs.unlink(f"{path}/{INITIALISING_FILE}")
@@ -456,7 +455,7 @@ def check_initialised(fs: FileSystem, path: str) -> None:
     if IDENTITY_FILE in names:
         return
     if INITIALISING_FILE in names:
-        raise NotInitialised(path, "`raftd init` did not finish")
+        raise NotInitialised(path, "its first start did not finish")
     strange = [name for name in names if name != LOCK_FILE]
     raise NotInitialised(
         path, f"it has no {IDENTITY_FILE}, but it has {strange[0]!r}" if strange else "it is empty"
@@ -503,13 +502,13 @@ def check_new(path: str) -> None:
         raise StorageFailed(f"creating {path}", error) from error
 
 
-def init_worker(path: str, identity: Identity, key: bytes = b"") -> None:
+def init_worker(path: str, identity: Identity, key: bytes) -> None:
     """Create a worker's store. It is durable on return.
 
     Args:
         path: a new or empty directory, or one with the files of an interrupted attempt.
         identity: the identity of the new store. Its store id must never have been used before.
-        key: the private key of the worker; empty if the cluster is not encrypted.
+        key: the private key of the worker.
 
     Raises ``AlreadyInitialised``, ``DataDirectoryLocked``, ``StorageFailed``.
     """
@@ -523,8 +522,8 @@ def init_worker(path: str, identity: Identity, key: bytes = b"") -> None:
             if not fs.exists(f"{path}/{INITIALISING_FILE}"):
                 fs.create(f"{path}/{INITIALISING_FILE}").close()
             fs.fsync_dir(path)
-            if key:  # before the identity, because a store without its key could never join
-                replace_file(fs, path, CERTIFICATE_FILE, key)
+            # Before the identity, because a store without its key could never join.
+            replace_file(fs, path, CERTIFICATE_FILE, key)
             write_incarnation(fs, path, identity.store_id, Incarnation(0))
             write_identity(fs, path, identity)
             fs.unlink(f"{path}/{INITIALISING_FILE}")
@@ -598,7 +597,8 @@ class WorkerDirectory(OpenDirectory):
             raise StorageFailed(f"reading {path}", error) from error
         except (ValueError, KeyError, TypeError) as error:
             raise StorageError(
-                f"{path} cannot be read: {error}", try_="remove that file and name members with --join"
+                f"{path} cannot be read: {error}",
+                try_="remove that file; the join file names members, too",
             ) from error
 
     def remember(self, nodes: Sequence[Member]) -> None:

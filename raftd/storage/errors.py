@@ -6,7 +6,7 @@ storage.
 ::
 
     StorageError
-    ├── NotInitialised          there is no store here; ``raftd init`` creates one
+    ├── NotInitialised          there is no store here
     ├── AlreadyInitialised      there is a store here, or something else that must not be overwritten
     ├── DataDirectoryLocked     another process uses the directory; carries the id of that process
     ├── NoFileLocks             the disk of the directory has no file locks
@@ -33,7 +33,7 @@ START_MOVED = "start it with --moved"
 
 
 class NotInitialised(StorageError):
-    """The directory contains no store, or only the files of an interrupted ``raftd init``.
+    """The directory contains no store, or only the files of an interrupted first start.
 
     Attributes:
         path: the data directory.
@@ -44,14 +44,13 @@ class NotInitialised(StorageError):
     def __init__(self, path: str, found: str) -> None:
         super().__init__(
             f"{path} is not an initialised data directory: {found}",
-            # After a second `raftd init`, the node would not know how it has voted, and could vote twice in a term.
-            try_="`raftd init` if the node never ran. If its files are lost, replace it: raftctl node replace NODE",
+            try_="check the path. If the files of a node are lost, replace it: raftctl node replace NODE",
         )
         self.path = path
 
 
 class AlreadyInitialised(StorageError):
-    """``init`` refuses a directory that is not empty, because it never overwrites anything.
+    """The first start refuses a directory that is not empty, because it never overwrites anything.
 
     Attributes:
         path: the data directory.

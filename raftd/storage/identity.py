@@ -214,21 +214,22 @@ def check_condemned(fs: FileSystem, directory: str) -> None:
 
 
 def check_identity(
-    found: Identity, path: str, *, name: str | None, cluster_id: int | None, worker: bool = False
+    found: Identity,
+    path: str,
+    *,
+    name: str | None,
+    cluster_id: int | None,
+    store_id: int | None = None,
+    worker: bool = False,
 ) -> None:
     """Refuse a directory that belongs to another node or cluster. Raises ``WrongIdentity``.
 
-    Args:
-        found: the identity in the directory.
-        path: the directory.
-        name: the name of the expected node; None accepts every name.
-        cluster_id: the expected cluster; None accepts every cluster.
-        worker: whether a worker's directory is expected.
+    ``name``, ``cluster_id`` and ``store_id`` say what is expected. None accepts every value.
     """
     if found.worker != worker:
         raise WrongIdentity(
             f"{path} belongs to {found}, which {'is a worker' if found.worker else 'is not a worker'}",
-            try_=f"start it {'with' if found.worker else 'without'} --role worker",
+            try_="start this node with its own join file and data directory",
         )
     if name is not None and name != found.name:
         raise WrongIdentity(
@@ -239,6 +240,11 @@ def check_identity(
         raise WrongIdentity(
             f"{path} belongs to {found}, not to cluster {cluster_id:016x}",
             try_="use a data directory of that cluster",
+        )
+    if store_id is not None and store_id != found.store_id:
+        raise WrongIdentity(
+            f"{path} belongs to {found}, not to store {store_id:016x}",
+            try_="start this node with its own join file and data directory",
         )
 
 

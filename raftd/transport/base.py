@@ -34,7 +34,7 @@ USER_KEY = "raftd-user"
 """Who makes a call, for the events of the cluster. Metadata only contains ASCII, so the name is quoted as in URLs."""
 
 NODE_KEY = "raftd-node"
-"""With this key, a client asks a member to pass a call on to the node with this name (``raftd.services.relay``)."""
+"""With this key, a client asks a member to pass ``NodeInfo`` on to the node with this name."""
 
 ACCEPTED_KEY = "raftd-accepted"
 """If this key is in the initial metadata of a blob's upload, the receiver has accepted the call."""
@@ -46,10 +46,10 @@ class LocalNode(Struct, frozen=True):
     """This node, as it presents itself to other nodes.
 
     Attributes:
-        token: the cluster's token; empty if none is required. Workers of encrypted clusters do not have it.
+        encryption: its certificate, and the signing certificates that it accepts.
+        token: the cluster's token, with which a member checks clients; empty on a worker. Nodes never send it.
         address: the address that it serves on.
         start: a random number that this process chose when it started, so that others notice a restart; 0 if unknown.
-        encryption: encrypts the connections to other nodes; None if the cluster is not encrypted.
         attempt_key: the key for the tokens of attempts. Empty if this node has the cluster's token, which contains it.
         own_starts: the numbers of all starts in the data directory of a member; only needed for Raft's streams.
     """
@@ -57,10 +57,10 @@ class LocalNode(Struct, frozen=True):
     cluster_id: int
     store_id: int
     name: str
-    token: str
+    encryption: Encryption
+    token: str = ""
     address: str = ""
     start: int = 0
-    encryption: Encryption | None = None
     attempt_key: str = ""
     own_starts: Container[int] = ()
 
@@ -79,10 +79,7 @@ def hex_id(number: int) -> str:
 
 
 def call_metadata(local: LocalNode, remote: RemoteNode) -> Metadata:
-    """Return the metadata of a call from this node to another one.
-
-    If the cluster is encrypted, certificates replace the token. So workers never see it.
-    """
+    """Return the metadata of a call from this node to another one. It has no token: the certificate is the proof."""
     pairs = [
         (CLUSTER, hex_id(local.cluster_id)),
         (FROM_NAME, local.name),
@@ -91,8 +88,6 @@ def call_metadata(local: LocalNode, remote: RemoteNode) -> Metadata:
     ]
     if remote.store_id:
         pairs.append((TO_STORE, hex_id(remote.store_id)))
-    if local.token and local.encryption is None:
-        pairs.append(("authorization", f"Bearer {local.token}"))
     return tuple(pairs)
 
 
@@ -170,7 +165,7 @@ def channel_options(*, bulk: bool = False) -> list[tuple[str, int | str]]:
 
 
 def open_channel(
-    address: str, secured: Encryption | None = None, store_id: int = 0, *, bulk: bool = False
+    address: str, secured: Encryption, store_id: int = 0, *, bulk: bool = False
 ) -> grpc.aio.Channel:
     """Open a channel with a connection of its own, which the caller must close.
 

@@ -47,7 +47,7 @@ PEER_REFUSED_KEY = "raftd-peer-refused"
 CONNECT_TIMEOUT_S = CONNECT_TIMEOUT_MS / 1000
 
 EXPLAIN_S = 0.5
-"""How long it may take to find out why an encrypted connection could not be opened."""
+"""How long it may take to find out why a connection could not be opened."""
 
 
 class Purpose(StrEnum):
@@ -146,8 +146,7 @@ class Caller:
 
     async def _channel(self, purpose: Purpose, remote: RemoteNode) -> grpc.aio.Channel:
         """Return the shared channel for this purpose and node."""
-        encryption = self._local.encryption
-        own = b"" if encryption is None else encryption.own
+        own = self._local.encryption.own
         kept = self._channels.get((purpose, remote))
         # A channel keeps the certificate with which it was opened, and connects again with it, even if it has expired.
         # An open connection continues to work. After it was lost, no call is left that needs the old channel.
@@ -239,22 +238,20 @@ class Caller:
 
     async def _why_unreachable(self, channel: grpc.aio.Channel, remote: RemoteNode) -> PeerUnreachable:
         """Return the error for a channel that could not be connected, with the reason if it is the encryption."""
-        error, encryption = self._unreachable(remote), self._local.encryption
-        if encryption is None:
-            return error
+        error = self._unreachable(remote)
         try:
             # Only the error of a call says why there is no connection. The call fails at once.
             call: grpc.aio.UnaryUnaryMultiCallable[bytes, bytes] = channel.unary_unary("/")
             await call(b"", timeout=EXPLAIN_S)
         except grpc.aio.AioRpcError as failed:
-            if why := explain_refusal(failed.details() or "", encryption):
+            if why := explain_refusal(failed.details() or "", self._local.encryption):
                 return PeerUnreachable(f"{error.message}: {remote.name} {why[0]}", try_=why[1])
         except grpc.aio.UsageError:
             pass  # the channel is closed
         return error
 
     def _unreachable(self, remote: RemoteNode) -> PeerUnreachable:
-        address = remote.address if self._local.encryption is None else node_address(remote.address)
+        address = node_address(remote.address)
         return PeerUnreachable(f"{self._local.name} cannot reach {remote.name} at {address}")
 
     async def unary(

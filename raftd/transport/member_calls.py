@@ -6,8 +6,7 @@ to ask, and which answer to believe.
 
 from __future__ import annotations
 
-from collections.abc import AsyncGenerator, AsyncIterator, Callable
-from contextlib import asynccontextmanager
+from collections.abc import AsyncGenerator, Callable
 from dataclasses import dataclass
 
 import grpc
@@ -15,13 +14,13 @@ from google.protobuf.message import Message
 
 from raftd.codec.digest import DIGEST, StateDigest
 from raftd.encryption import Encryption
-from raftd.errors import PeerUnreachable, RaftdError, WrongIdentity
+from raftd.errors import PeerUnreachable, WrongIdentity
 from raftd.pb import admin_pb2, consensus_pb2
 from raftd.pb import admin_pb2 as pb
 from raftd.pb.admin_pb2_grpc import AdminStub
 from raftd.raft.types import NodeId
 from raftd.scheduler.members import Member
-from raftd.transport.base import Metadata, RemoteNode, hex_id, open_channel
+from raftd.transport.base import RemoteNode, hex_id, open_channel
 from raftd.transport.caller import CONNECT_TIMEOUT_S, Caller, CallFailed, call_failed
 
 NODE_INFO = "/raftd.v1.Admin/NodeInfo"
@@ -80,7 +79,8 @@ class PeerCalls:
         try:
             answer = await self._caller.unary_on_new_connection(remote, NODE_INFO, request, limit_s)
         except PeerUnreachable as error:
-            raise PeerUnreachable(error.message, try_=f"start {remote.name} first: raftd run") from None
+            hint = error.try_ or f"start {remote.name} first: raftd run --join-file FILE"
+            raise PeerUnreachable(error.message, try_=hint) from None
         except CallFailed as failed:
             # The other node also compares the identities in the call's metadata. Its refusal says what is wrong.
             raise failed.error() from None
@@ -205,23 +205,6 @@ class GrpcMemberReports:
                 call.cancel()
 
 
-@asynccontextmanager
-async def _as_client(
-    address: str, token: str, encryption: Encryption | None = None
-) -> AsyncIterator[tuple[AdminStub, Metadata]]:
-    """Connect to a node like a client, without the headers of a node. Yield the stub, and the metadata of the calls.
-
-    Raises:
-        PeerUnreachable: no node answers there.
-        RaftdError: the node refuses a call.
-    """
-    async with open_channel(address, encryption) as channel:
-        try:
-            yield AdminStub(channel), (("authorization", f"Bearer {token}"),) if token else ()
-        except grpc.aio.AioRpcError as error:
-            raise call_failed(error).error() from None
-
-
 JOIN = "/raftd.v1.Admin/Join"
 
 
@@ -229,29 +212,25 @@ JOIN = "/raftd.v1.Admin/Join"
 class Admission:
     """What a worker gets when it joins; see ``JoinResponse`` in admin.proto."""
 
-    token: str
+    attempt_key: str
     certificate: bytes
     trusted: bytes
 
 
-async def join_cluster(
-    address: str, token: str, store_id: int, public_key: bytes = b"", encryption: Encryption | None = None
-) -> Admission:
-    """Let a worker join.
+async def join_cluster(address: str, encryption: Encryption, token: str, public_key: bytes) -> Admission:
+    """Let a worker join with the token of its invitation. It has no certificate yet, so it calls like a client.
 
-    Args:
-        address: the address of a member.
-        token: the token of the invitation.
-        store_id: the store of the worker.
-        public_key: the public key of the worker; empty if the cluster is not encrypted.
-        encryption: checks the certificate of the member; None if the cluster is not encrypted.
-
-    Raises the errors of ``ask_cluster_id``.
+    Raises:
+        PeerUnreachable: no member of this cluster answers there.
+        RaftdError: the member refuses.
     """
-    request = pb.JoinRequest(store_id=hex_id(store_id), public_key=public_key)
-    async with _as_client(address, token, encryption) as (admin, metadata):
-        answer = await admin.Join(request, metadata=metadata, timeout=ASK_TIMEOUT_S)
-    return Admission(answer.token, answer.certificate, answer.trusted)
+    request, metadata = pb.JoinRequest(public_key=public_key), (("authorization", f"Bearer {token}"),)
+    async with open_channel(address, encryption) as channel:
+        try:
+            answer = await AdminStub(channel).Join(request, metadata=metadata, timeout=ASK_TIMEOUT_S)
+        except grpc.aio.AioRpcError as error:
+            raise call_failed(error).error() from None
+    return Admission(answer.attempt_key, answer.certificate, answer.trusted)
 
 
 async def renew_certificate(caller: Caller, remote: RemoteNode, public_key: bytes) -> Admission:
@@ -260,28 +239,13 @@ async def renew_certificate(caller: Caller, remote: RemoteNode, public_key: byte
     Raises:
         RaftdError: the member does not answer, or refuses.
     """
-    request = pb.JoinRequest(store_id=hex_id(caller.local.store_id), public_key=public_key)
+    request = pb.JoinRequest(public_key=public_key)
     try:
         answer = await caller.unary(remote, JOIN, request.SerializeToString(), ASK_TIMEOUT_S)
     except CallFailed as failed:
         raise failed.error() from None
     found = pb.JoinResponse.FromString(answer)
-    return Admission(found.token, found.certificate, found.trusted)
-
-
-async def ask_cluster_id(address: str, token: str) -> int:
-    """Return the id of the cluster to which the node at this address belongs.
-
-    Raises:
-        PeerUnreachable: no node answers there.
-        RaftdError: the node refuses.
-    """
-    async with _as_client(address, token) as (admin, metadata):
-        answer = await admin.NodeInfo(pb.NodeInfoRequest(), metadata=metadata, timeout=ASK_TIMEOUT_S)
-    try:
-        return int(answer.cluster_id, 16)
-    except ValueError:
-        raise RaftdError(f"the node at {address} does not say which cluster it belongs to") from None
+    return Admission(found.attempt_key, found.certificate, found.trusted)
 
 
 def _report(response: pb.WatchMembersResponse) -> MemberReport:

@@ -29,35 +29,27 @@ import logging
 from collections.abc import Mapping, Sequence
 
 from raftd.config import Config, parse_member
-from raftd.errors import ConfigError
+from raftd.join_file import JoinFile
 from raftd.storage.errors import LostStore
+from raftd.storage.identity import Identity
 from raftd.storage.starts import Start
 from raftd.transport.base import RemoteNode
 from raftd.wiring.earlier_starts import ask_members
-from raftd.wiring.local import local_node
+from raftd.wiring.local import member_node
 
 log = logging.getLogger(__name__)
 
 
-async def confirm_first_start(config: Config, founders: Sequence[str]) -> None:
+async def confirm_first_start(config: Config, joined: JoinFile) -> None:
     """Return when all members have answered, and none of them knows an earlier start of this node's store.
-
-    Args:
-        config: the settings of the node. They contain its name and the id of the cluster.
-        founders: the members of the new cluster, each as ``NAME=STORE_ID@HOST:PORT``.
 
     Raises:
         LostStore: a member knows an earlier start, or the members of the cluster have changed.
         StoreRemoved: this store was removed from the cluster.
-        ConfigError: the node cannot listen on its address, or is not one of the members.
+        ConfigError: the node cannot listen on its address.
     """
-    members = [RemoteNode(*parse_member("members", one)) for one in founders]
-    own = next((one for one in members if one.name == config.name), None)
-    if own is None or config.cluster_id is None:
-        raise ConfigError(
-            f"{config.name} is not one of the members: {', '.join(one.name for one in members)}"
-        )
-    local = local_node(config, config.cluster_id, own.store_id, own.name)
+    members = [RemoteNode(*parse_member("members", one)) for one in joined.members]
+    own = Identity(int(joined.cluster_id, 16), joined.store_id, joined.name)
     reported: set[str] = set()
 
     def check(remote: RemoteNode, known: Start, others: Sequence[RemoteNode]) -> None:
@@ -79,7 +71,7 @@ async def confirm_first_start(config: Config, founders: Sequence[str]) -> None:
 
     await ask_members(
         config,
-        local,
+        member_node(config, own),
         members,
         latest=lambda _: Start(),
         why="waits until all members of the new cluster are up",

@@ -45,10 +45,10 @@ from raftd.services.attempts import AttemptCalls
 from raftd.services.blobs import BlobsService
 from raftd.services.consensus import ConsensusService
 from raftd.services.forwarding import Forwarder
-from raftd.services.relay import RelayInterceptor
 from raftd.services.scheduler import SchedulerService
 from raftd.services.server import ServerHost, Services
 from raftd.services.serving_member import ServingMember
+from raftd.services.signing_keys import SigningKeys
 from raftd.storage.directory import DataDirectory
 from raftd.storage.thread import LogStore, StorageThread
 from raftd.transport.base import RemoteNode
@@ -56,7 +56,7 @@ from raftd.transport.blobs import GrpcPeerBlobs
 from raftd.transport.member_calls import PeerCalls
 from raftd.transport.network import Network
 from raftd.transport.snapshot_sender import SnapshotSender
-from raftd.wiring.local import Issuer, member_renewal, signing_keys
+from raftd.wiring.local import keep_renewed, read_member_file
 from raftd.wiring.parts import SERVER_GRACE_S, Fatal, Parts
 
 log = logging.getLogger(__name__)
@@ -154,7 +154,7 @@ class Server:
         config, parts = self._config, self._parts
         forwarder = Forwarder(member.node, member.members, parts.caller)
         self._upkeep = Upkeep(member)
-        keys = signing_keys(config, parts.caller, member.members.remotes)
+        joined = read_member_file(config, member.local.cluster_id)
         return ServingMember(
             **vars(member),
             executor=parts.executor("voter", MemberLeaderWatch(member), member.blobs),
@@ -180,8 +180,7 @@ class Server:
             history=History(),
             awaited=AwaitedTasks(member.applier),
             copies=CopyStore(config.data_dir / "copies"),
-            signing_keys=keys,
-            sign_worker=partial(Issuer(config).sign_worker, keys),
+            signing_keys=SigningKeys(config, joined, parts.caller, member.members.remotes),
         )
 
     def _backups(self, member: Member) -> Backups:
@@ -223,7 +222,6 @@ class Server:
             stores=member.members,
             is_running=AttemptCalls(member).is_running,
             is_invited=admin.is_invited,
-            relay=RelayInterceptor(member),
         )
 
     async def start(self) -> None:
@@ -251,15 +249,13 @@ class Server:
                 Cleanup(member, BlobsService(member).write_barrier).run(),
                 member.comparison.run(),
                 member.comparison.propose(),
+                member.signing_keys.run(),
+                keep_renewed(member.local.encryption, member.signing_keys.renew_own),
                 finding,
                 probing,
             )
             for work in (*works, self._confirm_removal()):
                 self._parts.watch(asyncio.create_task(work), started)
-            if (renewal := member_renewal(self._config, self._local, member.signing_keys)) is not None:
-                self._parts.watch(asyncio.create_task(renewal.run()), started)
-            if member.signing_keys is not None:
-                self._parts.watch(asyncio.create_task(member.signing_keys.run()), started)
             member.copies.load()
             started.push_async_callback(self._host.stop, SERVER_GRACE_S)
             await self._host.start()

@@ -17,6 +17,7 @@ from itertools import islice
 from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, Metric
 
 from raftd import __version__
+from raftd.certificates import validity_of
 from raftd.executor.executor import Executor
 from raftd.node.measurements import Measurements
 from raftd.node.raft_events import RaftEventKind
@@ -77,7 +78,8 @@ def executor_metrics(parts: Parts, executor: Executor) -> Iterator[Metric]:
     info = GaugeMetricFamily(
         "raftd_node_info", "Always 1. The labels describe the node.", labels=("node", "role", "version")
     )
-    info.add_metric((parts.local.name, parts.config.role, __version__), 1)
+    role = "worker" if parts.directory.identity.worker else "member"
+    info.add_metric((parts.local.name, role, __version__), 1)
     yield info
     yield gauge("raftd_slots", "How many tasks this node can run at the same time.", parts.config.slots)
     yield gauge(
@@ -101,26 +103,17 @@ def machine_metrics(parts: Parts) -> Iterator[Metric]:
     count, size_bytes = parts.blobs.total()
     yield gauge("raftd_blobs", "Blobs on this node: inputs, results and files.", count)
     yield gauge("raftd_blob_bytes", "Size of all blobs on this node.", size_bytes)
-    encryption = parts.local.encryption
-    yield from certificate_metrics(b"" if encryption is None else encryption.own)
+    yield from certificate_metrics(parts.local.encryption.own)
 
 
 def certificate_metrics(certificate: bytes) -> Iterator[Metric]:
-    """Yield when a certificate begins and ends; no values if ``certificate`` is empty."""
-    issued = GaugeMetricFamily(
-        "raftd_certificate_start_timestamp_seconds", "When the certificate of this node was issued."
+    """Yield when a certificate begins and ends."""
+    validity = validity_of(certificate)
+    issued, ends = validity.issued.timestamp(), validity.ends.timestamp()
+    yield gauge(
+        "raftd_certificate_start_timestamp_seconds", "When the certificate of this node was issued.", issued
     )
-    ends = GaugeMetricFamily(
-        "raftd_certificate_end_timestamp_seconds", "When the certificate of this node ends."
-    )
-    if certificate:
-        from raftd.certificates import validity_of  # slow to import, and local clusters do not need it
-
-        validity = validity_of(certificate)
-        issued.add_metric((), validity.issued.timestamp())
-        ends.add_metric((), validity.ends.timestamp())
-    yield issued
-    yield ends
+    yield gauge("raftd_certificate_end_timestamp_seconds", "When the certificate of this node ends.", ends)
 
 
 @dataclass(frozen=True, slots=True)

@@ -17,7 +17,7 @@ from raftd.storage.errors import START_MOVED, UnconfirmedCopy
 from raftd.storage.starts import Start
 from raftd.transport.base import RemoteNode
 from raftd.wiring.earlier_starts import ask_members
-from raftd.wiring.local import local_node
+from raftd.wiring.local import member_node
 
 log = logging.getLogger(__name__)
 
@@ -38,7 +38,7 @@ async def confirm_copy(config: Config, directory: DataDirectory, timeout_s: floa
         ConfigError: the node cannot listen on its address.
     """
     identity = directory.identity
-    local = local_node(config, identity.cluster_id, identity.store_id, identity.name)
+    local = member_node(config, identity)
     recovered = directory.recovered
     committed = committed_state(load_initial_state(directory), recovered.entries, recovered.hard_state.commit)
     registered = registered_incarnations(recovered.entries)

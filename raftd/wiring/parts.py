@@ -28,7 +28,7 @@ from raftd.tasks import registry
 from raftd.transport.attach import AttachTransport
 from raftd.transport.caller import Caller
 from raftd.transport.faults import FaultTable
-from raftd.wiring.local import client_variables, local_node
+from raftd.wiring.local import client_variables, member_node, worker_node
 
 log = logging.getLogger(__name__)
 
@@ -50,7 +50,7 @@ class Parts:
         fatal: called when the node cannot continue.
 
     Raises:
-        ConfigError: the token cannot be read, or ``config.allow`` names an unknown task kind.
+        ConfigError: the join file or the certificate cannot be read, or ``config.allow`` names an unknown task kind.
     """
 
     def __init__(self, config: Config, directory: DataDirectory | WorkerDirectory, fatal: Fatal) -> None:
@@ -59,9 +59,7 @@ class Parts:
         self.directory = directory
         self.fatal = fatal
         self.started_at_ms = time.time_ns() // 1_000_000
-        self.local = local_node(
-            config, identity.cluster_id, identity.store_id, identity.name, directory.start
-        )
+        self.local = (worker_node if identity.worker else member_node)(config, identity, directory.start)
         self.registry = registry.load()
         self._allow = self.registry.opt_in_kinds if ALLOW_ALL in config.allow else config.allow
         self.registry.check_allowed(self._allow)

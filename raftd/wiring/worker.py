@@ -12,7 +12,7 @@ from contextlib import AsyncExitStack, suppress
 
 from raftd.blobs.cluster import Blobs
 from raftd.config import Config
-from raftd.errors import ConfigError, RaftdError, Unauthenticated
+from raftd.errors import RaftdError
 from raftd.join_file import read
 from raftd.node.discovery import Discovery
 from raftd.node.results import RemoteDirectory
@@ -20,10 +20,9 @@ from raftd.services.server import ServerHost, Services
 from raftd.services.tokens import AttemptId
 from raftd.services.worker import ServingWorker, WorkerAdmin, WorkerBlobs, WorkerScheduler
 from raftd.storage.directory import WorkerDirectory
-from raftd.transport.base import RemoteNode
 from raftd.transport.blobs import GrpcPeerBlobs
-from raftd.transport.member_calls import GrpcMemberReports, ask_cluster_id
-from raftd.wiring.local import worker_renewal
+from raftd.transport.member_calls import GrpcMemberReports
+from raftd.wiring.local import keep_renewed, renew_worker
 from raftd.wiring.parts import SERVER_GRACE_S, Fatal, Parts
 
 log = logging.getLogger(__name__)
@@ -38,7 +37,7 @@ class WorkerServer:
         fatal: called when the worker cannot continue.
 
     Raises:
-        ConfigError: the token cannot be read, the port is in use, or no member is known.
+        ConfigError: the certificate cannot be read, or the port is in use.
         StorageError: a file in the data directory cannot be read.
     """
 
@@ -46,13 +45,10 @@ class WorkerServer:
         self._config = config
         self._directory = directory
         self._parts = parts = Parts(config, directory, fatal)
-        known = directory.nodes()
-        if not known and not config.join:
-            raise ConfigError(
-                "a worker needs the address of a member, and this one does not know any yet",
-                try_="add --join HOST:PORT[,HOST:PORT...]",
-            )
-        self.members = Discovery(GrpcMemberReports(parts.caller), self._addresses, known, directory.remember)
+        self._joined = read(config.join_file)
+        self.members = Discovery(
+            GrpcMemberReports(parts.caller), self._addresses, directory.nodes(), directory.remember
+        )
         peers = GrpcPeerBlobs(parts.caller, self.members.remote)
         asked = RemoteDirectory(self.members, peers)
         self.blobs = Blobs(parts.local.name, parts.blobs, peers, asked, asked.enter, is_worker=True)
@@ -73,7 +69,6 @@ class WorkerServer:
             blobs=WorkerBlobs(worker),
             stores=self.members,
             is_running=self._is_running,
-            is_invited=self._is_invited,
         )
         self._host = ServerHost(config.listen, parts.local, parts.faults, self.members, services)
         self._started = AsyncExitStack()
@@ -85,9 +80,8 @@ class WorkerServer:
             started.push_async_callback(self._parts.mark_stopped)
             started.push_async_callback(self._parts.caller.close)
             self._parts.watch(asyncio.create_task(self.members.run(), name="discovery"), started)
-            renewal = worker_renewal(self._config, self._parts.caller, self._renewing_members)
-            if renewal is not None:
-                self._parts.watch(asyncio.create_task(renewal.run()), started)
+            renewing = keep_renewed(self._parts.local.encryption, self._renew_certificate)
+            self._parts.watch(asyncio.create_task(renewing), started)
             started.push_async_callback(self._host.stop, SERVER_GRACE_S)
             await self._host.start()
             started.push_async_callback(self._copier.finish)
@@ -123,29 +117,17 @@ class WorkerServer:
 
         Read the file each time: if all members get new addresses at once, only a new file can tell this worker.
         """
-        if self._config.join_file is not None:
-            with suppress(RaftdError):  # a worker that has joined does not need its file any more
-                return [address for _, address in read(self._config.join_file).addresses]
-        return self._config.join
+        with suppress(RaftdError):  # a worker that runs does not need its file any more
+            self._joined = read(self._config.join_file)
+        return [address for _, address in self._joined.addresses]
 
-    def _renewing_members(self) -> tuple[RemoteNode, ...]:
-        return tuple(RemoteNode(one.name, one.store_id, one.address) for one in self.members.members())
+    async def _renew_certificate(self) -> None:
+        await renew_worker(self._directory.path, self._parts.caller, self.members.members())
 
     async def _is_running(self, attempt: AttemptId) -> bool:
         if not self.executor.slots.is_running(attempt.token):
             # The attempt may run on another node. Only members know that, so the error tells the client to ask one.
             raise self._worker.no_member()
-        return True
-
-    async def _is_invited(self, token: str) -> bool:
-        """Ask the leader: a worker does not know the invitations."""
-        leader = self.members.leader()
-        if leader is None:
-            raise self._worker.no_member()
-        try:
-            await ask_cluster_id(leader[1], token)
-        except Unauthenticated:
-            return False
         return True
 
     async def stop(self, *, hand_over: bool = True) -> None:

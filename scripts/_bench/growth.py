@@ -14,6 +14,7 @@ import time
 from pathlib import Path
 from typing import NoReturn
 
+from raftd import join_file
 from raftd.config import Config
 from raftd.founding import create_founder_dir
 from raftd.node import requests
@@ -32,8 +33,11 @@ def _end(error: BaseException) -> NoReturn:
 async def main(directory: Path, listen: str, entries: int) -> None:
     """Write this many entries, and print the figures that the module docstring lists."""
     requests.MAX_CLIENT_COMMANDS = 1  # each command is a log entry of its own
-    create_founder_dir(directory, "n1", "c1", [f"n1=1@{listen}"], 16 << 20)
-    server = Server(Config(directory, listen=listen), DataDirectory.open(str(directory)), _end)
+    (joined,) = join_file.prepare("growth", [listen], allow=())
+    config = Config(directory, listen=listen, join_file=directory.with_suffix(".join"))
+    join_file.write(config.join_file, joined, replace=True)
+    create_founder_dir(directory, joined.name, joined.cluster_id, joined.members, config.segment_bytes)
+    server = Server(config, DataDirectory.open(str(directory)), _end)
     await server.start()
     while not server.member.node.leads:
         await server.member.node.leader_changed()

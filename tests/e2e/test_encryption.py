@@ -26,6 +26,8 @@ with open("capture", "wb", buffering=0) as file:
 '"""
 """Writes all that the network card of a host sends and receives to a file."""
 
+SEND_PLAIN = 'import socket; socket.socket(type=socket.SOCK_DGRAM).sendto(b"plain-text", ("m1", 9))'
+
 CUT = "ss --kill --tcp state established dst 10.77.0.0/24 >/dev/null"
 """Ends all connections of a host to others."""
 
@@ -67,22 +69,11 @@ def test_the_network_shows_no_token_argument_or_output(hosts: dict[str, Host]) -
     wait_until((worker.home / "capture").exists, 30, "the capture")
     on_worker(worker, "raftctl --join-file anna.join", "encrypted-argument")
 
-    # The same without encryption shows that the capture contains all this.
-    (worker.home / "token").write_text("plain-token")
-    (hosts["m1"].home / "token").write_text("plain-token")
-    plain = hosts["m1"].start(
-        "exec raftd run --data-dir plain --name n1 --cluster-id 1 --member n1=1@m1:8411 --listen m1:8411"
-        " --insecure --token-file token --allow shell --label at=w1"
-    )
-    client = "RAFTCTL_TOKEN=plain-token raftctl --address m1:8411"
-    worker.run(f"{client} cluster wait --for healthy")
-    on_worker(worker, client, "plain-argument")
-
-    assert "--insecure: nothing is encrypted" in plain.text()
+    # The capture does contain what is sent without encryption.
+    worker.run(f"{sys.executable} -c '{SEND_PLAIN}'")
+    wait_until(lambda: b"plain-text" in (worker.home / "capture").read_bytes(), 30, "the captured datagram")
 
     captured = (worker.home / "capture").read_bytes()
-    for word in ("plain-token", "plain-argument", "plain-argument"[::-1]):
-        assert word.encode() in captured
     for word in (read(worker.home / "anna.join").token, "encrypted-argument", "encrypted-argument"[::-1]):
         assert word.encode() not in captured
 

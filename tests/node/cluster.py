@@ -40,8 +40,9 @@ from raftd.scheduler.replies import Effect, MembersChanged
 from raftd.scheduler.state import State
 from raftd.storage.identity import Identity
 from raftd.storage.thread import LogStore, StorageThread
-from raftd.transport.base import LocalNode, RemoteNode
+from raftd.transport.base import RemoteNode
 from tests.blobs.fakes import FakeSmallBlobs
+from tests.certificates import simulated_node
 from tests.node.snapshot_files import MemoryFiles, Streams
 from tests.storage.memory import MemoryDirectory
 from tests.support import eventually
@@ -204,7 +205,7 @@ class Member:
         )
         self.parts = RealMember(
             config=Settings(Path(self.name), tick_ms=1_000),  # so that no peer counts as silent
-            local=LocalNode(CLUSTER_ID, self.store_id, self.name, ""),
+            local=simulated_node(CLUSTER_ID, self.store_id, self.name),
             node=self.node,
             applier=self.applier,
             members=WireMembers(wire, self.machine, self.store_id),

@@ -11,7 +11,7 @@ from raftd.node.applier import EffectsListener
 from raftd.node.measurements import Measurements
 from raftd.raft.messages import AppendEntries, AppendEntriesReply, Message
 from raftd.scheduler.model import AttemptOutcome, TaskState
-from raftd.transport.base import LocalNode
+from tests.certificates import simulated_node
 from tests.scheduler.world import World
 
 
@@ -29,7 +29,7 @@ class Leader:
         self.now_s = 0.0
         self.leads = True
         self.measured = Measurements(
-            cast("Any", SimpleNamespace(node=self, applier=self, local=LocalNode(1, 1, "n1", ""))),
+            cast("Any", SimpleNamespace(node=self, applier=self, local=simulated_node(1, 1, "n1"))),
             lambda: self.now_s,
         )
 

@@ -20,7 +20,8 @@ from raftd.scheduler.members import MemberRecord, Standing
 from raftd.scheduler.model import Eligibility, Health, Node, NodeRole
 from raftd.scheduler.replies import MembersChanged
 from raftd.scheduler.state import State
-from raftd.transport.base import LocalNode, RemoteNode
+from raftd.transport.base import RemoteNode
+from tests.certificates import simulated_node
 from tests.node.test_node import run
 from tests.support import eventually
 
@@ -39,7 +40,7 @@ class Watched:
         self.fatal: list[BaseException] = []
         applier = Applier(StateMachine(self.state), ClusterClock(SystemClock()))
         member = SimpleNamespace(
-            local=LocalNode(0xC1, 1, "n1", ""),
+            local=simulated_node(0xC1, 1, "n1"),
             node=SimpleNamespace(halt=self.fatal.append, members_changed=lambda: None),
             applier=applier,
             state=self.state,

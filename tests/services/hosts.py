@@ -16,7 +16,7 @@ from google.protobuf.message import Message
 from google.protobuf.message_factory import GetMessageClass
 from msgspec.structs import replace
 
-from raftd.encryption import Encryption, cluster_name
+from raftd.encryption import cluster_name
 from raftd.errors import RaftdError
 from raftd.node.members import Members
 from raftd.node.node import Node
@@ -227,7 +227,7 @@ class Host:
     @property
     def address(self) -> str:
         """The address on which the server listens."""
-        return f"127.0.0.1:{self.server.port}"
+        return self.local.address
 
     @property
     def remote(self) -> RemoteNode:
@@ -239,7 +239,7 @@ def make_host(
     path: Path,
     number: int = 1,
     *,
-    encryption: Encryption | None = None,
+    local: LocalNode | None = None,
     listen: str = "",
     consensus: ConsensusServicer | None = None,
     admin: AdminServicer | None = None,
@@ -248,12 +248,12 @@ def make_host(
     is_running: AttemptCheck = no_attempt,
     is_invited: InvitationCheck = accept_no_invitation,
 ) -> Host:
-    """Create node ``n<number>`` with the store id ``number``; its port is bound, but the server is not started."""
-    local = member_node(CLUSTER, number, f"n{number}")
-    if encryption is not None:
-        local = replace(local, encryption=encryption)
+    """Create ``local``, or node ``n<number>`` with that store id. Its ports are bound, but it is not started."""
+    local = replace(
+        local or member_node(CLUSTER, number, f"n{number}"), address=listen or f"127.0.0.1:{free_port()}"
+    )
     path.mkdir(exist_ok=True)
-    faults = OwnFaults(local.name, path / f"faults-{number}.json")
+    faults = OwnFaults(local.name, path / f"faults-{local.name}.json")
     caller = Caller(local, faults)
     node = FakeNode()
     stores = FakeStores()
@@ -272,7 +272,7 @@ def make_host(
         served_blobs,
         is_invited,
     )
-    server = ServerHost(listen or f"127.0.0.1:{free_port()}", local, faults, node, services)
+    server = ServerHost(local.address, local, faults, node, services)
     return Host(local, node, faults, caller, forwarder, served_scheduler, fake_blobs, stores, server, others)
 
 

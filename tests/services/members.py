@@ -14,8 +14,6 @@ from functools import cache
 from pathlib import Path
 from typing import cast
 
-import grpc
-
 from raftd.codec.digest import StateDigest
 from raftd.errors import BlobNotFound, InvalidArguments
 from raftd.executor.copies import CopyStore
@@ -34,14 +32,17 @@ from raftd.services.forwarding import Forwarder
 from raftd.services.scheduler import SchedulerService
 from raftd.services.server import ServerHost, Services
 from raftd.services.serving_member import ServingMember
+from raftd.services.signing_keys import SigningKeys
 from raftd.storage.directory import DataDirectory
 from raftd.tasks import registry
 from raftd.tasks.registry import Registry
-from raftd.transport.base import LocalNode, RemoteNode
+from raftd.transport.base import RemoteNode
 from raftd.transport.caller import Caller
 from raftd.transport.member_calls import PeerCalls
+from tests.certificates import member_file, member_node, worker_node
 from tests.node.cluster import CLUSTER_ID, Cluster, Member
-from tests.services.hosts import FakeBlobs, FakeStores, no_starts
+from tests.services.hosts import FakeBlobs, FakeStores, channel_of, channel_to, no_starts
+from tests.support import free_port
 from tests.transport.cuts import OwnFaults
 
 STARTED_AT_MS = 1_700_000_000_000
@@ -115,11 +116,9 @@ class ServedMember:
     attempts: RecordedAttempts
     backups: ScriptedBackups
     serving: ServingMember
-
-    @property
-    def address(self) -> str:
-        """The address on which the server listens."""
-        return f"127.0.0.1:{self.server.port}"
+    address: str
+    of_worker: SchedulerStub
+    """Calls this member with the certificate of the worker w9."""
 
 
 def _check(args: Sequence[str]) -> None:
@@ -137,8 +136,7 @@ def _registry() -> Registry:
 class ServedCluster:
     """A cluster with a server for each member."""
 
-    def __init__(self, cluster: Cluster, path: Path, token: str = "") -> None:
-        self._token = token
+    def __init__(self, cluster: Cluster, path: Path) -> None:
         self.cluster = cluster
         self.served: dict[int, ServedMember] = {}
         self._path = path
@@ -154,7 +152,8 @@ class ServedCluster:
 
     async def serve(self, member: Member, stack: AsyncExitStack) -> None:
         """Start a server for a member."""
-        local = LocalNode(CLUSTER_ID, member.store_id, member.name, self._token)
+        local, address = member_node(CLUSTER_ID, member.store_id, member.name), f"127.0.0.1:{free_port()}"
+        joined = member_file(CLUSTER_ID, member.name, ())
         faults = OwnFaults(member.name, self._path / f"faults-{member.name}.json")
         caller = Caller(local, faults)
         copies = CopyStore(self._path / f"copies-{member.name}")
@@ -180,8 +179,7 @@ class ServedCluster:
             history=member.history,
             awaited=member.awaited,
             copies=copies,
-            signing_keys=None,
-            sign_worker=lambda _key, _store_id: b"signed",
+            signing_keys=SigningKeys(member.parts.config, joined, caller, members.remotes),
         )
         self.cluster.wire.reads[member.store_id] = PeerCalls(caller, members.remote)
         consensus = ConsensusService(
@@ -193,6 +191,7 @@ class ServedCluster:
             learn=lambda _: None,
             snapshots=member.snapshots,
             reads=member.node,
+            signing_keys=serving.signing_keys,
             compare=lambda _store_id, _theirs: StateDigest(),
         )
         admin = AdminService(serving)
@@ -205,11 +204,12 @@ class ServedCluster:
             FakeBlobs(),
             admin.is_invited,
         )
-        server = ServerHost("127.0.0.1:0", local, faults, member.node, services)
+        server = ServerHost(address, local, faults, member.node, services)
         await server.start()
         stack.push_async_callback(server.stop, 0)
         stack.push_async_callback(caller.close)
-        channel = await stack.enter_async_context(grpc.aio.insecure_channel(f"127.0.0.1:{server.port}"))
+        channel = await stack.enter_async_context(channel_to(address))
+        of_worker = await stack.enter_async_context(channel_of(worker_node(CLUSTER_ID, 9, "w9"), address))
         self.served[member.store_id] = ServedMember(
             member,
             server,
@@ -220,17 +220,17 @@ class ServedCluster:
             attempts,
             backups,
             serving,
+            address,
+            SchedulerStub(of_worker),
         )
-        self.cluster.wire.servers[member.store_id] = RemoteNode(
-            member.name, member.store_id, f"127.0.0.1:{server.port}"
-        )
+        self.cluster.wire.servers[member.store_id] = RemoteNode(member.name, member.store_id, address)
 
 
 @asynccontextmanager
-async def served_cluster(path: Path, size: int, token: str = "") -> AsyncIterator[ServedCluster]:
+async def served_cluster(path: Path, size: int) -> AsyncIterator[ServedCluster]:
     """Run a cluster with this many members."""
     async with Cluster(size) as cluster, AsyncExitStack() as stack:
-        served = ServedCluster(cluster, path, token)
+        served = ServedCluster(cluster, path)
         for member in cluster.members:
             await served.serve(member, stack)
         yield served

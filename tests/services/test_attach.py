@@ -12,9 +12,9 @@ import pytest
 from raftd.errors import NoLeader, Unavailable
 from raftd.scheduler.attach import AttachDown, AttachUp, Heartbeat, Hello
 from raftd.transport.attach import AttachStream, AttachTransport
-from raftd.transport.base import LocalNode
 from raftd.transport.caller import Caller
 from raftd.transport.faults import FaultTable
+from tests.certificates import worker_node
 from tests.node.cluster import CLUSTER_ID
 from tests.node.test_node import run
 from tests.services.members import ServedMember, served_cluster
@@ -29,7 +29,7 @@ HELLO = Hello(
 @asynccontextmanager
 async def attached(leader: ServedMember, path: Path) -> AsyncIterator[AttachStream]:
     """Attach an executor and wait for its Welcome."""
-    caller = Caller(LocalNode(CLUSTER_ID, 9, "w9", ""), FaultTable("w9", None))
+    caller = Caller(worker_node(CLUSTER_ID, 9, "w9"), FaultTable("w9", None))
     stream = await AttachTransport(caller).connect(leader.member.name, leader.address)
     try:
         await stream.send(AttachUp(hello=HELLO))

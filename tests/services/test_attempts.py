@@ -13,7 +13,7 @@ from raftd.executor.logs import CompleteOutput, LogStore
 from raftd.pb import scheduler_pb2 as pb
 from raftd.pb.scheduler_pb2_grpc import SchedulerStub, add_SchedulerServicer_to_server
 from raftd.services.worker import WorkerScheduler
-from raftd.transport.base import LocalNode
+from tests.certificates import worker_node
 from tests.node.executors import FakeExecutor
 from tests.node.test_node import run
 from tests.services.hosts import failure_of
@@ -58,7 +58,7 @@ def test_a_node_knows_whether_the_client_of_a_complete_output_is_there(tmp_path:
         output = cast("CompleteOutput", store.begin(1, 1, complete=True))
         output.write("stdout", b"hello")
         server = grpc.aio.server()
-        worker = SimpleNamespace(local=LocalNode(0xC1, 9, "w1", ""), executor=SimpleNamespace(logs=store))
+        worker = SimpleNamespace(local=worker_node(0xC1, 9, "w1"), executor=SimpleNamespace(logs=store))
         add_SchedulerServicer_to_server(WorkerScheduler(cast("Any", worker)), server)
         port = server.add_insecure_port("127.0.0.1:0")
         await server.start()

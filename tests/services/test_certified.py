@@ -18,8 +18,8 @@ from raftd.encryption import Encryption, Owner, open_channel
 from raftd.errors import PeerUnreachable
 from raftd.pb.admin_pb2 import NodeInfoRequest
 from raftd.pb.admin_pb2_grpc import AdminStub
-from raftd.services.certified import old_certificate_ends_ms
-from raftd.transport.base import Metadata, RemoteNode, call_metadata
+from raftd.services.serving import old_certificate_ends_ms
+from raftd.transport.base import LocalNode, Metadata, RemoteNode, call_metadata
 from raftd.transport.caller import Caller
 from raftd.transport.faults import FaultTable
 from raftd.transport.member_calls import NODE_INFO
@@ -52,6 +52,10 @@ def node(owner: Owner, signer: Signer = SIGNER, now: datetime | None = None) -> 
 
 
 MEMBER, WORKER = node(Owner(2, CLUSTER)), node(Owner(9))
+
+
+def n1(encryption: Encryption) -> LocalNode:
+    return replace(member_node(CLUSTER, 1, "n1"), encryption=encryption)
 
 
 def sender(store_id: int, name: str) -> Metadata:
@@ -124,10 +128,10 @@ def test_a_channel_that_is_kept_connects_again_with_the_new_certificate(tmp_path
         local = replace(member_node(CLUSTER, 2, "n2"), encryption=own)
         caller = Caller(local, FaultTable("n2", None))
         remote = RemoteNode("n1", 1, listen)
-        async with serving(make_host(tmp_path, encryption=node(Owner(1, CLUSTER)), listen=listen)):
+        async with serving(make_host(tmp_path, local=n1(node(Owner(1, CLUSTER))), listen=listen)):
             await caller.unary(remote, NODE_INFO, b"", 10)
         # This node accepts only certificates of the new signing key.
-        async with serving(make_host(tmp_path, encryption=node(Owner(1, CLUSTER), new), listen=listen)):
+        async with serving(make_host(tmp_path, local=n1(node(Owner(1, CLUSTER), new)), listen=listen)):
             with pytest.raises(PeerUnreachable, match="n1 refuses the certificate of this node"):
                 await caller.unary(remote, NODE_INFO, b"", 10)
             own.renew(node(Owner(2, CLUSTER), new).own)
@@ -152,7 +156,7 @@ def test_an_error_says_why_a_connection_was_refused(
     tmp_path: Path, server: Encryption, client: Encryption, reason: str
 ) -> None:
     async def scenario() -> None:
-        host = make_host(tmp_path, encryption=server, listen=f"127.0.0.1:{free_port()}")
+        host = make_host(tmp_path, local=n1(server), listen=f"127.0.0.1:{free_port()}")
         certificates = client.trusted.decode()
         endpoints = Endpoints((("n1", host.address),), "", certificates)
         async with serving(host), AsyncClient(endpoints) as asking:
@@ -166,6 +170,6 @@ def test_an_error_says_why_a_connection_was_refused(
 @pytest.mark.parametrize(("days", "is_old"), [(170, False), (190, True)])
 def test_a_certificate_is_old_after_half_of_its_time(days: int, is_old: bool) -> None:
     began = datetime.now(UTC) - timedelta(days=days)
-    local = replace(member_node(CLUSTER, 1, "n1"), encryption=node(Owner(1, CLUSTER), now=began))
+    local = n1(node(Owner(1, CLUSTER), now=began))
     ends_ms = int((began + timedelta(days=365)).timestamp()) * 1000
     assert old_certificate_ends_ms(local) == (ends_ms if is_old else 0)

@@ -6,10 +6,14 @@ from pathlib import Path
 
 import grpc
 import pytest
+from cryptography.x509 import load_pem_x509_certificate
 
+from raftd.certificates import create_key, public_key, store_id_of
+from raftd.encryption import store_name
 from raftd.pb import admin_pb2 as pb
+from raftd.pb.admin_pb2_grpc import AdminStub
 from raftd.services.invitations import InvitationCalls
-from raftd.services.tokens import InvitationTokens
+from raftd.services.tokens import InvitationTokens, attempt_key
 from tests.certificates import TOKEN, member_node
 from tests.services.hosts import CLUSTER, channel_to, make_host, run, serving
 from tests.services.members import ServedMember, served_cluster
@@ -18,18 +22,15 @@ from tests.services.test_attempt_tokens import refusal
 NODE = member_node(CLUSTER, 1, "n1")
 
 
-OPERATOR = (("authorization", f"Bearer {TOKEN}"),)
-
-
 async def invite(served: ServedMember, name: str = "anna", role: str = "viewer") -> str:
     request = pb.InviteRequest(name=name, role=role, duration_ms=60_000)
-    answer: pb.InviteResponse = await served.admin.Invite(request, metadata=OPERATOR)
+    answer: pb.InviteResponse = await served.admin.Invite(request)
     return answer.token
 
 
 def test_a_token_is_valid_until_it_is_withdrawn(tmp_path: Path) -> None:
     async def scenario() -> None:
-        async with served_cluster(tmp_path, 1, TOKEN) as served:
+        async with served_cluster(tmp_path, 1) as served:
             leader = await served.leader()
             is_invited = InvitationCalls(leader.serving).is_invited
             token = await invite(leader)
@@ -38,9 +39,9 @@ def test_a_token_is_valid_until_it_is_withdrawn(tmp_path: Path) -> None:
                 "another token of this name"
             )
             assert token.encode() not in repr(leader.member.state.invitations).encode()
-            listed = await leader.admin.GetInvitations(pb.GetInvitationsRequest(), metadata=OPERATOR)
+            listed = await leader.admin.GetInvitations(pb.GetInvitationsRequest())
             assert [(one.name, one.role) for one in listed.invitations] == [("anna", "viewer")]
-            await leader.admin.Uninvite(pb.UninviteRequest(name="anna"), metadata=OPERATOR)
+            await leader.admin.Uninvite(pb.UninviteRequest(name="anna"))
             assert not await is_invited(token)
 
     run(scenario())
@@ -48,7 +49,7 @@ def test_a_token_is_valid_until_it_is_withdrawn(tmp_path: Path) -> None:
 
 def test_a_member_with_an_old_log_waits_for_a_new_invitation(tmp_path: Path) -> None:
     async def scenario() -> None:
-        async with served_cluster(tmp_path, 3, TOKEN) as served:
+        async with served_cluster(tmp_path, 3) as served:
             leader, follower = await served.leader(), await served.follower()
             served.cluster.wire.isolate(follower.member.store_id)
             token = await invite(leader)
@@ -61,7 +62,7 @@ def test_a_member_with_an_old_log_waits_for_a_new_invitation(tmp_path: Path) -> 
 
 def test_wrong_invitations_are_refused(tmp_path: Path) -> None:
     async def scenario() -> None:
-        async with served_cluster(tmp_path, 1, TOKEN) as served:
+        async with served_cluster(tmp_path, 1) as served:
             leader = await served.leader()
             with pytest.raises(grpc.aio.AioRpcError, match="'root' is not a role"):
                 await invite(leader, role="root")
@@ -71,20 +72,26 @@ def test_wrong_invitations_are_refused(tmp_path: Path) -> None:
     run(scenario())
 
 
-def test_a_worker_cannot_join_with_the_store_of_a_member(tmp_path: Path) -> None:
+def test_a_worker_gets_a_certificate_for_the_store_of_its_key_until_that_is_removed(tmp_path: Path) -> None:
+    public = public_key(create_key())
+
     async def scenario() -> None:
-        async with served_cluster(tmp_path, 1, TOKEN) as served:
+        async with served_cluster(tmp_path, 1) as served:
             leader = await served.leader()
-            leader.member.state.removed_stores |= {9}
-            metadata = (("authorization", f"Bearer {await invite(leader, 'w', 'worker')}"),)
-            assert (await leader.admin.Join(pb.JoinRequest(store_id="ab"), metadata=metadata)).token
-            for store_id, reason in (
-                ("1", "store 0000000000000001 belongs to the member n1"),
-                ("9", "was removed from the cluster"),
-                ("x", "store id"),
-            ):
-                with pytest.raises(grpc.aio.AioRpcError, match=reason):
-                    await leader.admin.Join(pb.JoinRequest(store_id=store_id), metadata=metadata)
+            async with channel_to(leader.address, await invite(leader, "w", "worker")) as channel:
+                join = AdminStub(channel).Join
+                answer = await join(pb.JoinRequest(public_key=public))
+                assert store_name(store_id_of(public)) in str(
+                    load_pem_x509_certificate(answer.certificate).subject
+                )
+                assert answer.attempt_key == attempt_key(TOKEN)
+                leader.member.state.removed_stores |= {store_id_of(public)}
+                for key, reason in (
+                    (public, "was removed from the cluster"),
+                    (b"x", "this is not a public key"),
+                ):
+                    with pytest.raises(grpc.aio.AioRpcError, match=reason):
+                        await join(pb.JoinRequest(public_key=key))
 
     run(scenario())
 

@@ -131,4 +131,3 @@ def test_the_certificate_is_reported_with_its_end() -> None:
         validity.issued.timestamp(),
         validity.ends.timestamp(),
     ]
-    assert [metric.samples for metric in certificate_metrics(b"")] == [[], []]

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-import os
+import errno
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
 
@@ -12,14 +12,14 @@ import pytest
 from raftd import join_file
 from raftd.certificates import KEY_STEP, create_signer
 from raftd.config import Config
-from raftd.encryption import Encryption, Owner
 from raftd.errors import ConfigError, PeerUnreachable, WrongIdentity
 from raftd.pb.consensus_pb2 import ShareKeysRequest, ShareKeysResponse
 from raftd.services.signing_keys import SigningKeys
 from raftd.services.status import served
+from raftd.storage.identity import Identity
 from raftd.transport.base import RemoteNode
 from raftd.transport.member_calls import NODE_INFO
-from raftd.wiring.local import Issuer, local_node
+from raftd.wiring.local import member_node
 from tests.services.hosts import Context, FakeConsensus, make_host, run, serving
 from tests.support import eventually
 
@@ -41,20 +41,11 @@ class Member(FakeConsensus):  # type: ignore[misc]  # made at runtime
         self.path = path / f"{number}.join"
         join_file.write(self.path, file)
         self.others: list[RemoteNode] = []
-        issuer, owner = Issuer(Config(path, join_file=self.path)), Owner(number, int(file.cluster_id, 16))
-        own = issuer.sign_own(owner, file.signer)
-        self.encryption = Encryption(file.signing_certificates.encode(), own)
-        self.host = make_host(path, number, encryption=self.encryption, consensus=self)
-        self.keys = SigningKeys(
-            self.path,
-            file,
-            str(path),
-            self.encryption,
-            self.host.caller,
-            lambda: self.others,
-            lambda signer: issuer.sign_own(owner, signer),
-            clock,
-        )
+        config, cluster_id = Config(path, join_file=self.path), int(file.cluster_id, 16)
+        local = member_node(config, Identity(cluster_id, number, f"n{number}"))
+        self.encryption = local.encryption
+        self.host = make_host(path, local=local, consensus=self)
+        self.keys = SigningKeys(config, file, self.host.caller, lambda: self.others, clock)
 
     @served
     async def ShareKeys(self, request: ShareKeysRequest, context: Context) -> ShareKeysResponse:
@@ -108,13 +99,18 @@ def test_a_removed_member_is_locked_out_after_the_key_was_replaced(tmp_path: Pat
     run(scenario())
 
 
-def test_a_member_uses_the_new_key_even_if_its_join_file_cannot_be_written(tmp_path: Path) -> None:
+def test_a_member_uses_the_new_key_even_if_its_join_file_cannot_be_written(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def fail(*_: object, **__: object) -> None:
+        raise OSError(errno.EROFS, "Read-only file system")
+
     async def scenario() -> None:
         clock = Clock()
         member = Member(tmp_path, 1, join_file.prepare("farm", ["m1:7411"])[0], clock)
         await member.keys.replace()
         both = member.encryption.trusted
-        (tmp_path / f".1.join.{os.getpid()}").touch()  # the temporary file for the new content
+        monkeypatch.setattr(join_file, "write", fail)
         for steps in (1, 2):
             clock.now += KEY_STEP
             with pytest.raises(ConfigError, match="cannot write the new signing key"):
@@ -161,6 +157,6 @@ def test_keys_of_another_cluster_are_refused(tmp_path: Path) -> None:
             member.keys.accept(ShareKeysRequest(keys=foreign.key, certificates=foreign.certificate))
         assert member.keys.valid() == join_file.read(member.path).signer == own.signer
         with pytest.raises(WrongIdentity):
-            local_node(Config(tmp_path, join_file=member.path), 7, 1, "m1")
+            member_node(Config(tmp_path, join_file=member.path), Identity(7, 1, "m1"))
 
     run(scenario())

@@ -45,7 +45,8 @@ from raftd.storage.segment import parse_segment_name
 from raftd.storage.snapshots import SnapshotReader, SnapshotWriter
 from raftd.storage.snapshots import SnapshotStore as Store
 from raftd.storage.thread import Installable, LogStore
-from raftd.transport.base import LocalNode, RemoteNode
+from raftd.transport.base import RemoteNode
+from tests.certificates import simulated_node
 from tests.sim.blobs import BlobDisk, NodeBlobs
 from tests.sim.clock import MachineClock
 from tests.sim.disk import SimulatedDisk
@@ -278,7 +279,7 @@ class SimulatedNode:
         self.blobs = NodeBlobs(self)
         self.member = Member(
             config=Config(Path(DATA), comparison_s=plan.comparison_s),
-            local=LocalNode(CLUSTER_ID, machine.store_id, machine.name, "", f"{machine.name}:1"),
+            local=simulated_node(CLUSTER_ID, machine.store_id, machine.name, f"{machine.name}:1"),
             node=self.node,
             applier=self.applier,
             members=self.members,

@@ -149,7 +149,7 @@ def test_a_directory_without_a_store_is_refused(tmp_path: Path, there: bool) -> 
         (tmp_path / "n1").mkdir()
     with pytest.raises(NotInitialised) as raised:
         open_it(tmp_path / "n1")
-    assert "raftd init" in raised.value.try_
+    assert "raftctl node replace" in raised.value.try_
 
 
 def test_init_never_overwrites_files(tmp_path: Path) -> None:

@@ -33,7 +33,7 @@ MEMBERS = (Member("n1", 1, "127.0.0.1:1"), Member("n2", 2**64 - 1, "[::1]:2", vo
 def test_a_restart_increases_the_incarnation_and_keeps_the_members(tmp_path: Path) -> None:
     path = str(tmp_path / "a" / "w1")
     assert not has_store(path)
-    init_worker(path, W1)
+    init_worker(path, W1, b"key")
     assert has_store(path)
     first = WorkerDirectory.open(path, name="w1", cluster_id=0xC1)
     assert (first.identity, first.incarnation, first.nodes()) == (W1, 1, ())
@@ -51,7 +51,7 @@ def test_a_restart_increases_the_incarnation_and_keeps_the_members(tmp_path: Pat
 
 
 def test_a_condemned_directory_is_refused_even_if_the_reason_cannot_be_written(tmp_path: Path) -> None:
-    init_worker(str(tmp_path / "w1"), W1)
+    init_worker(str(tmp_path / "w1"), W1, b"key")
     copy = WorkerDirectory.open(str(tmp_path / "w1"))
     (tmp_path / "w1" / "condemned.json.tmp").mkdir()
     copy.condemn("it was copied")
@@ -66,14 +66,14 @@ def test_a_worker_store_is_created_once_in_an_empty_directory(tmp_path: Path) ->
     (tmp_path / "other").mkdir()
     (tmp_path / "other" / "file").touch()
     with pytest.raises(AlreadyInitialised):
-        init_worker(str(tmp_path / "other"), W1)
-    init_worker(str(tmp_path / "w1"), W1)
+        init_worker(str(tmp_path / "other"), W1, b"key")
+    init_worker(str(tmp_path / "w1"), W1, b"key")
     with pytest.raises(AlreadyInitialised):
-        init_worker(str(tmp_path / "w1"), W1)
+        init_worker(str(tmp_path / "w1"), W1, b"key")
 
 
 def test_a_worker_cannot_use_a_members_directory_or_the_reverse(tmp_path: Path) -> None:
-    init_worker(str(tmp_path / "w1"), W1)
+    init_worker(str(tmp_path / "w1"), W1, b"key")
     with pytest.raises(WrongIdentity, match="which is a worker"):
         DataDirectory.open(str(tmp_path / "w1"))
     init_directory(str(tmp_path / "n1"), Identity(0xC1, 1, "n1"), HardState(0, 0, 0), (), segment_bytes=65536)
@@ -87,10 +87,10 @@ def test_a_worker_cannot_use_a_members_directory_or_the_reverse(tmp_path: Path) 
 
 @pytest.mark.parametrize("text", ["", "{}", '{"format": 2, "nodes": []}', '{"format": 1, "nodes": [{}]}'])
 def test_the_error_for_an_unreadable_members_file_names_the_next_step(tmp_path: Path, text: str) -> None:
-    init_worker(str(tmp_path / "w1"), W1)
+    init_worker(str(tmp_path / "w1"), W1, b"key")
     (tmp_path / "w1" / NODES_FILE).write_text(text)
     opened = WorkerDirectory.open(str(tmp_path / "w1"))
     with pytest.raises(StorageError, match="cannot be read") as refused:
         opened.nodes()
-    assert "--join" in refused.value.try_
+    assert "join file" in refused.value.try_
     opened.close()

@@ -9,6 +9,7 @@ from collections.abc import AsyncIterator, Callable, Collection, Mapping, Sequen
 from contextlib import asynccontextmanager
 from functools import partial
 from pathlib import Path
+from typing import Any, cast
 
 import grpc
 from msgspec.structs import replace
@@ -237,11 +238,11 @@ class Receiver:
             snapshots=self,
             reads=self,
             compare=self.compare,
+            signing_keys=cast("Any", None),
             stream_ended=self.ended.append,
             idle_s=self.idle_s,
         )
         add_ConsensusServicer_to_server(service, self._server)
-        assert self.local.encryption is not None
         credentials = self.local.encryption.server_credentials(for_nodes=True)
         self._server.add_secure_port(f"127.0.0.1:{node_port(self.port)}", credentials)
         await self._server.start()

@@ -10,7 +10,8 @@ import grpc
 
 from raftd.services.server import server_options
 from raftd.transport.base import open_channel
-from tests.services.hosts import run
+from tests.certificates import client_encryption, member_node
+from tests.services.hosts import CLUSTER, run
 from tests.support import eventually
 from tests.transport.streams import Detour, Receiver, Sender, connected, vote
 
@@ -57,7 +58,7 @@ def test_a_slow_connection_is_not_replaced() -> None:
     """Megabytes of data are sent before the answer to a ping, which therefore takes longer than the timeout of 5 s."""
 
     async def receive(address: str, bulk: bool) -> None:
-        async with open_channel(address, bulk=bulk) as channel:
+        async with open_channel(address, client_encryption(CLUSTER), bulk=bulk) as channel:
             ask: grpc.aio.UnaryStreamMultiCallable[bytes, bytes] = channel.unary_stream("/test/Endless")
             async for _ in ask(b""):
                 pass
@@ -66,7 +67,8 @@ def test_a_slow_connection_is_not_replaced() -> None:
         server = grpc.aio.server(options=server_options())
         server.add_generic_rpc_handlers((Endless(),))
         detour = Detour(bytes_per_s=100_000)
-        await detour.start(server.add_insecure_port("127.0.0.1:0"))
+        credentials = member_node(CLUSTER, 1, "n1").encryption.server_credentials(for_nodes=False)
+        await detour.start(server.add_secure_port("127.0.0.1:0", credentials))
         await server.start()
         receiving = [asyncio.create_task(receive(f"127.0.0.1:{detour.port}", bulk)) for bulk in (False, True)]
         given_up, _ = await asyncio.wait(receiving, timeout=7, return_when=asyncio.FIRST_COMPLETED)

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import hashlib
 import inspect
+import io
 import os
 import subprocess
 from dataclasses import replace
@@ -19,7 +20,7 @@ from raftctl.client.channel import LONGEST_TRY_S, RoundTimes, more_useful
 from raftctl.client.models import Accepted, Submission
 from raftctl.client.transfer import FRAME_BYTES
 from raftctl.endpoints import NO_FILES, Endpoints
-from raftd.encryption import open_channel
+from raftd import encryption
 from raftd.errors import HANDLER_FAILED, ExitCode
 from tests.raftctl.conftest import with_client
 from tests.raftctl.fake_server import CERTIFICATES, Failure, FakeCluster
@@ -619,8 +620,13 @@ def test_grpc_prints_nothing_between_the_output_of_programs(monkeypatch: pytest.
         return seen.strip(), os.environ.get("GRPC_VERBOSITY")
 
     during = []
-    monkeypatch.setattr(grpc.aio, "insecure_channel", lambda *_, **__: during.append(look()))
-    open_channel("127.0.0.1:1", (), None)
+
+    def create(_: str) -> io.BytesIO:
+        during.append(look())
+        return io.BytesIO()
+
+    monkeypatch.setattr(grpc, "insecure_channel", create)
+    encryption._silence_handshakes.__wrapped__()
     assert during == [("NONE", None)], "another thread may be reading os.environ for a task"
     assert look() == ("", None)
 
