@@ -318,16 +318,16 @@ class AttachLoop:
                 answer = await stream.receive()
         except TimeoutError:
             raise Unavailable(f"{leader[0]} at {leader[1]} does not answer") from None
-        if answer is None or answer.welcome is None:
-            raise Unavailable(f"{leader[0]} closed the stream before it sent a Welcome")
+        if answer.welcome is None:
+            raise Unavailable(f"{leader[0]} did not begin with a Welcome")
         self._on_message(answer)
 
     async def _receive(self, stream: AttachStream, leader: Leader) -> None:
-        while (message := await stream.receive()) is not None:
+        while True:
+            message = await stream.receive()
             self._on_message(message)
             if message.renewal is not None:
                 self._leaders.worked(leader)
-        self._leaders.failed(leader)
 
     async def _send(self, stream: AttachStream) -> None:
         """Report each ended attempt immediately, and send heartbeats at regular intervals."""

@@ -139,13 +139,13 @@ class AttachStream(Protocol):
         """
         ...
 
-    async def receive(self) -> AttachDown | None:
-        """Return the next message; None if the leader has closed the stream.
+    async def receive(self) -> AttachDown:
+        """Return the next message.
 
         Raises:
             IncarnationLost: the cluster has declared this incarnation lost, or knows a later one.
             WrongIdentity: this node does not belong to that cluster.
-            RaftdError: the stream failed.
+            RaftdError: the stream has ended.
         """
         ...
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from raftd.raft.types import Entry, NodeId, Snapshot, Value
 
 
-class RequestVote(Value, tag=True):
+class RequestVote(Value):
     """A candidate asks for a vote, or (``pre_vote``) whether it would receive one (thesis §9.6).
 
     Attributes:
@@ -28,7 +28,7 @@ class RequestVote(Value, tag=True):
     commit_term: int = 0
 
 
-class RequestVoteReply(Value, tag=True):
+class RequestVoteReply(Value):
     """The answer to a RequestVote.
 
     Attributes:
@@ -48,7 +48,7 @@ class RequestVoteReply(Value, tag=True):
     commit_term: int = 0
 
 
-class AppendEntries(Value, tag=True):
+class AppendEntries(Value):
     """The leader's entries after (``prev_log_index``, ``prev_log_term``).
 
     An append without entries is sent as a probe, to announce a new commit index, or as a heartbeat. In a *heartbeat*,
@@ -73,7 +73,7 @@ class AppendEntries(Value, tag=True):
     heartbeat: bool = False
 
 
-class AppendEntriesReply(Value, tag=True):
+class AppendEntriesReply(Value):
     """A follower's answer to an append. It repeats ``round`` and ``heartbeat``.
 
     If the sender of the append is no longer the leader, it receives ``success=False`` with the higher term.
@@ -105,7 +105,7 @@ class AppendEntriesReply(Value, tag=True):
     watched: bool = False
 
 
-class InstallSnapshot(Value, tag=True):
+class InstallSnapshot(Value):
     """The leader sends a snapshot, because it no longer has the entries that the receiver lacks (the paper, §7).
 
     This message contains no data and is not sent with the other messages. The sender's host streams it, followed by the
@@ -119,7 +119,7 @@ class InstallSnapshot(Value, tag=True):
     snapshot: Snapshot
 
 
-class InstallSnapshotReply(Value, tag=True):
+class InstallSnapshotReply(Value):
     """A follower's answer to a snapshot. A stale leader receives ``success=False`` with the higher term.
 
     Attributes:
@@ -133,7 +133,7 @@ class InstallSnapshotReply(Value, tag=True):
     match_index: int = 0
 
 
-class TimeoutNow(Value, tag=True):
+class TimeoutNow(Value):
     """The leader transfers its leadership: the receiver campaigns at once (thesis §3.10)."""
 
     sender: NodeId

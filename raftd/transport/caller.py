@@ -139,11 +139,6 @@ class Caller:
         """This node."""
         return self._local
 
-    @property
-    def faults(self) -> FaultTable:
-        """The injected network faults."""
-        return self._faults
-
     async def _channel(self, purpose: Purpose, remote: RemoteNode) -> grpc.aio.Channel:
         """Return the shared channel for this purpose and node."""
         own = self._local.encryption.own

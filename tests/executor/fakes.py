@@ -89,8 +89,8 @@ class FakeStream:
             raise PeerUnreachable("the stream is closed")
         self._leader.hear(self, message)
 
-    async def receive(self) -> AttachDown | None:
-        item = await self._down.get()
+    async def receive(self) -> AttachDown:
+        item = await self._down.get() or PeerUnreachable("the leader has closed the stream")
         if isinstance(item, RaftdError):
             raise item
         return item

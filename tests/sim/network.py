@@ -12,7 +12,7 @@ from collections.abc import Awaitable, Callable, Sequence
 from random import Random
 from typing import Generic, Protocol, TypeVar, cast
 
-from raftd.errors import OutcomeUnknown, RaftdError, Unavailable
+from raftd.errors import OutcomeUnknown, PeerUnreachable, RaftdError, Unavailable
 from raftd.raft.messages import AppendEntries, AppendEntriesReply, Message, RequestVote, RequestVoteReply
 from raftd.scheduler.attach import AttachDown, AttachUp
 from tests.sim.loop import NO_PROCESS, Process, SimulatedLoop, sleep
@@ -355,8 +355,11 @@ class AttachPipe:
             raise Unavailable("the stream has ended")
         self._carry(True, lambda: self._up.put(message))
 
-    async def receive(self) -> AttachDown | None:
-        return await self._down.take()
+    async def receive(self) -> AttachDown:
+        message = await self._down.take()
+        if message is None:
+            raise PeerUnreachable("the stream has ended")
+        return message
 
     async def close(self) -> None:
         self._down.end(None)
