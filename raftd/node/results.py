@@ -11,6 +11,7 @@ from raftd.node.discovery import Discovery
 from raftd.node.members import Members
 from raftd.node.node import Node
 from raftd.scheduler.blobs import find_blob
+from raftd.scheduler.machine import StateMachine
 from raftd.scheduler.model import BlobRecord, BlobRef, Health
 from raftd.scheduler.state import State
 from raftd.transport.blobs import GrpcPeerBlobs
@@ -39,14 +40,14 @@ async def select(state: State, is_wanted: Callable[[BlobRecord], bool]) -> Async
 class Directory:
     """The blob directory of a member, read from the applied state (``raftd.blobs.cluster.BlobDirectory``)."""
 
-    def __init__(self, state: Callable[[], State], members: Members, node: Node) -> None:
-        self._state = state
+    def __init__(self, machine: StateMachine, members: Members, node: Node) -> None:
+        self._machine = machine
         self._members = members
         self._node = node
 
     def record(self, digest: str) -> BlobRecord | None:
         """Return the nodes that hold this blob, or None."""
-        return find_blob(self._state(), digest)
+        return find_blob(self._machine.state, digest)
 
     async def latest_record(self, digest: str) -> BlobRecord | None:
         """Look up a blob after this node has applied everything that the leader has; None if there is no such blob.
@@ -63,7 +64,7 @@ class Directory:
 
     def is_up(self, node: str) -> bool:
         """Return whether the node is up, as far as the cluster knows. A node that has never registered counts as up."""
-        known = self._state().nodes.get(node)
+        known = self._machine.state.nodes.get(node)
         return known is None or known.health is Health.UP
 
 

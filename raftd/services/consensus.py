@@ -11,26 +11,25 @@ from members.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator, Callable, Iterable, Sequence
+from collections.abc import AsyncIterator, Iterable
 from contextlib import suppress
-from typing import Protocol
 from zlib import crc32
 
-from raftd.codec.digest import DIGEST, StateDigest
+from raftd.codec.digest import DIGEST
 from raftd.codec.peer import ANNOUNCEMENT, decode_message
 from raftd.errors import DeadlinePassed, InvalidRequest, PeerUnreachable, StoreRemoved
+from raftd.node.snapshots import registered_incarnations
 from raftd.pb import consensus_pb2 as pb
 from raftd.pb.consensus_pb2_grpc import ConsensusServicer
 from raftd.raft.messages import InstallSnapshot, Message
 from raftd.raft.types import NodeId
 from raftd.services.proved_caller import ProvedCaller, proved_caller
-from raftd.services.signing_keys import SigningKeys
+from raftd.services.serving_member import MemberService, ServingMember
 from raftd.services.status import Context, remaining_s, served
 from raftd.storage.errors import StorageFailed
-from raftd.storage.starts import Start, Starts
-from raftd.transport.admission import Identity, Stores
-from raftd.transport.base import LocalNode, RemoteNode, hex_id
-from raftd.transport.faults import FaultTable
+from raftd.storage.starts import Start
+from raftd.transport.admission import Identity
+from raftd.transport.base import RemoteNode, hex_id
 from raftd.transport.snapshot_sender import CHUNK_BYTES
 from raftd.transport.stream import respond
 
@@ -41,95 +40,15 @@ LEAVING_S = 1.0
 """If a sender is removed while its stream is open, its messages are still accepted for this long."""
 
 
-class Intake(Protocol):
-    """Writes one incoming snapshot."""
+class ConsensusService(MemberService, ConsensusServicer):
+    """Receives what peers send."""
 
-    async def write(self, data: bytes) -> None:
-        """Append the next bytes."""
-
-    async def finish(self) -> None:
-        """Pass the complete snapshot to the Raft core."""
-
-    async def abort(self) -> None:
-        """Delete an incomplete snapshot. Does nothing after ``finish``."""
-
-
-class SnapshotIntake(Protocol):
-    """Receives snapshots (``raftd.node.snapshots.Snapshots``)."""
-
-    def begin(self, announcement: InstallSnapshot) -> Intake:
-        """Start to receive a snapshot."""
-
-
-class ReadIndices(Protocol):
-    """Confirms that this node leads (``raftd.node.node.Node``)."""
-
-    async def read_index(self, *, timeout: float, reader: NodeId) -> int:
-        """Return the index that the state of ``reader`` must have applied to answer a linearizable read."""
-
-
-class Records(Stores, Protocol):
-    """The stores (data directories of nodes) that this node knows, and their incarnations (start numbers)."""
-
-    def latest_incarnation(self, name: str, store_id: NodeId) -> int:
-        """Return the highest incarnation (start number) that this store has registered under this name; 0 if none."""
-
-    @property
-    def removed_stores(self) -> frozenset[NodeId]:
-        """The stores that were removed from the cluster."""
-
-    def known_members(self) -> Sequence[RemoteNode]:
-        """Return the members of the cluster, this node included."""
-        ...
-
-
-class ConsensusService(ConsensusServicer):
-    """Receives what peers send.
-
-    Args:
-        local: this node.
-        stores: the members, the removed stores, and the registered incarnations.
-        starts: the latest start of every other store.
-        faults: the injected network faults.
-        deliver: receives the messages in order (``Node.deliver``).
-        learn: receives the address of each sender (``Network.learn``).
-        snapshots: receives snapshots.
-        reads: confirms that this node leads, so that a follower can answer a read.
-        compare: takes the digest of another member's state, and returns that of this node (``Comparison.receive``).
-        signing_keys: the keys that sign certificates.
-        stream_ended: called with the store id of a sender whose stream has ended.
-        idle_s: how long the sender of a snapshot may be silent.
-    """
-
-    def __init__(
-        self,
-        *,
-        local: LocalNode,
-        stores: Records,
-        starts: Starts,
-        faults: FaultTable,
-        deliver: Callable[[Sequence[Message]], None],
-        learn: Callable[[RemoteNode], None],
-        snapshots: SnapshotIntake,
-        reads: ReadIndices,
-        compare: Callable[[NodeId, StateDigest], StateDigest],
-        signing_keys: SigningKeys,
-        stream_ended: Callable[[NodeId], None] = lambda _: None,
-        idle_s: float = IDLE_S,
-    ) -> None:
-        self._local = local
-        self._stores = stores
-        self._starts = starts
-        self._identity = Identity(local, stores)
-        self._signing_keys = signing_keys
-        self._faults = faults
-        self._deliver = deliver
-        self._learn = learn
-        self._snapshots = snapshots
-        self._reads = reads
-        self._compare = compare
-        self._stream_ended = stream_ended
-        self._idle_s = idle_s
+    def __init__(self, member: ServingMember) -> None:
+        super().__init__(member)
+        self._starts = member.directory.starts
+        self._identity = Identity(member.local, member.members)
+        self._in_log = registered_incarnations(member.directory.recovered.entries)
+        """The highest incarnation of each store in the log at this node's start. The log is applied only later."""
 
     @served
     async def Stream(  # type: ignore[override]  # gRPC also takes a coroutine that writes, which the stubs omit
@@ -151,7 +70,7 @@ class ConsensusService(ConsensusServicer):
                 self._identity.check_store(sender.node, sender.store_id)
                 # The member list may have an old address. A member that has moved cannot register its new address
                 # before it knows the leader, and the leader cannot reach it at the old address.
-                self._learn(RemoteNode(sender.node, sender.store_id, batch.header.address))
+                self._member.network.learn(RemoteNode(sender.node, sender.store_id, batch.header.address))
         except StoreRemoved:
             # Accept the sender's messages for a moment longer. The sender may be the leader: its last messages announce
             # that it was removed, and then tell another node to start an election.
@@ -161,7 +80,7 @@ class ConsensusService(ConsensusServicer):
                         self._take(sender, batch)
             raise
         finally:
-            self._stream_ended(sender.store_id)
+            self._member.network.connection_lost(sender.store_id)
 
     def _accept_start(self, sender: ProvedCaller, header: pb.PeerHeader, known: Start) -> bool:
         """Record the start of a sender, or refuse the sender if its data directory is a copy.
@@ -172,7 +91,7 @@ class ConsensusService(ConsensusServicer):
         Args:
             known: the start that the sender had to show: the latest one when the call began.
         """
-        if sender.store_id == self._local.store_id:
+        if sender.store_id == self._member.local.store_id:
             self._identity.refuse(
                 f"{sender.node} uses the same store as this node, {hex_id(sender.store_id)}: one of the two data "
                 "directories is a copy"
@@ -180,7 +99,7 @@ class ConsensusService(ConsensusServicer):
         if _lacks(header, known):
             self._identity.refuse_copy(
                 f"the data directory of {_describe(sender)} at {header.address} is an old copy, or was created again: "
-                f"it lacks a start that {self._local.name} knows (incarnation {known.incarnation})"
+                f"it lacks a start that {self._member.local.name} knows (incarnation {known.incarnation})"
             )
         if _lacks(header, self._latest_start(sender.node, sender.store_id)):
             return False
@@ -188,7 +107,7 @@ class ConsensusService(ConsensusServicer):
             self._starts.note(sender.store_id, Start(header.incarnation, header.start))
         except StorageFailed as error:
             # If this node answered without a record, and then restarted, it would not know of this start.
-            why = f"{self._local.name} cannot record the start of {_describe(sender)}: {error.message}"
+            why = f"{self._member.local.name} cannot record the start of {_describe(sender)}: {error.message}"
             raise PeerUnreachable(why) from error
         return True
 
@@ -196,8 +115,8 @@ class ConsensusService(ConsensusServicer):
         messages = [decode_message(message) for message in batch.messages]
         for message in messages:
             _check_sender(message, sender)
-        if not self._faults.drops_from(sender.node):
-            self._deliver(messages)
+        if not self._member.faults.drops_from(sender.node):
+            self._member.node.deliver(messages)
 
     @served
     async def InstallSnapshot(
@@ -215,14 +134,14 @@ class ConsensusService(ConsensusServicer):
             raise PeerUnreachable(f"this snapshot is not from the latest known start of {sender.node}")
         _check_sender(announcement, sender)
         size_bytes = announcement.snapshot.size_bytes
-        intake = self._snapshots.begin(announcement)
+        intake = self._member.snapshots.begin(announcement)
         try:
             offset = 0
             while (chunk := await self._next(chunks)) is not None:
                 _check_chunk(chunk, offset, size_bytes)
                 await intake.write(chunk.data)
                 offset += len(chunk.data)
-            if self._faults.drops_from(sender.node):
+            if self._member.faults.drops_from(sender.node):
                 # While a test cuts the network, this node drops the messages of the stream, but still sees its end. So
                 # the snapshot may be incomplete.
                 raise PeerUnreachable(
@@ -237,45 +156,48 @@ class ConsensusService(ConsensusServicer):
 
     async def _next(self, chunks: AsyncIterator[pb.SnapshotChunk]) -> pb.SnapshotChunk | None:
         try:
-            async with asyncio.timeout(self._idle_s):
+            async with asyncio.timeout(IDLE_S):
                 return await anext(chunks, None)
         except TimeoutError:
             raise DeadlinePassed(
-                f"the sender of a snapshot has sent nothing for {self._idle_s:.0f} s", try_="send it again"
+                f"the sender of a snapshot has sent nothing for {IDLE_S:.0f} s", try_="send it again"
             ) from None
 
     @served
     async def GetReadIndex(self, request: pb.ReadIndexRequest, context: Context) -> pb.ReadIndexResponse:
         """Confirm that this node leads, for a read on a follower; see consensus.proto."""
-        index = await self._reads.read_index(timeout=remaining_s(context), reader=proved_caller().store_id)
+        index = await self._member.node.read_index(
+            timeout=remaining_s(context), reader=proved_caller().store_id
+        )
         return pb.ReadIndexResponse(index=index)
 
     @served
     async def CompareStates(self, request: pb.StateDigest, context: Context) -> pb.StateDigest:
         """Exchange the digests of the replicated state with another member; see consensus.proto."""
-        return DIGEST.to_message(self._compare(proved_caller().store_id, DIGEST.from_message(request)))
+        return DIGEST.to_message(
+            self._member.comparison.receive(proved_caller().store_id, DIGEST.from_message(request))
+        )
 
     @served
     async def GetLatestStart(
         self, request: pb.LatestStartRequest, context: Context
     ) -> pb.LatestStartResponse:
         """Return the latest start of a store that this node knows; see consensus.proto."""
-        known = self._stores.known_members()
-        name = next((member.name for member in known if member.store_id == request.store_id), "")
-        return latest_start_response(
-            self._latest_start(name, request.store_id), known, self._stores.removed_stores
-        )
+        members = self._member.members
+        start = self._latest_start(members.name_of(request.store_id), request.store_id)
+        return latest_start_response(start, members.remotes(), self._member.state.removed_stores)
 
     @served
     async def ShareKeys(self, request: pb.ShareKeysRequest, context: Context) -> pb.ShareKeysResponse:
         """Store the keys that sign certificates; see consensus.proto."""
-        self._signing_keys.accept(request)
+        self._member.signing_keys.accept(request)
         return pb.ShareKeysResponse()
 
     def _latest_start(self, name: str, store_id: NodeId) -> Start:
         """Return the latest start of a store that this node has heard of, or that has registered in the log."""
-        heard = self._starts.latest(store_id)
-        return Start(max(heard.incarnation, self._stores.latest_incarnation(name, store_id)), heard.number)
+        heard, node = self._starts.latest(store_id), self._member.state.nodes.get(name)
+        applied = node.incarnation if node is not None and node.store_id == store_id else 0
+        return Start(max(heard.incarnation, applied, self._in_log.get(store_id, 0)), heard.number)
 
 
 def latest_start_response(

@@ -28,6 +28,7 @@ from raftd.services.status import Context, remaining_s
 from raftd.storage.directory import DataDirectory
 from raftd.storage.thread import StorageThread
 from raftd.tasks.registry import Registry
+from raftd.transport.network import Network
 
 
 @dataclass(frozen=True, kw_only=True, eq=False)
@@ -36,6 +37,7 @@ class ServingMember(Member, ServingNode):
 
     Attributes:
         storage: writes the log.
+        network: sends the messages of Raft.
         registry: the task kinds of this installation.
         history: the latest changes of tasks, jobs and nodes.
         awaited: reports the ends of the tasks that clients wait for.
@@ -46,6 +48,7 @@ class ServingMember(Member, ServingNode):
     directory: DataDirectory
     storage: StorageThread
     registry: Registry
+    network: Network
     forwarder: Forwarder
     leadership: Leadership
     membership: Membership

@@ -6,11 +6,9 @@ docs/monitoring.md explains how to use the metrics.
 
 from __future__ import annotations
 
-import asyncio
 import shutil
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Mapping
-from contextlib import AsyncExitStack
 from dataclasses import dataclass
 from itertools import islice
 
@@ -49,13 +47,8 @@ def shown_kinds(known: Iterable[str], counts: Mapping[str, int]) -> dict[str, in
     return shown
 
 
-def serve_metrics(
-    parts: Parts,
-    executor: Executor,
-    started: AsyncExitStack,
-    of_member: Callable[[], Metrics] = lambda: (),
-) -> None:
-    """Serve the metrics of a node on the address of ``--metrics``, until ``started`` is closed.
+def serve_metrics(parts: Parts, executor: Executor, of_member: Callable[[], Metrics] = lambda: ()) -> None:
+    """Serve the metrics of a node on the address of ``--metrics``, until the node stops.
 
     Args:
         of_member: returns the metrics that only members have.
@@ -69,8 +62,8 @@ def serve_metrics(
         yield from of_member()
 
     server = MetricsServer(parts.config.metrics, on_loop, lambda: machine_metrics(parts))
-    started.callback(server.close)
-    parts.watch(asyncio.create_task(server.run()), started)
+    parts.started.callback(server.close)
+    parts.keep_running(server.run())
 
 
 def executor_metrics(parts: Parts, executor: Executor) -> Iterator[Metric]:

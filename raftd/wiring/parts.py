@@ -1,12 +1,12 @@
-"""Build the parts that members and workers both have: identity, connections to other nodes, blobs, and an executor."""
+"""What members and workers both have: an identity, blobs, an executor, a server, and the way to start and stop."""
 
 from __future__ import annotations
 
 import asyncio
 import logging
 import time
-from collections.abc import Callable, Sequence
-from contextlib import AsyncExitStack
+from collections.abc import AsyncIterator, Callable, Coroutine, Sequence
+from contextlib import AsyncExitStack, asynccontextmanager
 
 from raftd.blobs.disk import DiskBlobs
 from raftd.blobs.local import LocalBlobs
@@ -21,6 +21,7 @@ from raftd.node.members import MemberView
 from raftd.raft.types import LostEntries
 from raftd.scheduler.members import Member
 from raftd.services.copies import OutputCopier
+from raftd.services.server import ServerHost
 from raftd.services.tokens import AttemptTokens
 from raftd.storage.directory import DataDirectory, WorkerDirectory
 from raftd.storage.errors import StorageFailed, WrongState
@@ -44,13 +45,12 @@ nothing more is acknowledged."""
 class Parts:
     """The parts of one node, connected but not started.
 
-    Args:
-        config: settings of the node.
-        directory: its open data directory.
-        fatal: called when the node cannot continue.
-
     Raises:
         ConfigError: the join file or the certificate cannot be read, or ``config.allow`` names an unknown task kind.
+
+    Attributes:
+        started: stops the parts that run, in the reverse order of their start. If one fails to stop, the others are
+            stopped anyway.
     """
 
     def __init__(self, config: Config, directory: DataDirectory | WorkerDirectory, fatal: Fatal) -> None:
@@ -58,6 +58,7 @@ class Parts:
         self.config = config
         self.directory = directory
         self.fatal = fatal
+        self.started = AsyncExitStack()
         self.started_at_ms = time.time_ns() // 1_000_000
         self.local = (worker_node if identity.worker else member_node)(config, identity, directory.start)
         self.registry = registry.load()
@@ -93,11 +94,54 @@ class Parts:
             fatal=self.halt,
         )
 
-    def copier(
-        self, executor: Executor, members: Callable[[], Sequence[Member | MemberView]]
-    ) -> OutputCopier:
-        """Return a new ``OutputCopier`` for the attempts of this executor."""
-        return OutputCopier(Outbox(executor.logs), members, self.caller)
+    @asynccontextmanager
+    async def starting(self) -> AsyncIterator[AsyncExitStack]:
+        """Yield ``started``. If a part fails to start within the block, stop the parts that already run."""
+        async with self.started:
+            self.started.callback(self.directory.close)
+            yield self.started
+            running = self.started.pop_all()
+        self.started = running
+        log.info(
+            "%s (%s, store %016x of cluster %016x, incarnation %d) serves on %s",
+            self.local.name,
+            "worker" if self.directory.identity.worker else "member",
+            self.local.store_id,
+            self.local.cluster_id,
+            self.directory.incarnation,
+            self.config.listen,
+        )
+
+    async def stop(self) -> None:
+        """Stop all parts, and close the data directory."""
+        await self.started.aclose()
+        log.info("%s has stopped", self.local.name)
+
+    def keep_running(self, *works: Coroutine[object, object, None]) -> None:
+        """Run these coroutines until the node stops. If one fails, end the node."""
+        for work in works:
+            task = asyncio.create_task(work)
+            task.add_done_callback(self._on_ended)
+            self.started.push_async_callback(_cancel, task)
+
+    def _on_ended(self, task: asyncio.Task[None]) -> None:
+        if not task.cancelled() and (error := task.exception()) is not None:
+            self.fatal(error)
+
+    async def serve(
+        self, host: ServerHost, executor: Executor, members: Callable[[], Sequence[Member | MemberView]]
+    ) -> None:
+        """Answer calls, and copy the output of this node's attempts to members."""
+        self.started.push_async_callback(host.stop, SERVER_GRACE_S)
+        await host.start()
+        copier = OutputCopier(Outbox(executor.logs), members, self.caller)
+        self.started.push_async_callback(copier.finish)
+        self.keep_running(copier.run())
+
+    async def execute(self, executor: Executor) -> None:
+        """Run the tasks that the leader sends."""
+        self.started.push_async_callback(executor.stop, self.config.stop_grace_ms)
+        await executor.start()
 
     async def next_incarnation(self) -> int:
         """Increase the incarnation by one, durably, and return it.
@@ -137,15 +181,6 @@ class Parts:
             except StorageError as failure:
                 log.error("%s", failure.message)
         self.fatal(error)
-
-    def watch(self, work: asyncio.Task[None], started: AsyncExitStack) -> None:
-        """End the node if ``work`` fails, and cancel ``work`` when the node stops."""
-        work.add_done_callback(self._on_ended)
-        started.push_async_callback(_cancel, work)
-
-    def _on_ended(self, task: asyncio.Task[None]) -> None:
-        if not task.cancelled() and (error := task.exception()) is not None:
-            self.fatal(error)
 
 
 async def _cancel(task: asyncio.Task[None]) -> None:

@@ -6,9 +6,8 @@ It has the parts of a member that do not need the log. It finds the leader by as
 from __future__ import annotations
 
 import asyncio
-import logging
 from collections.abc import Sequence
-from contextlib import AsyncExitStack, suppress
+from contextlib import suppress
 
 from raftd.blobs.cluster import Blobs
 from raftd.config import Config
@@ -23,18 +22,14 @@ from raftd.storage.directory import WorkerDirectory
 from raftd.transport.blobs import GrpcPeerBlobs
 from raftd.transport.member_calls import GrpcMemberReports
 from raftd.wiring.local import keep_renewed, renew_worker
-from raftd.wiring.parts import SERVER_GRACE_S, Fatal, Parts
-
-log = logging.getLogger(__name__)
+from raftd.wiring.parts import Fatal, Parts
 
 
 class WorkerServer:
     """A worker. Call ``start`` and then ``stop``, once each, on the same event loop.
 
     Args:
-        config: settings of the worker.
         directory: its open data directory. ``stop`` closes it.
-        fatal: called when the worker cannot continue.
 
     Raises:
         ConfigError: the certificate cannot be read, or the port is in use.
@@ -53,7 +48,6 @@ class WorkerServer:
         asked = RemoteDirectory(self.members, peers)
         self.blobs = Blobs(parts.local.name, parts.blobs, peers, asked, asked.enter, is_worker=True)
         self.executor = parts.executor("worker", self.members, self.blobs)
-        self._copier = parts.copier(self.executor, self.members.members)
         self._worker = worker = ServingWorker(
             config=config,
             local=parts.local,
@@ -71,37 +65,22 @@ class WorkerServer:
             is_running=self._is_running,
         )
         self._host = ServerHost(config.listen, parts.local, parts.faults, self.members, services)
-        self._started = AsyncExitStack()
 
     async def start(self) -> None:
         """Serve, find the leader, and execute tasks. If a part fails to start, stop the parts that already run."""
-        async with AsyncExitStack() as started:
-            started.callback(self._directory.close)
-            started.push_async_callback(self._parts.mark_stopped)
-            started.push_async_callback(self._parts.caller.close)
-            self._parts.watch(asyncio.create_task(self.members.run(), name="discovery"), started)
-            renewing = keep_renewed(self._parts.local.encryption, self._renew_certificate)
-            self._parts.watch(asyncio.create_task(renewing), started)
-            started.push_async_callback(self._host.stop, SERVER_GRACE_S)
-            await self._host.start()
-            started.push_async_callback(self._copier.finish)
-            self._parts.watch(asyncio.create_task(self._copier.run()), started)
-            started.push_async_callback(self.executor.stop, self._config.stop_grace_ms)
-            await self.executor.start()
+        parts = self._parts
+        async with parts.starting() as started:
+            started.push_async_callback(parts.mark_stopped)
+            started.push_async_callback(parts.caller.close)
+            parts.keep_running(
+                self.members.run(), keep_renewed(parts.local.encryption, self._renew_certificate)
+            )
+            await parts.serve(self._host, self.executor, self.members.members)
+            await parts.execute(self.executor)
             if self._config.metrics:
                 from raftd.wiring.metrics import serve_metrics  # slow to import
 
-                serve_metrics(self._parts, self.executor, started)
-            self._started = started.pop_all()
-        local = self._parts.local
-        log.info(
-            "%s (worker, store %016x of cluster %016x, incarnation %d) serves on %s",
-            local.name,
-            local.store_id,
-            local.cluster_id,
-            self._directory.incarnation,
-            self._config.listen,
-        )
+                serve_metrics(parts, self.executor)
 
     @property
     def slots_ready(self) -> bool:
@@ -136,6 +115,4 @@ class WorkerServer:
         Args:
             hand_over: has no effect, because a worker is never the leader.
         """
-        # This stops the parts in reverse order of their start, and continues if one of them fails to stop.
-        await self._started.aclose()
-        log.info("%s has stopped", self._parts.local.name)
+        await self._parts.stop()

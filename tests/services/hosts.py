@@ -7,6 +7,7 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Mapp
 from contextlib import asynccontextmanager
 from dataclasses import dataclass, field
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any, cast
 
 import grpc
@@ -53,7 +54,7 @@ def no_starts(disk: SimulatedDisk | None = None) -> Starts:
 class FakeStores:
     """The store ids of members and of removed nodes, as the test sets them.
 
-    Implements ``raftd.services.consensus.Records``.
+    It has what the services use of ``Members`` and of the state.
     """
 
     def __init__(self, members: Mapping[str, int] | None = None, removed: Collection[int] = ()) -> None:
@@ -74,14 +75,19 @@ class FakeStores:
     def is_removed(self, store_id: int) -> bool:
         return store_id in self.removed
 
-    def latest_incarnation(self, name: str, store_id: int) -> int:
-        return self.incarnations.get(store_id, 0)
+    @property
+    def nodes(self) -> dict[str, SimpleNamespace]:
+        """The registered incarnations, by name. Store 1 has the name n1."""
+        return {
+            f"n{store_id}": SimpleNamespace(store_id=store_id, incarnation=incarnation)
+            for store_id, incarnation in self.incarnations.items()
+        }
 
     @property
     def removed_stores(self) -> frozenset[int]:
         return frozenset(self.removed)
 
-    def known_members(self) -> Sequence[RemoteNode]:
+    def remotes(self) -> Sequence[RemoteNode]:
         return [RemoteNode(name, store_id, "nowhere:1") for name, store_id in self.members.items()]
 
 

@@ -12,9 +12,9 @@ from contextlib import AbstractContextManager, AsyncExitStack, asynccontextmanag
 from dataclasses import dataclass, replace
 from functools import cache
 from pathlib import Path
+from types import SimpleNamespace
 from typing import cast
 
-from raftd.codec.digest import StateDigest
 from raftd.errors import BlobNotFound, InvalidArguments
 from raftd.executor.copies import CopyStore
 from raftd.executor.executor import Executor
@@ -39,6 +39,7 @@ from raftd.tasks.registry import Registry
 from raftd.transport.base import RemoteNode
 from raftd.transport.caller import Caller
 from raftd.transport.member_calls import PeerCalls
+from raftd.transport.network import Network
 from tests.certificates import member_file, member_node, worker_node
 from tests.node.cluster import CLUSTER_ID, Cluster, Member
 from tests.services.hosts import FakeBlobs, FakeStores, channel_of, channel_to, no_starts
@@ -166,9 +167,12 @@ class ServedCluster:
             caller=caller,
             faults=faults,
             started_at_ms=STARTED_AT_MS,
-            directory=cast("DataDirectory", member.directory),
+            directory=cast(
+                "DataDirectory", SimpleNamespace(starts=no_starts(), recovered=member.directory.recovered)
+            ),
             storage=member.storage,
             registry=_registry(),
+            network=Network(local, lambda: 1, faults),
             forwarder=Forwarder(member.node, members, caller),
             leadership=member.leadership,
             membership=member.membership,
@@ -182,25 +186,13 @@ class ServedCluster:
             signing_keys=SigningKeys(member.parts.config, joined, caller, members.remotes),
         )
         self.cluster.wire.reads[member.store_id] = PeerCalls(caller, members.remote)
-        consensus = ConsensusService(
-            local=local,
-            stores=FakeStores(),
-            starts=no_starts(),
-            faults=faults,
-            deliver=member.node.deliver,
-            learn=lambda _: None,
-            snapshots=member.snapshots,
-            reads=member.node,
-            signing_keys=serving.signing_keys,
-            compare=lambda _store_id, _theirs: StateDigest(),
-        )
         admin = AdminService(serving)
         services = Services(
             SchedulerService(serving),
             admin,
             FakeStores(),
             AttemptCalls(serving).is_running,
-            consensus,
+            ConsensusService(serving),
             FakeBlobs(),
             admin.is_invited,
         )

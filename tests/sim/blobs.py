@@ -75,7 +75,7 @@ class NodeBlobs:
     def __init__(self, host: SimulatedNode) -> None:
         self._host = host
         self.local = host.machine.blob_disk.open()
-        directory = Directory(lambda: host.state, host.members, host.node)
+        directory = Directory(host.state_machine, host.members, host.node)
         self.cluster = Blobs(
             host.name, self.local, self, directory, self._enter, hedge_s=0.2, timeout_s=STORE_TIMEOUT_S
         )

@@ -240,7 +240,7 @@ class SimulatedNode:
         begin = load_initial_state(directory)
         if begin.snapshot is None:
             begin = replace(begin, state=State(plan.settings))
-        self.state_machine = StateMachine(begin.state)
+        self.state_machine: StateMachine = StateMachine(begin.state)
         self.members: Members = Members(self.state_machine, machine.store_id)
         self.applier = WatchedApplier(self, self.state_machine, cluster_clock, begin.applied)
         view = LogStore(recovered.entries, base_index=recovered.base_index, base_term=recovered.base_term)

@@ -9,6 +9,7 @@ from collections.abc import AsyncIterator, Callable, Collection, Mapping, Sequen
 from contextlib import asynccontextmanager
 from functools import partial
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any, cast
 
 import grpc
@@ -181,7 +182,6 @@ class Receiver:
         self.intakes: list[HeldIntake] = []
         self.on_chunk: Callable[[int], None] = lambda _: None
         self.taking_none: RaftdError | None = None
-        self.idle_s = 30.0
         self.batches: list[Sequence[Message]] = []
         self._server: grpc.aio.Server | None = None
         self.ended: list[int] = []
@@ -191,7 +191,7 @@ class Receiver:
     def deliver(self, messages: Sequence[Message]) -> None:
         self.batches.append(messages)
 
-    # The methods of ``SnapshotIntake`` and ``ReadIndices`` (raftd.services.consensus).
+    # What the Consensus service uses of ``Snapshots``, ``Node`` and ``Comparison``.
 
     def begin(self, announcement: InstallSnapshot) -> HeldIntake:
         if self.taking_none is not None:
@@ -228,20 +228,18 @@ class Receiver:
         self._server = grpc.aio.server(
             interceptors=(NodeInterceptor(self.local, self.faults, self.stores),), options=server_options()
         )
-        service = ConsensusService(
+        member = SimpleNamespace(
             local=self.local,
-            stores=self.stores,
-            starts=self.starts,
+            members=self.stores,
+            state=self.stores,
+            directory=SimpleNamespace(starts=self.starts, recovered=SimpleNamespace(entries=())),
             faults=self.faults,
-            deliver=self.deliver,
-            learn=self.learned.append,
+            node=self,
             snapshots=self,
-            reads=self,
-            compare=self.compare,
-            signing_keys=cast("Any", None),
-            stream_ended=self.ended.append,
-            idle_s=self.idle_s,
+            comparison=SimpleNamespace(receive=self.compare),
+            network=SimpleNamespace(learn=self.learned.append, connection_lost=self.ended.append),
         )
+        service = ConsensusService(cast("Any", member))
         add_ConsensusServicer_to_server(service, self._server)
         credentials = self.local.encryption.server_credentials(for_nodes=True)
         self._server.add_secure_port(f"127.0.0.1:{node_port(self.port)}", credentials)

@@ -239,10 +239,12 @@ def test_a_receiver_that_never_answers_ends_the_transfer(tmp_path: Path) -> None
     between(tmp_path, scenario, stall_s=1.0, finish_s=2.0)
 
 
-def test_a_sender_that_stops_sending_ends_the_transfer(tmp_path: Path) -> None:
+def test_a_sender_that_stops_sending_ends_the_transfer(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     async def scenario(ends: Ends) -> None:
         await ends.receiver.stop()
-        ends.receiver.idle_s = 0.3
+        monkeypatch.setattr("raftd.services.consensus.IDLE_S", 0.3)
         await ends.receiver.start()
         remote = ends.receiver.remote
         async with channel_between(ends.sender, ends.receiver) as channel:

@@ -1,0 +1,62 @@
+"""Starts the Raft core of a member from its data directory."""
+
+from __future__ import annotations
+
+import random
+from collections.abc import Callable
+
+from raftd.config import Config
+from raftd.node.snapshots import InitialState
+from raftd.raft.raw_node import RawNode
+from raftd.raft.ready import Transition
+from raftd.raft.types import Config as RaftConfig
+from raftd.storage.directory import DataDirectory
+from raftd.storage.thread import LogStore
+
+APPLY_BYTES_PER_TURN = 256 * 1024
+"""Committed entries are applied in portions of this size, so that a long replay does not delay heartbeats."""
+
+DISK_STALL_MS = 2_000
+"""A leader steps down if one of its writes to disk takes longer than this.
+
+The limit is high because a write to a healthy disk can take a few hundred milliseconds on a busy machine. That is no
+reason to change the leader.
+"""
+
+
+def load_core(
+    config: Config,
+    directory: DataDirectory,
+    initial: InitialState,
+    on_transition: Callable[[Transition], None],
+) -> tuple[RawNode, LogStore]:
+    """Return the Raft core, and the log in memory that it reads."""
+    view = _log_in_memory(directory, config)
+    raw = RawNode(
+        RaftConfig(
+            id=directory.identity.store_id,
+            jitter=random.SystemRandom().randrange,
+            election_ticks=config.election_ticks,
+            heartbeat_ticks=config.heartbeat_ticks,
+            disk_stall_ticks=max(1, DISK_STALL_MS // config.tick_ms),
+            max_committed_bytes_per_ready=APPLY_BYTES_PER_TURN,
+        ),
+        initial.configuration,
+        directory.recovered.hard_state,
+        view,
+        applied=initial.applied[0],
+        on_transition=on_transition,
+        snapshot=initial.snapshot,
+    )
+    return raw, view
+
+
+def _log_in_memory(directory: DataDirectory, config: Config) -> LogStore:
+    """Return the log for the Raft core, without old entries that the snapshot contains. They may still be on disk."""
+    recovered, snapshot = directory.recovered, directory.snapshots.newest
+    view = LogStore(recovered.entries, base_index=recovered.base_index, base_term=recovered.base_term)
+    if snapshot is not None:
+        end = view.compaction_index(snapshot.index, config.kept_entries, config.snapshot_log_bytes)
+        if end >= view.first_index:
+            view.compact(end)
+    return view
