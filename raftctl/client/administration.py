@@ -343,9 +343,6 @@ class Administration:
         """Replace the key that signs the certificates of nodes, because a removed member still has it.
 
         If the key is being replaced already, this only gives it to the members that do not have it yet.
-
-        Raises:
-            Refused: the cluster is not encrypted.
         """
         answer = await self._change(lambda s: s.admin.RenewKey, admin.RenewKeyRequest(), timeout_s)
         return n.KeyRenewal(answer.left_ms, dict(answer.missing))

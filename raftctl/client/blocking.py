@@ -504,9 +504,6 @@ class BlockingCalls(ABC):
         """Replace the key that signs the certificates of nodes, because a removed member still has it.
 
         If the key is being replaced already, this only gives it to the members that do not have it yet.
-
-        Raises:
-            Refused: the cluster is not encrypted.
         """
         return self._run(self._client.renew_key(timeout_s=timeout_s))
 

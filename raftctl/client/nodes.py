@@ -50,7 +50,7 @@ class NodeInfo(Record):
         disk_full: whether its disk is full. It accepts no submissions until there is space.
         transfer_target: the node to which this leader is transferring the leadership.
         old_certificate_ends_ms: when its certificate ends, in Unix milliseconds, if it was not renewed in half of its
-            time. None if all is well, or if the cluster is not encrypted.
+            time. None if all is well.
         other_states: the members whose replicated state differed from that of this node in the last comparison.
         format: the format in which the cluster stores its data; 0 if the node does not know it.
         cuts: the simulated network faults from and to this node.
