@@ -260,7 +260,8 @@ IN_JOIN_FILE = frozenset(
 
 HOW_TO_JOIN = (
     "raftd run --join-file FILE. `raftctl cluster prepare` writes the files of a new cluster, `raftctl node add` that "
-    "of a new member, and `raftctl cluster invite` that of workers"
+    "of a new member, and `raftctl cluster invite` that of workers. To keep the tasks of a cluster of 0.2.0: "
+    "docs/operations.md#upgrade-from-020"
 )
 
 
