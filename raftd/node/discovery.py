@@ -15,15 +15,14 @@ from __future__ import annotations
 import asyncio
 import logging
 import random
-from collections.abc import AsyncGenerator, Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from contextlib import aclosing
-from typing import Protocol
 
 from raftd.errors import RaftdError
 from raftd.pauses import GrowingPause
 from raftd.scheduler.members import Member
 from raftd.transport.base import RemoteNode
-from raftd.transport.member_calls import MemberReport
+from raftd.transport.member_calls import GrpcMemberReports, MemberReport
 
 log = logging.getLogger(__name__)
 
@@ -38,17 +37,6 @@ Leader = tuple[str, str]
 """A leader's name and address."""
 
 
-class MemberReports(Protocol):
-    """Asks members for the leader (``raftd.transport.member_calls.GrpcMemberReports``)."""
-
-    def reports(self, name: str, store_id: int, address: str) -> AsyncGenerator[MemberReport, None]:
-        """Yield what a member knows about the leader and the members, at once and after every change.
-
-        Raises:
-            RaftdError: the member cannot be reached, or refuses to answer.
-        """
-
-
 class Discovery:
     """The members and the leader, as reported by members.
 
@@ -61,7 +49,7 @@ class Discovery:
 
     def __init__(
         self,
-        sources: MemberReports,
+        sources: GrpcMemberReports,
         join: Callable[[], Sequence[str]],
         known: Iterable[Member],
         remember: Callable[[Sequence[Member]], None],

@@ -44,12 +44,12 @@ class Membership:
     """Adds, promotes and removes members, and transfers the leadership.
 
     Args:
-        stored_data: copies the blobs of a member to other nodes before it is removed; None if members store no blobs.
+        upkeep: copies the blobs of a member to other nodes before it is removed.
     """
 
-    def __init__(self, member: Member, stored_data: Upkeep | None = None) -> None:
+    def __init__(self, member: Member, upkeep: Upkeep) -> None:
         self._node, self._members, self._calls = member.node, member.members, member.calls
-        self._stored_data = stored_data
+        self._upkeep = upkeep
         self._goals: dict[NodeId, int] = {}
 
     async def add(
@@ -139,9 +139,9 @@ class Membership:
         loop = asyncio.get_running_loop()
         deadline = loop.time() + timeout
         member = self._named(name)
-        if self._stored_data is not None and self._node.leads and not force:
+        if self._node.leads and not force:
             # Keep some of the time for the change itself and for the answer.
-            await self._stored_data.copy_data_elsewhere(name, timeout - min(ANSWER_S, timeout / 2))
+            await self._upkeep.copy_data_elsewhere(name, timeout - min(ANSWER_S, timeout / 2))
         kind = MembershipChangeKind.REMOVE
         change = MembershipChange(kind, member.store_id, member.name, member.address, by=by)
         return await self._node.change_membership((change,), timeout=deadline - loop.time())
@@ -230,10 +230,10 @@ class Membership:
 
     async def _copy_stored_data(self, store_id: NodeId) -> None:
         leaving = self._members.by_store_id(store_id) if store_id else None
-        if leaving is None or self._stored_data is None:
+        if leaving is None:
             return
         try:
-            await self._stored_data.copy_data_elsewhere(leaving.name, COPY_DATA_S)
+            await self._upkeep.copy_data_elsewhere(leaving.name, COPY_DATA_S)
         except RaftdError as error:
             log.warning("replacing %s although its data could not be copied: %s", leaving.name, error.message)
 

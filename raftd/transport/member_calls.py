@@ -170,7 +170,7 @@ class MemberReport:
 
 
 class GrpcMemberReports:
-    """Asks members over gRPC (``raftd.node.discovery.MemberReports``).
+    """Asks members for the leader, on a worker.
 
     Args:
         caller: calls other nodes.

@@ -20,6 +20,7 @@ from raftd.codec.snapshot import decode_snapshot
 from raftd.config import Config as Settings
 from raftd.errors import PeerUnreachable
 from raftd.node.applier import Applier
+from raftd.node.blob_upkeep import Upkeep
 from raftd.node.clock import ClusterClock, SystemClock
 from raftd.node.comparison import Comparison
 from raftd.node.history import AwaitedTasks, History
@@ -143,6 +144,13 @@ class WireCalls:
         """Accept every node."""
 
 
+class NothingToCopy:
+    """The ``Upkeep`` of a cluster whose nodes share their blobs."""
+
+    async def copy_data_elsewhere(self, name: str, timeout: float) -> None:
+        """Return at once."""
+
+
 def _core_config(store_id: int) -> Config:
     return Config(
         id=store_id,
@@ -223,7 +231,7 @@ class Member:
         self.snapshots = Snapshots(
             cast("SnapshotFiles", files), wire.streams, self.applier, self.node, policy
         )
-        self.membership = Membership(self.parts)
+        self.membership = Membership(self.parts, cast("Upkeep", NothingToCopy()))
         self._promoting: asyncio.Task[None] | None = None
 
     def _on_effects(self, _index: int, effects: Sequence[Effect]) -> None:

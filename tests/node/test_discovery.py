@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncGenerator, Awaitable, Callable, Sequence
+from typing import Any, cast
 
 import pytest
 
@@ -64,7 +65,9 @@ class World:
     def __init__(self, sources: FakeSources, *join: str, known: Sequence[Member] = ()) -> None:
         self.sources = sources
         self.kept: list[tuple[Member, ...]] = []
-        self.found = Discovery(sources, lambda: join, known, lambda members: self.kept.append(tuple(members)))
+        self.found = Discovery(
+            cast("Any", sources), lambda: join, known, lambda members: self.kept.append(tuple(members))
+        )
 
     async def listening(self, *to: Member, other_than: str = "") -> Member:
         """Wait until the worker listens to only one member, which must be one of ``to``. Return this member."""
@@ -218,7 +221,7 @@ def test_members_are_known_even_if_they_cannot_be_stored() -> None:
     class Full(World):
         def __init__(self) -> None:
             super().__init__(FakeSources(A))
-            self.found = Discovery(self.sources, lambda: [A.address], (), self._refuse)
+            self.found = Discovery(cast("Any", self.sources), lambda: [A.address], (), self._refuse)
 
         def _refuse(self, _: Sequence[Member]) -> None:
             raise StorageError("no room")

@@ -9,6 +9,7 @@ from typing import cast
 
 import pytest
 
+from raftd.node.blob_upkeep import Upkeep
 from raftd.node.member import Member
 from raftd.node.members import Members
 from raftd.node.membership import Membership
@@ -18,6 +19,7 @@ from raftd.scheduler.commands import MembershipChange, MembershipChangeKind
 from raftd.scheduler.machine import StateMachine
 from raftd.scheduler.members import MemberRecord, Standing
 from raftd.scheduler.state import State
+from tests.node.cluster import NothingToCopy
 from tests.node.test_node import run
 
 LEARNER = ProgressStatus(4, "replicate", 50, 51, 0, 0, True, True)
@@ -63,9 +65,8 @@ def promoted_after(*answers: Status) -> int:
     state = State()
     state.members = (MemberRecord("n4", 4, "h:4", Standing.LEARNER),)
     node = ToldNode(*answers)
-    membership = Membership(
-        cast("Member", SimpleNamespace(node=node, members=Members(StateMachine(state), 1), calls=None))
-    )
+    member = SimpleNamespace(node=node, members=Members(StateMachine(state), 1), calls=None)
+    membership = Membership(cast("Member", member), cast("Upkeep", NothingToCopy()))
 
     async def scenario() -> None:
         assert await membership.promote("n4", timeout=30) == 99
