@@ -137,9 +137,9 @@ def test_a_worker_runs_tasks_and_its_output_is_read_from_any_member(tmp_path: Pa
 
 def test_a_cut_separates_a_worker_from_the_leader(tmp_path: Path) -> None:
     async def scenario() -> None:
-        at_member, at_worker = tmp_path / "cuts-n1.json", tmp_path / "cuts-w1.json"
-        member = founded(tmp_path, 1, cuts_file=at_member)
-        config = worker_config(tmp_path, member.listen, cuts_file=at_worker)
+        file = tmp_path / "cuts.json"
+        member = founded(tmp_path, 1, cuts_file=file)
+        config = worker_config(tmp_path, member.listen, cuts_file=file)
         async with running(member) as (_, stub), working(config) as worker:
             await eventually(lambda: worker.executor.attach.attached_to == "n1", 30, "it is attached")
 
@@ -148,9 +148,8 @@ def test_a_cut_separates_a_worker_from_the_leader(tmp_path: Path) -> None:
                 return any(row.name == "w1" and row.health == "up" for row in status.nodes)
 
             await until(registered, "it is registered")
-            # It must be enough that one of the two nodes knows that the connection is cut.
-            for file in (at_member, at_worker):
-                file.write_text('[["w1", "n1"]]')
+            for cuts in ('[["w1", "n1"]]', '[["n1", "w1"]]'):
+                file.write_text(cuts)
                 await eventually(lambda: not worker.executor.attach.attached_to, 30, "it is cut off")
                 file.unlink()
                 await eventually(

@@ -1,6 +1,6 @@
 """Fault injection: simulated network partitions, in which nodes drop the traffic between them.
 
-A *cut* is a pair of node names: everything that the first node sends to the second one is dropped. Both nodes apply it.
+A *cut* is a pair of node names: everything that the first node sends to the second one is dropped.
 All nodes of a local cluster read the same file of cuts, a JSON list of such pairs, which ``raftctl`` writes. So a cut
 also reaches nodes that are down or paused, and a restart does not end a partition.
 """
