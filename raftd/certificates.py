@@ -219,6 +219,11 @@ class Validity:
     issued: datetime
     ends: datetime
 
+    @property
+    def is_endless(self) -> bool:
+        """Whether the certificate is one of ``issue_endless``. It never needs a renewal because of its age."""
+        return self.ends == ALWAYS[1]
+
     def needs_renewal(self, now: datetime) -> bool:
         """Return whether a twelfth of the time has passed. Then the node asks for a new certificate."""
         return now >= self.issued + (self.ends - self.issued) / 12
@@ -230,6 +235,11 @@ class Validity:
     def has_ended(self, now: datetime) -> bool:
         """Return whether other nodes refuse the certificate."""
         return now > self.ends
+
+
+def has_newer_key(certificates: bytes, known: bytes) -> bool:
+    """Return whether these signing certificates contain a newer key than the one that signs in ``known``."""
+    return max(map(_begin, _parts(certificates))) > _begin(_parts(known)[0])
 
 
 def is_usable(own: bytes, now: datetime) -> bool:

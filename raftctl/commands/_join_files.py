@@ -6,7 +6,9 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
+from raftctl.cluster.join_files import refresh_invitation
 from raftctl.cluster.layout import ClusterDirectory
+from raftctl.cluster.locks import exclusive
 from raftctl.cluster.request import ALLOW_NONE, check_kinds
 from raftctl.context import Invocation, check_cluster_name
 from raftctl.durations import format_duration, now_ms, parse_duration_ms
@@ -140,6 +142,10 @@ def renew_key(asked: Invocation) -> None:
 
     with Client(asked.cluster, address=asked.address, timeout_s=asked.timeout_s()) as client:
         found = client.renew_key()
+    if client.cluster:  # the workers of a local cluster see the new key in their join file
+        directory = ClusterDirectory(client.cluster)
+        with exclusive(directory.name, asked.timeout_s()):
+            refresh_invitation(directory, directory.require())
     left = format_duration(found.left_ms)
     emit(
         asked,

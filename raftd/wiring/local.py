@@ -12,7 +12,7 @@ import time
 from collections.abc import Awaitable, Callable, Sequence
 from datetime import UTC, datetime
 
-from raftd.certificates import is_usable, private_key, public_key, valid_keys, validity_of
+from raftd.certificates import has_newer_key, is_usable, private_key, public_key, valid_keys, validity_of
 from raftd.config import Config
 from raftd.encryption import Encryption, Owner
 from raftd.errors import PeerUnreachable, RaftdError, Unavailable, WrongIdentity
@@ -38,6 +38,9 @@ log = logging.getLogger(__name__)
 
 LONGEST_PAUSE_S = 3600.0
 """How often to check at least whether the certificate needs a renewal: clocks can be set, and machines can sleep."""
+
+KEY_CHECK_S = 60.0
+"""How often a worker whose certificate does not end looks for a new signing key in its join file."""
 
 JOIN_S = 30.0
 JOIN_PAUSE_S = 0.5
@@ -104,8 +107,12 @@ async def accept_invitation(data_dir: str, invitation: JoinFile) -> None:
         RaftdError: a member refuses the invitation or the store.
     """
     own = read_own(data_dir)
-    if is_usable(own, datetime.now(UTC)):
-        return
+    if not is_usable(own, datetime.now(UTC)):
+        await _join(data_dir, own, invitation)
+
+
+async def _join(data_dir: str, own: bytes, invitation: JoinFile) -> None:
+    """Get a certificate for the key in ``own`` with the token of an invitation, and store it."""
     encryption = Encryption(invitation.signing_certificates.encode())
     addresses = [address for _, address in invitation.addresses]
     deadline, reason = time.monotonic() + JOIN_S, ""
@@ -141,6 +148,40 @@ async def renew_worker(data_dir: str, caller: Caller, members: Sequence[Member])
             encryption.renew(_store_certificate(data_dir, encryption.own, admission), admission.trusted)
             return
     raise failure
+
+
+async def follow_signing_key(
+    data_dir: str,
+    encryption: Encryption,
+    join_file: Callable[[], JoinFile],
+    renew: Callable[[], Awaitable[None]],
+) -> None:
+    """Get a certificate of each new signing key, for a worker whose certificate does not end. Runs until cancelled.
+
+    Other workers get the new key because they renew their certificates every two hours. This one sees it in its join
+    file, which ``raftctl`` updates. If the worker was off or asleep while the key was replaced, the members refuse its
+    old certificate. Only then does it need its invitation again.
+
+    Args:
+        join_file: returns what the join file contains now.
+        renew: gets a new certificate with the old one.
+    """
+    failure = ""
+    while True:
+        invitation = join_file()
+        try:
+            if has_newer_key(invitation.signing_certificates.encode(), encryption.trusted):
+                try:
+                    await renew()
+                except Unavailable:
+                    await _join(data_dir, encryption.own, invitation)
+                    encryption.renew(read_own(data_dir), read_trusted(data_dir))
+            failure = ""
+        except RaftdError as error:
+            if error.message != failure:
+                log.warning("cannot renew the certificate, whose signing key is replaced: %s", error.message)
+            failure = error.message
+        await asyncio.sleep(KEY_CHECK_S)
 
 
 def _store_certificate(data_dir: str, own: bytes, admission: Admission) -> bytes:

@@ -10,9 +10,10 @@ from collections.abc import Sequence
 from contextlib import suppress
 
 from raftd.blobs.cluster import Blobs
+from raftd.certificates import validity_of
 from raftd.config import Config
 from raftd.errors import RaftdError
-from raftd.join_file import read
+from raftd.join_file import JoinFile, read
 from raftd.node.discovery import Discovery
 from raftd.node.results import RemoteDirectory
 from raftd.services.server import ServerHost, Services
@@ -21,7 +22,7 @@ from raftd.services.worker import ServingWorker, WorkerAdmin, WorkerBlobs, Worke
 from raftd.storage.directory import WorkerDirectory
 from raftd.transport.blobs import GrpcPeerBlobs
 from raftd.transport.member_calls import GrpcMemberReports
-from raftd.wiring.local import keep_renewed, renew_worker
+from raftd.wiring.local import follow_signing_key, keep_renewed, renew_worker
 from raftd.wiring.parts import Fatal, Parts
 
 
@@ -72,9 +73,7 @@ class WorkerServer:
         async with parts.starting() as started:
             started.push_async_callback(parts.mark_stopped)
             started.push_async_callback(parts.caller.close)
-            parts.keep_running(
-                self.members.run(), keep_renewed(parts.local.encryption, self._renew_certificate)
-            )
+            parts.keep_running(self.members.run(), self._keep_certificate())
             await parts.serve(self._host, self.executor, self.members.members)
             await parts.execute(self.executor)
             if self._config.metrics:
@@ -91,14 +90,23 @@ class WorkerServer:
         """Wait forever. A worker needs no such check: the leader tells its executor, which then ends the process."""
         await asyncio.Event().wait()
 
-    def _addresses(self) -> Sequence[str]:
-        """Return the addresses of members in the join file.
-
-        Read the file each time: if all members get new addresses at once, only a new file can tell this worker.
-        """
+    def _join_file(self) -> JoinFile:
+        """Read the join file again. If all members get new addresses at once, only a new file can tell this worker."""
         with suppress(RaftdError):  # a worker that runs does not need its file any more
             self._joined = read(self._config.join_file)
-        return [address for _, address in self._joined.addresses]
+        return self._joined
+
+    def _addresses(self) -> Sequence[str]:
+        return [address for _, address in self._join_file().addresses]
+
+    async def _keep_certificate(self) -> None:
+        encryption = self._parts.local.encryption
+        if validity_of(encryption.own).is_endless:
+            await follow_signing_key(
+                self._directory.path, encryption, self._join_file, self._renew_certificate
+            )
+        else:
+            await keep_renewed(encryption, self._renew_certificate)
 
     async def _renew_certificate(self) -> None:
         await renew_worker(self._directory.path, self._parts.caller, self.members.members())
