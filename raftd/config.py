@@ -65,17 +65,13 @@ class Config(msgspec.Struct, frozen=True):
     labels: Annotated[
         Mapping[str, str], Meta(description="A label that tasks can require, as KEY=VALUE.", title="label")
     ] = {}
-    log_file: Annotated[Path | None, Meta(description="Write log messages to this file, not to stderr.")] = (
-        None
-    )
+    log_file: Annotated[Path | None, Meta(description="Log to this file, not to stderr.")] = None
     log_level: Annotated[
         Literal["debug", "info", "warning", "error"], Meta(description="The lowest level that is logged.")
     ] = "info"
     metrics: Annotated[
         str,
-        Meta(
-            description="Serve metrics for Prometheus at HOST:PORT. Everyone who can reach it can read them."
-        ),
+        Meta(description="Serve metrics for Prometheus at HOST:PORT, to everyone: without a token."),
     ] = ""
 
     # The node in its cluster.
@@ -105,8 +101,10 @@ class Config(msgspec.Struct, frozen=True):
 
     # Raft. Each election timeout is drawn from election_ticks to 2 x election_ticks - 1 (Raft paper, section 5.2).
     tick_ms: Annotated[int, Meta(ge=1, le=10_000, description="Length of a tick of Raft's clock.")] = 50
-    heartbeat_ticks: Annotated[int, Meta(ge=1, le=1_000, description="Time between two heartbeats.")] = 9
-    election_ticks: Annotated[int, Meta(ge=2, le=10_000, description="Shortest election timeout.")] = 20
+    heartbeat_ticks: Annotated[int, Meta(ge=1, le=1_000, description="Ticks between two heartbeats.")] = 9
+    election_ticks: Annotated[
+        int, Meta(ge=2, le=10_000, description="Shortest election timeout, in ticks.")
+    ] = 20
     vote_delay_ms: Annotated[
         int, Meta(ge=0, le=60_000, description="Delay each message of an election, so that people can watch.")
     ] = 0

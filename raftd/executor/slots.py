@@ -143,7 +143,7 @@ class SlotPool(SlotPort):
             remove_left(link.run_dir.glob("python-*"))
         else:
             token = "" if crashed is None else crashed.token_text
-            asyncio.get_running_loop().run_in_executor(None, remove_slot_files, link.run_dir, token, True)
+            asyncio.get_running_loop().run_in_executor(None, remove_slot_files, link.run_dir, token)
 
     def _explain_end(self, link: SlotLink, process: str, status: int | None) -> tuple[AttemptOutcome, str]:
         """Return how an attempt ends whose process has ended with this wait status; None means unknown."""

@@ -38,7 +38,7 @@ class OwnDescriptor:
 
 
 _stdio: dict[int, OwnDescriptor] = {}
-"""Copies of the descriptors 0, 1 and 2, made when the process started."""
+"""Copies of the descriptors 0, 1 and 2, from which ``restore_descriptor`` restores them."""
 
 _placeholders: dict[int, object] = {}
 """The descriptors that ``open_placeholders`` has opened: for each descriptor number, the identity of its file. If the

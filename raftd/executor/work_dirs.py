@@ -58,7 +58,7 @@ def remove_trees(paths: Iterable[Path]) -> None:
         remove_tree(path)
 
 
-def remove_slot_files(run_dir: Path, token: str, with_result: bool) -> None:
+def remove_slot_files(run_dir: Path, token: str) -> None:
     """Remove the files of a slot process that has died, and of its last attempt.
 
     Results of earlier attempts may not be stored yet. They stay, and so does the directory.
@@ -66,7 +66,6 @@ def remove_slot_files(run_dir: Path, token: str, with_result: bool) -> None:
     Args:
         run_dir: the directory of the slot process.
         token: the attempt that died with it; empty if there was none.
-        with_result: whether to remove that attempt's result, too.
     """
     try:
         shared_memory.remove_left(run_dir.glob("python-*"))
@@ -74,7 +73,7 @@ def remove_slot_files(run_dir: Path, token: str, with_result: bool) -> None:
             if entry.is_dir() and not entry.is_symlink():
                 remove_tree(entry)
         if token:
-            for suffix in (".blob", ".ended", ".result") if with_result else (".blob", ".ended"):
+            for suffix in (".blob", ".result"):
                 (run_dir / f"{token}{suffix}").unlink(missing_ok=True)
         if not any(run_dir.iterdir()):
             run_dir.rmdir()
