@@ -216,7 +216,8 @@ class Setting:
         try:
             return msgspec.convert(self._split(value), self._field.type, strict=False, dec_hook=_to_path)
         except msgspec.ValidationError:
-            raise ConfigError(f"{source} = {value!r} must be {self.forms[1]}") from None
+            shown = " ".join(value) if isinstance(value, tuple) else value  # the words of a repeated option
+            raise ConfigError(f"{source} = {shown!r} must be {self.forms[1]}") from None
 
     def _split(self, value: object) -> object:
         """Translate the spellings that msgspec does not know: ``yes``, ``a,b`` and ``key=value``."""
