@@ -175,9 +175,8 @@ class World:
         self.operator.retire_non_members()
         limit_s = HEAL_ELECTION_TIMEOUTS * self.plan.election_timeout_s
         await self._until(lambda: bool(self._settled_leader()), limit_s, "RecoversInTime", "a leader")
-        await self._until(
-            lambda: all(client.done() for client in clients), ANSWERS_S, "RecoversInTime", "answers"
-        )
+        # A client repeats its submission while the queue is full. With long tasks, that can take minutes.
+        await self._while_tasks_end(lambda: all(client.done() for client in clients), ANSWERS_S, "answers")
         for client in clients:
             client.result()
         await self._drains()
@@ -198,18 +197,19 @@ class World:
         return leader if all(host.node.leader == leader.store_id for host in self.hosts) else None
 
     async def _drains(self) -> None:
-        """Wait until all tasks have ended; fail if none of them ends for ``STUCK_S`` and the longest run time."""
-        while not self._drained():
-            ended = self._ended_count()
-            await self._until(
-                partial(self._drained_or_more_than, ended),
-                STUCK_S + self.plan.longest_ms / 1000,
-                "RecoversInTime",
-                "a task to end",
-            )
+        """Wait until all tasks have ended."""
+        await self._while_tasks_end(self._drained, STUCK_S + self.plan.longest_ms / 1000, "a task to end")
 
-    def _drained_or_more_than(self, ended: int) -> bool:
-        return self._drained() or self._ended_count() > ended
+    async def _while_tasks_end(self, holds: Callable[[], bool], limit_s: float, what: str) -> None:
+        """Wait until a condition holds; fail if meanwhile no task ends for ``limit_s``."""
+
+        def holds_or_more_than(ended: int) -> bool:
+            return holds() or self._ended_count() > ended
+
+        while not holds():
+            await self._until(
+                partial(holds_or_more_than, self._ended_count()), limit_s, "RecoversInTime", what
+            )
 
     def _ended_count(self) -> int:
         ended = (TaskState.SUCCEEDED, TaskState.FAILED, TaskState.CANCELLED)
