@@ -92,10 +92,10 @@ class Services:
 
     scheduler: SchedulerServicer
     admin: AdminServicer
+    blobs: BlobsServicer
     stores: Stores
     is_running: AttemptCheck
     consensus: ConsensusServicer | None = None
-    blobs: BlobsServicer | None = None
     is_invited: InvitationCheck = accept_no_invitation
 
 
@@ -155,11 +155,9 @@ class ServerHost:
         self._health = health.aio.HealthServicer()
         self._health_task: asyncio.Task[None] | None = None
         self._services = services
-        self._always = [ADMIN]
+        self._always = [ADMIN, BLOBS]
         if services.consensus is not None:
             self._always.append(CONSENSUS)
-        if services.blobs is not None:
-            self._always.append(BLOBS)
         self._ports = Ports(
             listen,
             local.encryption,
@@ -191,8 +189,7 @@ class ServerHost:
         add_AdminServicer_to_server(services.admin, server)
         if services.consensus is not None:
             add_ConsensusServicer_to_server(services.consensus, server)
-        if services.blobs is not None:
-            add_BlobsServicer_to_server(services.blobs, server)
+        add_BlobsServicer_to_server(services.blobs, server)
         health_pb2_grpc.add_HealthServicer_to_server(self._health, server)
         reflection.enable_server_reflection(
             (SCHEDULER, *self._always, health.SERVICE_NAME, reflection.SERVICE_NAME), server

@@ -33,8 +33,8 @@ import os
 import secrets
 import sys
 import threading
-from collections.abc import Callable, Sequence
-from contextlib import ExitStack, suppress
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import ExitStack, contextmanager, suppress
 
 from raftd.errors import StorageError
 from raftd.filesystem import FileSystem, Lock, LockHeld, NoLocks, RealFileSystem
@@ -109,6 +109,23 @@ def init_directory(
     """
     fs = fs or RealFileSystem()
     path = path.rstrip("/") or "/"
+    with _creating_store(fs, path, identity):
+        _clear_remains(fs, path)
+        create_log(
+            fs,
+            f"{path}/{LOG_DIRECTORY}",
+            cluster_id=identity.cluster_id,
+            store_id=identity.store_id,
+            hard_state=hard_state,
+            entries=entries,
+            segment_bytes=segment_bytes,
+        )
+        fill()
+
+
+@contextmanager
+def _creating_store(fs: FileSystem, path: str, identity: Identity) -> Iterator[None]:
+    """Lock an empty directory while the block writes its files. Then write the identity, which makes it a store."""
     try:
         make_directories(fs, path)
         check_empty(fs, path)
@@ -118,17 +135,7 @@ def init_directory(
             if not fs.exists(f"{path}/{INITIALISING_FILE}"):
                 fs.create(f"{path}/{INITIALISING_FILE}").close()
             fs.fsync_dir(path)
-            _clear_remains(fs, path)
-            create_log(
-                fs,
-                f"{path}/{LOG_DIRECTORY}",
-                cluster_id=identity.cluster_id,
-                store_id=identity.store_id,
-                hard_state=hard_state,
-                entries=entries,
-                segment_bytes=segment_bytes,
-            )
-            fill()
+            yield
             write_incarnation(fs, path, identity.store_id, Incarnation(0))
             write_identity(fs, path, identity)
             fs.unlink(f"{path}/{INITIALISING_FILE}")
@@ -513,25 +520,8 @@ def init_worker(path: str, identity: Identity, key: bytes) -> None:
     Raises ``AlreadyInitialised``, ``DataDirectoryLocked``, ``StorageFailed``.
     """
     fs = RealFileSystem()
-    try:
-        make_directories(fs, path)
-        check_empty(fs, path)
-        lock = take_lock(fs, path)
-        try:
-            check_empty(fs, path)
-            if not fs.exists(f"{path}/{INITIALISING_FILE}"):
-                fs.create(f"{path}/{INITIALISING_FILE}").close()
-            fs.fsync_dir(path)
-            # Before the identity, because a store without its key could never join.
-            replace_file(fs, path, CERTIFICATE_FILE, key)
-            write_incarnation(fs, path, identity.store_id, Incarnation(0))
-            write_identity(fs, path, identity)
-            fs.unlink(f"{path}/{INITIALISING_FILE}")
-            fs.fsync_dir(path)
-        finally:
-            lock.release()
-    except OSError as error:
-        raise StorageFailed(f"initialising {path}", error) from error
+    with _creating_store(fs, path, identity):
+        replace_file(fs, path, CERTIFICATE_FILE, key)
 
 
 class WorkerDirectory(OpenDirectory):

@@ -272,10 +272,10 @@ def make_host(
     services = Services(
         served_scheduler,
         admin or FakeAdmin(),
+        served_blobs,
         stores,
         is_running,
         consensus or FakeConsensus(),
-        served_blobs,
         is_invited,
     )
     server = ServerHost(local.address, local, faults, node, services)

@@ -190,10 +190,10 @@ class ServedCluster:
         services = Services(
             SchedulerService(serving),
             admin,
+            FakeBlobs(),
             FakeStores(),
             AttemptCalls(serving).is_running,
             ConsensusService(serving),
-            FakeBlobs(),
             admin.is_invited,
         )
         server = ServerHost(address, local, faults, member.node, services)
