@@ -103,8 +103,9 @@ class Endpoints(Record):
     def command(self, words: str) -> str:
         """Return a command of ``raftctl`` for this cluster. `words` are its arguments, such as ``task list``."""
         if self.join_file:
-            return f"raftctl --join-file {self.join_file} {words}"
-        where = f"-c {self.cluster}" if self.cluster else f"--address {self.addresses[0][1]}"
+            where = f"--join-file {self.join_file}"
+        else:
+            where = f"-c {self.cluster}" if self.cluster else f"--address {self.addresses[0][1]}"
         return f"raftctl {where} {words}"
 
     def __repr__(self) -> str:

@@ -116,7 +116,7 @@ def run(
     context: typer.Context,
     join_file: Annotated[
         Path | None,
-        typer.Option(help="A file from `raftctl cluster prepare` or `invite`, with all that a node needs."),
+        typer.Option(help="A file from `cluster prepare` or `cluster invite`, with all that a node needs."),
     ] = None,
     config: Annotated[Path | None, typer.Option(help="A TOML file with settings.")] = None,
     moved: Annotated[bool, typer.Option("--moved", help=MOVED_HELP, hidden=True)] = False,

@@ -96,7 +96,9 @@ class Config(msgspec.Struct, frozen=True):
     ] = False
     cuts_file: Annotated[
         Path | None,
-        Meta(description="Simulate the network failures in this file, which raftctl chaos writes."),
+        Meta(
+            description="Simulate the network failures in this file, which commands such as `partition` write."
+        ),
     ] = None
 
     # Raft. Each election timeout is drawn from election_ticks to 2 x election_ticks - 1 (Raft paper, section 5.2).
@@ -258,8 +260,9 @@ IN_JOIN_FILE = frozenset(
 """Settings and options of 0.2.0 that said who a node is. To ignore one could start another node than the user means."""
 
 HOW_TO_JOIN = (
-    "raftd run --join-file FILE. `raftctl cluster prepare` writes the files of a new cluster, `raftctl node add` that "
-    "of a new member, and `raftctl cluster invite` that of workers. To keep the tasks of a cluster of 0.2.0: "
+    "raftd run --join-file FILE. To write the file, for a new cluster: raftctl cluster prepare NAME HOST:PORT...; "
+    "for a new member: raftctl node add NAME; for workers: raftctl cluster invite NAME --role worker. "
+    "To keep the tasks of a cluster of 0.2.0: "
     "docs/operations.md#upgrade-from-020"
 )
 

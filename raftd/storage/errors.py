@@ -110,7 +110,8 @@ class OldDirectory(StorageError):
             try_="stop all nodes, and copy the data directories of all members to one machine. There: raftd recover "
             "DIR... --into old.backup; raftctl cluster prepare NAME HOST:PORT... --from old.backup. On each machine, "
             "with old.backup and a new data directory: raftd run --join-file HOST.join. Then: raftctl --join-file "
-            "HOST.join node uncordon --all. Workers need a new directory, too, and a file from: raftctl cluster invite",
+            "HOST.join node uncordon --all. Workers need a new directory, too, and a new file: "
+            "raftctl cluster invite NAME --role worker",
         )
 
 
