@@ -246,11 +246,8 @@ class Indexes:
             self.queue[wanted] = OrderedKeys([queue_key(tasks[task_of(key)], ageing_ms) for key in keys])
 
     def add_task(self, task: Task) -> None:
-        """Add the record of a task."""
+        """Add the record of a task. ``State`` counts its inputs and its blobs."""
         state = task.state
-        if has_blobs(task):
-            for key in blobs_of(task):
-                self.use_blob(key)
         if task.spec.client and not state.terminal:
             self.clients.setdefault(task.spec.client, set()).add(task.id)
         self._counts[state] += 1
@@ -270,9 +267,6 @@ class Indexes:
     def remove_task(self, task: Task) -> None:
         """Remove the record of a task."""
         state = task.state
-        if has_blobs(task):
-            for key in blobs_of(task):
-                self.release_blob(key)
         if task.spec.client and not state.terminal:
             self._remove_from_client(task)
         self._counts[state] -= 1
@@ -414,19 +408,6 @@ def blob_key(digest: str) -> int:
     return int(digest, 16)
 
 
-def has_blobs(task: Task) -> bool:
-    """Return whether ``blobs_of`` can find any blobs."""
-    spec = task.spec
-    return bool(
-        spec.files
-        or spec.payload_ref
-        or spec.received
-        or isinstance(task.result, BlobRef)
-        or task.output_files
-        or task.stored
-    )
-
-
 def results_of(task: Task) -> list[int]:
     """Return the keys of the blobs that a task has returned: its result, if that is a blob, and its output files."""
     keys = [blob_key(ref.digest) for _, ref in task.output_files]
@@ -441,16 +422,14 @@ def blobs_of(task: Task) -> list[int]:
     The payload is needed until the task has succeeded, because a failed task can be submitted again. A running task
     also needs the blobs that its attempt has stored.
     """
-    keys = [*results_of(task), *map(blob_key, task.stored)]
-    keys += [
-        blob_key(digest)
-        for name, digest in task.spec.files
-        if name == SURROUNDINGS or not task.state.terminal
-    ]
-    if not task.state.terminal:
-        keys += [blob_key(one.digest) for one in task.spec.received]
-    if task.spec.payload_ref is not None and task.state is not TaskState.SUCCEEDED:
-        keys.append(blob_key(task.spec.payload_ref.digest))
+    spec, has_ended = task.spec, task.state.terminal
+    keys = results_of(task) if has_ended else [blob_key(one.digest) for one in spec.received]
+    keys += map(blob_key, task.stored)
+    for name, digest in spec.files:
+        if name == SURROUNDINGS or not has_ended:
+            keys.append(blob_key(digest))
+    if spec.payload_ref is not None and task.state is not TaskState.SUCCEEDED:
+        keys.append(blob_key(spec.payload_ref.digest))
     return keys
 
 

@@ -18,7 +18,7 @@ from msgspec.structs import replace
 
 from raftd.formats import BASE_FORMAT, FIRST_FORMAT
 from raftd.scheduler.dates import Dates
-from raftd.scheduler.indexes import Indexes, blob_key, blobs_of, has_blobs
+from raftd.scheduler.indexes import Indexes, blob_key, blobs_of
 from raftd.scheduler.members import Genesis, MemberRecord
 from raftd.scheduler.model import (
     BlobName,
@@ -200,6 +200,8 @@ class State:
         """Add a new task."""
         self.tasks.put(task.id, task)
         self.indexes.add_task(task)
+        for key in blobs_of(task):
+            self.indexes.use_blob(key)
         if not task.state.terminal:
             self.indexes.inputs.count(task, +1)
 
@@ -213,8 +215,12 @@ class State:
         elif new.spec is not old.spec or new.values != old.values:
             self.indexes.inputs.count(old, -1)
             self.indexes.inputs.count(new, +1)
-        if has_blobs(old):
-            self._note_unused(blobs_of(old))
+        # Other changes, such as the start of an attempt, do not change which blobs a task needs. Counting them again
+        # would slow down every call and program, because their environments are blobs.
+        if new.state.terminal or new.spec is not old.spec or new.stored != old.stored:
+            for key in blobs_of(new):
+                self.indexes.use_blob(key)
+            self._release_blobs(blobs_of(old))
 
     def remove_dependency(self, new: Task, target: int, job: bool) -> None:
         """Replace the record of a pending task by ``new``, which no longer depends on the task or job ``target``."""
@@ -232,8 +238,7 @@ class State:
         """Delete the record of an ended task."""
         self.indexes.remove_task(task)
         self.tasks.remove(task.id)
-        if has_blobs(task):
-            self._note_unused(blobs_of(task))
+        self._release_blobs(blobs_of(task))
 
     def put_job(self, job: Job) -> None:
         """Add a job, or replace its record."""
@@ -256,11 +261,8 @@ class State:
 
     def release_returned(self, job: Job) -> None:
         """Do not keep the files in ``Job.returned`` any more."""
-        keys = [blob_key(one.digest) for one in job.returned]
-        for key in keys:
-            self.indexes.release_blob(key)
         self.put_job(replace(job, returned=()))
-        self._note_unused(keys)
+        self._release_blobs([blob_key(one.digest) for one in job.returned])
 
     def put_node(self, node: Node) -> None:
         """Add a node, or replace its record."""
@@ -307,14 +309,13 @@ class State:
         if not record.removed:
             self.indexes.use_blob(blob_key(record.digest))
         if old is not None and not old.removed:
-            self.indexes.release_blob(blob_key(old.digest))
-            self._note_unused([blob_key(old.digest)])
+            self._release_blobs([blob_key(old.digest)])
 
-    def _note_unused(self, keys: list[int]) -> None:
-        """Set ``used_at_ms`` of those blobs to which no task and no name refers any more. Forget unused payloads."""
+    def _release_blobs(self, keys: list[int]) -> None:
+        """Count one user fewer for each blob. If that was the last, set ``used_at_ms``, or forget a payload at once."""
         for key in keys:
-            record = self.blobs.get(key)
-            if key in self.indexes.blob_users or record is None:
+            self.indexes.release_blob(key)
+            if key in self.indexes.blob_users or (record := self.blobs.get(key)) is None:
                 continue
             if record.is_payload:
                 self.blobs.remove(key)

@@ -11,7 +11,7 @@ from collections.abc import Iterable, Mapping
 from itertools import pairwise
 
 from raftd.codec.snapshot import encode_snapshot
-from raftd.scheduler.indexes import Indexes, blob_key
+from raftd.scheduler.indexes import Indexes, blob_key, blobs_of
 from raftd.scheduler.members import Standing
 from raftd.scheduler.model import FencingToken, Health, Node, RequestRecord, Task, TaskState
 from raftd.scheduler.state import State
@@ -361,13 +361,10 @@ def indexes_derived(state: State, tasks: Tasks) -> None:
         _same(f"free {kinds}", ranked, fresh.free[kinds])
     sizes = [(one.inputs.memory_bytes, one.inputs.blob_bytes, one.inputs.digests) for one in (kept, fresh)]
     _require(sizes[0] == sizes[1], "IndexesDerived", "inputs: {}", sizes)
-    for named in state.blob_names.values():
-        if not named.removed:
-            fresh.use_blob(blob_key(named.digest))
-    for job in state.jobs.values():
-        for file in job.returned:
-            fresh.use_blob(blob_key(file.digest))
-    _require(kept.blob_users == fresh.blob_users, "IndexesDerived", "users of blobs: {}", kept.blob_users)
+    users = Counter(key for task in tasks.values() for key in blobs_of(task))
+    users.update(blob_key(named.digest) for named in state.blob_names.values() if not named.removed)
+    users.update(blob_key(file.digest) for job in state.jobs.values() for file in job.returned)
+    _require(kept.blob_users == dict(users), "IndexesDerived", "users of blobs: {}", kept.blob_users)
     _require(kept.labelled == fresh.labelled, "IndexesDerived", "labelled: {}", kept.labelled)
     for task_state in TaskState:
         _require(kept.count(task_state) == fresh.count(task_state), "IndexesDerived", task_state.name)
