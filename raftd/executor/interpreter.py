@@ -309,6 +309,11 @@ class Interpreter:
                 program=request.program,
                 project=self._project_dir,
             )
+            if launch.found.main is not None:
+                from raftd.tasks import main_program  # not at the top, because it imports cloudpickle
+
+                copies = self._project_dir or (self._modules_dir if launch.found.modules else None)
+                main_program.enter(launch.found.main, copies)
             if not self._has_program:
                 self._has_program = True
                 if self._project_dir is None:  # otherwise `import_first` has done it

@@ -30,7 +30,7 @@ from types import FunctionType, ModuleType, TracebackType
 from typing import Any, BinaryIO
 
 from raftd.tasks import cloudpickle
-from raftd.tasks.surroundings import SETUP, SETUP_FAILED, MainProgram, Setup, entered
+from raftd.tasks.surroundings import SETUP, SETUP_FAILED, MainProgram, Setup, entered, note_main
 
 MAIN = ModuleType("__main__")
 """``enter`` makes this module the ``__main__`` of the interpreter."""
@@ -47,16 +47,18 @@ shared: dict[str, object] = {}
 """The functions and classes that have the same name in the submitter's ``__main__``."""
 
 
-def enter(program: MainProgram, before: MainProgram, directory: Path | None) -> None:
+def enter(program: MainProgram, directory: Path | None) -> None:
     """Make this interpreter look like the one that runs the main program of a submitter.
 
-    Call this again when the program has defined more.
+    Call this again when the program has defined more. If a setting is the same as before, functions keep their own.
 
     Args:
         program: the main program.
-        before: the argument `program` of the last call. If a setting is the same, functions keep their own.
         directory: contains copies of the program's files; None if the interpreter uses the original files.
     """
+    before = entered()[1] or MainProgram()
+    if program is before:
+        return
     new = program.definitions
     for name in _definitions.keys() | new.keys():
         # The program has changed or deleted it, and no call has brought the new value yet.
@@ -92,6 +94,7 @@ def enter(program: MainProgram, before: MainProgram, directory: Path | None) -> 
     MAIN.__package__ = None if MAIN.__spec__ is None else MAIN.__spec__.parent
     # Children of multiprocessing have the second name, too.
     sys.modules["__main__"] = sys.modules["__mp_main__"] = MAIN
+    note_main(program)
 
 
 def _find_copy(file: str, directory: Path | None) -> str:

@@ -386,9 +386,10 @@ def enter(
     program: str = "",
     project: Path | None = None,
 ) -> None:
-    """Prepare this process for the functions of a program: its modules, ``sys.argv`` and ``__main__``.
+    """Prepare this process for the functions of a program: make its modules importable.
 
-    Call this before the first call of the program is unpickled, and again if its surroundings have changed.
+    Call this before the first call of the program is unpickled, and again if its surroundings have changed. If they
+    have a main program, call ``raftd.tasks.main_program.enter`` next.
 
     Args:
         found: the surroundings of the submitter.
@@ -410,13 +411,12 @@ def enter(
     elif project is None and (found.path, found.sources) != (_program.path, _program.sources):
         # Only after a change, because an initializer may have added a directory to ``sys.path``.
         _program.set_modules(found.path, found.sources, set())
-    if found.main is not None:
-        from raftd.tasks import main_program  # not at the top, because clients load this module, too
-
-        copies = project or (directory if found.modules else None)
-        main_program.enter(found.main, _program.main or MainProgram(), copies)
-        _program.main = found.main
     _program.found = found
+
+
+def note_main(main: MainProgram) -> None:
+    """Record the main program that this process has entered (``raftd.tasks.main_program.enter``)."""
+    _program.main = main
 
 
 def entered() -> tuple[str, MainProgram | None]:

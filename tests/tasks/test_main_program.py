@@ -33,7 +33,8 @@ from msgspec import msgpack
 from raftd.tasks import surroundings
 found, call = msgpack.decode(sys.stdin.buffer.read(), type=tuple[surroundings.Surroundings, bytes])
 surroundings.enter(found, Path("modules"), Path)
-from raftd.tasks.main_program import load
+from raftd.tasks.main_program import enter, load
+enter(found.main, None)
 function, args, named = load(call)
 print(repr(function(*args, **named)))
 """
