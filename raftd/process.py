@@ -14,6 +14,7 @@ import os
 import signal
 import sys
 import threading
+from typing import TYPE_CHECKING
 
 from raftd.config import Config
 from raftd.descriptors import raise_limit
@@ -32,7 +33,11 @@ from raftd.founding import open_member, open_worker
 from raftd.join_file import WORKER, JoinFile
 from raftd.json_log import JsonFormatter
 from raftd.storage.directory import DataDirectory, WorkerDirectory
-from raftd.wiring import build
+from raftd.wiring.parts import Fatal
+
+if TYPE_CHECKING:
+    from raftd.wiring.member import Server
+    from raftd.wiring.worker import WorkerServer
 
 log = logging.getLogger("raftd")
 
@@ -69,6 +74,18 @@ def serve(config: Config, joined: JoinFile, *, moved: bool = False) -> int:
         except RaftdError as error:
             log.error("%s", error.message)
             raise
+
+
+def build(config: Config, directory: DataDirectory | WorkerDirectory, fatal: Fatal) -> Server | WorkerServer:
+    """Build a member or a worker without starting it."""
+    # Import only what this node needs: the Raft core and the scheduler would slow down the start of a worker.
+    if isinstance(directory, WorkerDirectory):
+        from raftd.wiring.worker import WorkerServer
+
+        return WorkerServer(config, directory, fatal)
+    from raftd.wiring.member import Server
+
+    return Server(config, directory, fatal)
 
 
 async def _serve(config: Config, directory: DataDirectory | WorkerDirectory) -> int:

@@ -33,12 +33,11 @@ from raftd.scheduler.indexes import blob_key, blobs_of
 from raftd.scheduler.model import BlobRecord, BlobRef
 from raftd.scheduler.state import State
 from raftd.storage.choice import ChosenLog, choose_log
-from raftd.storage.directory import LOCK_FILE, check_initialised, take_lock
+from raftd.storage.directory import BLOBS_DIRECTORY, LOCK_FILE, check_initialised, take_lock
 from raftd.storage.identity import Identity, read_identity
 from raftd.storage.remains import StoreRemains, read_store
 from raftd.storage.salvage import START
 from raftd.storage.snapshots import MAX_BLOCK_BYTES, open_snapshot
-from raftd.wiring.parts import BLOBS_DIRECTORY
 
 SHOWN = 20
 """How many tasks or blobs to name. ``-o json`` has all of them."""

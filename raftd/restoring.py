@@ -26,9 +26,8 @@ from raftd.raft.types import Configuration
 from raftd.scheduler.machine import StateMachine
 from raftd.scheduler.members import Genesis
 from raftd.scheduler.state import FrozenState, State
-from raftd.storage.directory import SNAPSHOT_DIRECTORY
+from raftd.storage.directory import BLOBS_DIRECTORY, SNAPSHOT_DIRECTORY
 from raftd.storage.snapshots import open_snapshots
-from raftd.wiring.parts import BLOBS_DIRECTORY
 
 
 def fill_from_backup(

@@ -16,10 +16,9 @@ from raftd.errors import ConfigError, StorageError
 from raftd.node.snapshots import InitialState, load_initial_state
 from raftd.scheduler.files import NOT_IN_BACKUP, SURROUNDINGS, SURROUNDINGS_VARIABLE
 from raftd.scheduler.model import ArraySpec, TaskSpec, TaskState
-from raftd.storage.directory import DataDirectory
+from raftd.storage.directory import BLOBS_DIRECTORY, DataDirectory
 from raftd.storage.errors import NotInitialised
 from raftd.tasks.surroundings import Surroundings, encode
-from raftd.wiring.parts import BLOBS_DIRECTORY
 from tests.backups import Source
 from tests.blobs.fakes import local_blobs
 from tests.kills import in_new_process, kill_before_each_change

@@ -24,13 +24,14 @@ from raftd.pb import scheduler_pb2 as pb
 from raftd.pb.admin_pb2_grpc import AdminStub
 from raftd.pb.blobs_pb2_grpc import BlobsStub
 from raftd.pb.scheduler_pb2_grpc import SchedulerStub
+from raftd.process import build
 from raftd.scheduler.blobs import find_blob
 from raftd.storage.certificates import read_trusted
 from raftd.storage.directory import WorkerDirectory
 from raftd.storage.identity import read_identity
 from raftd.transport.base import NODE_KEY, RemoteNode
 from raftd.transport.caller import CallFailed
-from raftd.wiring import build, local
+from raftd.wiring import local
 from raftd.wiring.local import accept_invitation
 from raftd.wiring.member import Server
 from raftd.wiring.worker import WorkerServer

@@ -73,7 +73,7 @@ class Executor:
         blobs: BlobStore,
         fatal: Callable[[BaseException], None],
     ) -> None:
-        self._config = config
+        self.config = config
         self._fatal = fatal
         self.logs = LogStore(
             config.node.data_dir / "attempts",
@@ -108,7 +108,7 @@ class Executor:
             RaftdError: the supervisor cannot be started, or an earlier one does not end.
         """
         self.logs.load()
-        work = self._config.node.data_dir / "work"
+        work = self.config.node.data_dir / "work"
         old = list(work.iterdir()) if work.exists() else []
         await self.supervisor.start()
         await asyncio.to_thread(remove_trees, old)  # the processes that used these directories are dead now
@@ -123,10 +123,10 @@ class Executor:
         """
         try:
             async with asyncio.timeout(grace_ms / 1000):
-                kill_after_ms = min(self._config.node.stop_grace_ms, max(0, grace_ms - _END_RESERVE_MS))
+                kill_after_ms = min(self.config.node.stop_grace_ms, max(0, grace_ms - _END_RESERVE_MS))
                 await self.attach.leave(kill_after_ms)
         except TimeoutError:
-            log.warning("node %s stops before it could report the ends of all attempts", self._config.name)
+            log.warning("node %s stops before it could report the ends of all attempts", self.config.name)
         for task in (self._attaching, self._watching):
             if task is not None:
                 task.cancel()

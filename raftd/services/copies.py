@@ -15,10 +15,8 @@ from contextlib import suppress
 
 from raftd.errors import PeerUnreachable, RaftdError
 from raftd.executor.copies import Outbox
-from raftd.node.members import MemberView
 from raftd.pauses import until_next_multiple_s
 from raftd.pb import scheduler_pb2 as pb
-from raftd.scheduler.members import Member
 from raftd.transport.base import RemoteNode
 from raftd.transport.caller import Caller, CallFailed, Purpose
 
@@ -63,22 +61,21 @@ class OutputCopier:
 
     Args:
         outbox: says which output each node has.
-        members: returns the members.
-        caller: calls other nodes.
+        voters: returns the current voters.
         check_s, retry_s: see ``CHECK_S`` and ``RETRY_S``.
     """
 
     def __init__(
         self,
         outbox: Outbox,
-        members: Callable[[], Sequence[Member | MemberView]],
+        voters: Callable[[], Sequence[RemoteNode]],
         caller: Caller,
         *,
         check_s: float = CHECK_S,
         retry_s: float = RETRY_S,
     ) -> None:
         self._outbox = outbox
-        self._members = members
+        self._voters = voters
         self._caller = caller
         self._check_s = check_s
         self._retry_s = retry_s
@@ -104,7 +101,7 @@ class OutputCopier:
         """Return the nodes that lack output, grouped by ``Outbox.copied_ns``: the nodes of a group lack the same."""
         if self._outbox.is_empty:
             return []
-        voters = {member.name: member for member in self._members() if member.voter}
+        voters = {voter.name: voter for voter in self._voters()}
         now_s = asyncio.get_running_loop().time()
         groups: dict[int, list[RemoteNode]] = {}
         for name in choose_holders(self._caller.local.name, list(voters)):
@@ -112,7 +109,7 @@ class OutputCopier:
             copied_ns = self._outbox.copied_ns(store_id)
             is_ready = store_id not in self._busy and now_s >= self._retry_at_s.get(store_id, 0.0)
             if copied_ns is not None and is_ready:
-                groups.setdefault(copied_ns, []).append(RemoteNode(name, store_id, voters[name].address))
+                groups.setdefault(copied_ns, []).append(voters[name])
         return list(groups.items())
 
     async def _send(self, copied_ns: int, nodes: list[RemoteNode]) -> None:

@@ -78,6 +78,7 @@ LOCK_FILE = "lock"
 LOG_DIRECTORY = "log"
 LOG_END_FILE = "log-end"
 SNAPSHOT_DIRECTORY = "snapshots"
+BLOBS_DIRECTORY = "blobs"
 INITIALISING_FILE = "initialising"
 
 

@@ -213,9 +213,10 @@ class Server:
             started.push_async_callback(self._hand_over)
             await parts.execute(member.executor)
             if self._config.metrics:
-                from raftd.wiring.metrics import MemberMetrics, serve_metrics  # slow to import
+                from raftd.wiring.metrics import MemberMetrics  # slow to import
 
-                serve_metrics(parts, member.executor, MemberMetrics(member, self._measured).collect)
+                metrics = MemberMetrics(member, self._storage, self._raft_events, self._measured)
+                parts.serve_metrics(member.executor, metrics.collect)
 
     async def removed(self) -> None:
         """Wait until this node was removed from the cluster and the other nodes know about the removal.

@@ -8,24 +8,26 @@ from __future__ import annotations
 
 import shutil
 from collections import Counter
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass
 from itertools import islice
+from pathlib import Path
 
 from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, Metric
 
 from raftd import __version__
+from raftd.blobs.local import LocalBlobs
 from raftd.certificates import validity_of
 from raftd.executor.executor import Executor
 from raftd.node.measurements import Measurements
-from raftd.node.raft_events import RaftEventKind
+from raftd.node.member import Member
+from raftd.node.raft_events import RaftEventKind, RaftEvents
 from raftd.raft.types import Role
 from raftd.scheduler import queries
 from raftd.scheduler.model import Health, TaskState
 from raftd.scheduler.state import State
-from raftd.services.metrics import Metrics, MetricsServer, counter, gauge, gauges, histograms
-from raftd.services.serving_member import ServingMember
-from raftd.wiring.parts import Parts
+from raftd.services.metrics import counter, gauge, gauges, histograms
+from raftd.storage.thread import StorageThread
 
 KINDS_SHOWN = 50
 """Metrics name this many kinds of tasks. All others count as ``OTHER``."""
@@ -47,34 +49,15 @@ def shown_kinds(known: Iterable[str], counts: Mapping[str, int]) -> dict[str, in
     return shown
 
 
-def serve_metrics(parts: Parts, executor: Executor, of_member: Callable[[], Metrics] = lambda: ()) -> None:
-    """Serve the metrics of a node on the address of ``--metrics``, until the node stops.
-
-    Args:
-        of_member: returns the metrics that only members have.
-
-    Raises:
-        ConfigError: the port is in use, or the address does not belong to this machine.
-    """
-
-    def on_loop() -> Iterator[Metric]:
-        yield from executor_metrics(parts, executor)
-        yield from of_member()
-
-    server = MetricsServer(parts.config.metrics, on_loop, lambda: machine_metrics(parts))
-    parts.started.callback(server.close)
-    parts.keep_running(server.run())
-
-
-def executor_metrics(parts: Parts, executor: Executor) -> Iterator[Metric]:
+def executor_metrics(executor: Executor) -> Iterator[Metric]:
     """Yield the metrics of the tasks on this node, and its name."""
     info = GaugeMetricFamily(
         "raftd_node_info", "Always 1. The labels describe the node.", labels=("node", "role", "version")
     )
-    role = "worker" if parts.directory.identity.worker else "member"
-    info.add_metric((parts.local.name, role, __version__), 1)
+    config = executor.config
+    info.add_metric((config.name, "worker" if config.role == "worker" else "member", __version__), 1)
     yield info
-    yield gauge("raftd_slots", "How many tasks this node can run at the same time.", parts.config.slots)
+    yield gauge("raftd_slots", "How many tasks this node can run at the same time.", config.node.slots)
     yield gauge(
         "raftd_slots_ready", "How many of these slots have a running process.", executor.slots.slots_ready
     )
@@ -84,19 +67,19 @@ def executor_metrics(parts: Parts, executor: Executor) -> Iterator[Metric]:
         bool(executor.attach.attached_to),
     )
     running = Counter(one.kind for one in executor.slots.running() if one.started_at_ms)
-    shown = shown_kinds(sorted(parts.registry.kinds), running)
+    shown = shown_kinds(config.kinds, running)
     yield gauges("raftd_running_tasks", "Tasks that run on this node, by kind.", "kind", shown)
 
 
-def machine_metrics(parts: Parts) -> Iterator[Metric]:
+def machine_metrics(data_dir: Path, blobs: LocalBlobs, certificate: bytes) -> Iterator[Metric]:
     """Yield the metrics of the disk and the certificate. Reading them can block."""
-    disk = shutil.disk_usage(parts.config.data_dir)
+    disk = shutil.disk_usage(data_dir)
     yield gauge("raftd_disk_size_bytes", "Size of the disk that has the data directory.", disk.total)
     yield gauge("raftd_disk_free_bytes", "Free space on the disk that has the data directory.", disk.free)
-    count, size_bytes = parts.blobs.total()
+    count, size_bytes = blobs.total()
     yield gauge("raftd_blobs", "Blobs on this node: inputs, results and files.", count)
     yield gauge("raftd_blob_bytes", "Size of all blobs on this node.", size_bytes)
-    yield from certificate_metrics(parts.local.encryption.own)
+    yield from certificate_metrics(certificate)
 
 
 def certificate_metrics(certificate: bytes) -> Iterator[Metric]:
@@ -113,7 +96,9 @@ def certificate_metrics(certificate: bytes) -> Iterator[Metric]:
 class MemberMetrics:
     """The metrics that only members have: Raft, the log, and the scheduler."""
 
-    member: ServingMember
+    member: Member
+    storage: StorageThread
+    raft_events: RaftEvents
     measured: Measurements
 
     def collect(self) -> Iterator[Metric]:
@@ -124,7 +109,7 @@ class MemberMetrics:
         yield from self._tasks()
 
     def _raft(self) -> Iterator[Metric]:
-        status, counts = self.member.node.status(), self.member.raft_events.counts
+        status, counts = self.member.node.status(), self.raft_events.counts
         leaders = counts[RaftEventKind.LEADS] + counts[RaftEventKind.FOLLOWS]
         yield gauge("raftd_raft_term", "Raft's current term.", status.term)
         yield gauge("raftd_raft_is_leader", "1 if this node leads.", status.role is Role.LEADER)
@@ -188,12 +173,12 @@ class MemberMetrics:
             "raftd_log_fsync_seconds",
             "Time to write to the log, with fsync.",
             "",
-            {"": self.member.storage.fsyncs_s},
+            {"": self.storage.fsyncs_s},
         )
         yield counter(
             "raftd_log_written_bytes",
             "Bytes written to the log.",
-            self.member.storage.metrics().bytes_written,
+            self.storage.metrics().bytes_written,
         )
         yield gauge(
             "raftd_disk_full",

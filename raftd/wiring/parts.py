@@ -7,6 +7,7 @@ import logging
 import time
 from collections.abc import AsyncIterator, Callable, Coroutine, Sequence
 from contextlib import AsyncExitStack, asynccontextmanager
+from typing import TYPE_CHECKING
 
 from raftd.blobs.disk import DiskBlobs
 from raftd.blobs.local import LocalBlobs
@@ -23,19 +24,21 @@ from raftd.scheduler.members import Member
 from raftd.services.copies import OutputCopier
 from raftd.services.server import ServerHost
 from raftd.services.tokens import AttemptTokens
-from raftd.storage.directory import DataDirectory, WorkerDirectory
+from raftd.storage.directory import BLOBS_DIRECTORY, DataDirectory, WorkerDirectory
 from raftd.storage.errors import StorageFailed, WrongState
 from raftd.tasks import registry
 from raftd.transport.attach import AttachTransport
+from raftd.transport.base import RemoteNode
 from raftd.transport.caller import Caller
 from raftd.transport.faults import FaultTable
 from raftd.wiring.local import client_variables, member_node, worker_node
 
+if TYPE_CHECKING:
+    from raftd.services.metrics import Metrics
+
 log = logging.getLogger(__name__)
 
 SERVER_GRACE_S = 1.0
-
-BLOBS_DIRECTORY = "blobs"
 
 Fatal = Callable[[BaseException], None]
 """Called with the reason, from any thread, when the node cannot continue. It must end the process at once, so that
@@ -134,7 +137,11 @@ class Parts:
         """Answer calls, and copy the output of this node's attempts to members."""
         self.started.push_async_callback(host.stop, SERVER_GRACE_S)
         await host.start()
-        copier = OutputCopier(Outbox(executor.logs), members, self.caller)
+        copier = OutputCopier(
+            Outbox(executor.logs),
+            lambda: [RemoteNode(one.name, one.store_id, one.address) for one in members() if one.voter],
+            self.caller,
+        )
         self.started.push_async_callback(copier.finish)
         self.keep_running(copier.run())
 
@@ -142,6 +149,19 @@ class Parts:
         """Run the tasks that the leader sends."""
         self.started.push_async_callback(executor.stop, self.config.stop_grace_ms)
         await executor.start()
+
+    def serve_metrics(self, executor: Executor, of_member: Callable[[], Metrics] = lambda: ()) -> None:
+        """Serve metrics on the address of ``--metrics`` until the node stops. Raises ``ConfigError`` if it cannot."""
+        from raftd.services.metrics import MetricsServer  # slow to import
+        from raftd.wiring.metrics import executor_metrics, machine_metrics
+
+        server = MetricsServer(
+            self.config.metrics,
+            lambda: (*executor_metrics(executor), *of_member()),
+            lambda: machine_metrics(self.config.data_dir, self.blobs, self.local.encryption.own),
+        )
+        self.started.callback(server.close)
+        self.keep_running(server.run())
 
     async def next_incarnation(self) -> int:
         """Increase the incarnation by one, durably, and return it.

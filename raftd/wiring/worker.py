@@ -77,9 +77,7 @@ class WorkerServer:
             await parts.serve(self._host, self.executor, self.members.members)
             await parts.execute(self.executor)
             if self._config.metrics:
-                from raftd.wiring.metrics import serve_metrics  # slow to import
-
-                serve_metrics(parts, self.executor)
+                parts.serve_metrics(self.executor)
 
     @property
     def slots_ready(self) -> bool:

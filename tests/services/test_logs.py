@@ -135,7 +135,13 @@ class OneNode:
             caller=caller,
         )
         self.control = LogsControl(cast("Any", member))
-        self.copier = OutputCopier(Outbox(self.own), members.all, caller, check_s=0.01, retry_s=0.01)
+        self.copier = OutputCopier(
+            Outbox(self.own),
+            lambda: [one.remote for one in members.all() if one.voter],
+            caller,
+            check_s=0.01,
+            retry_s=0.01,
+        )
 
     def has_copy(self, task_id: int) -> bool:
         """Return whether this node has a copy of a task's output."""
