@@ -22,6 +22,7 @@ import math
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from enum import IntEnum
+from itertools import groupby
 from typing import Any, TypeAlias, TypeVar
 
 from msgspec import Struct, field
@@ -128,9 +129,9 @@ class Send(Struct, frozen=True):
 
 
 class Store(Struct, frozen=True):
-    """Store the blobs of a call. Then call `CallCore.on_stored`, or `CallCore.end` if that is impossible."""
+    """Store the blobs that all these calls read. Then pass each call to `CallCore.on_stored`, or to `CallCore.end`."""
 
-    call: Call
+    calls: Sequence[Call]
 
 
 class Report(Struct, frozen=True):
@@ -346,6 +347,7 @@ class CallCore:
             return []
         message = pb.RunRequest(number=number)
         sent: list[Submitted] = []
+        unstored: list[Call] = []
         room = Room()
         while (queue := next(filter(None, queues), None)) is not None:
             one = queue[0]
@@ -361,8 +363,11 @@ class CallCore:
                     self._move(one, Stage.SENT)
                 else:
                     self._move(one, Stage.STORING)
-                    self._do(Store(one))
+                    unstored.append(one)
             queue.popleft()
+        # All calls of a program's first `map` wait for the same blob, its environment.
+        for _, calls in groupby(unstored, key=lambda call: tuple(call.digests())):
+            self._do(Store(list(calls)))
         if sent:
             self._do(Send(message))
         return sent

@@ -84,7 +84,7 @@ class Calls:
         self.on_lost: Callable[[errors.ClusterLost], None] | None = None
         self._handlers: dict[type[Action], Callable[[Any], object]] = {
             call_core.Send: lambda action: self._runs.write(action.message),
-            call_core.Store: lambda action: self._start_transfer(self._upload(action.call)),
+            call_core.Store: lambda action: self._start_transfer(self._upload(action.calls)),
             call_core.Report: self._report,
             call_core.End: self._end_call,
             call_core.Answer: lambda action: self._answer(action.submitted, action.answer),
@@ -250,16 +250,19 @@ class Calls:
         self._transfers.add(task)
         task.add_done_callback(self._transfers.discard)
 
-    async def _upload(self, call: Call) -> None:
-        """Store the blobs of a call before it is sent."""
-        blobs = {**call.blobs, **{digest: part.data for digest, part in call.pickled.parts.items()}}
+    async def _upload(self, calls: Sequence[Call]) -> None:
+        """Store the blobs of these calls before they are sent. All of them read the same blobs."""
+        first = calls[0]
+        blobs = {**first.blobs, **{digest: part.data for digest, part in first.pickled.parts.items()}}
         try:
             await self._until_answered(partial(self._shared.store, blobs))
         except Exception as error:  # of any type: otherwise the future would never end
-            self._core.end(call)
-            self._completer.fail(call.future, error)
+            for call in calls:
+                self._core.end(call)
+                self._completer.fail(call.future, error)
         else:
-            self._core.on_stored(call)
+            for call in calls:
+                self._core.on_stored(call)
         # Other calls that read the same blobs continue in this turn of the event loop. Send all of them together.
         asyncio.get_running_loop().call_soon(self.send)
 

@@ -138,13 +138,20 @@ def test_blobs_are_stored_before_a_call_is_sent_and_the_order_is_kept() -> None:
     world = World()
     calls = [world.call("a"), world.call("a"), world.call()]
     world.connect()
-    assert world.take_done() == [Store(calls[0]), Store(calls[1])]
+    assert world.take_done() == [Store(calls[:2])]
     assert world.take_sent() == [[calls[2].request_id]]
     world.stored.add("a")
     for call in calls[:2]:
         world.core.on_stored(call)
     world.send()
     assert world.take_sent() == [[calls[0].request_id, calls[1].request_id]]
+
+
+def test_calls_with_different_blobs_are_stored_independently() -> None:
+    world = World()
+    calls = [world.call("a"), world.call("b"), world.call("b")]
+    world.connect()
+    assert world.take_done() == [Store(calls[:1]), Store(calls[1:])]
 
 
 def test_a_full_queue_gets_only_as_many_calls_as_it_had_room_for() -> None:
@@ -314,7 +321,7 @@ class RandomWorld(World):
                     assert not again, "nothing is sent again after its answer"
                     self.requests.append(action.message)
                 case Store():
-                    self.storing.append(action.call)
+                    self.storing += action.calls
                 case End():
                     if action.call.stage is Stage.FETCHING:
                         self.fetching.append(action.call)
