@@ -17,7 +17,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 from raftctl.errors import UsageError
-from raftd.replacing import replacing
+from raftd.base.replacing import replacing
 
 NAMES = {
     "cluster": "the cluster that raftctl uses",

@@ -17,7 +17,7 @@ from raftctl.cluster.layout import load_endpoints, local_nodes
 from raftctl.context import JOIN_FILE, Invocation, chosen_address, resolve_cluster
 from raftctl.endpoints import Endpoints, start_elsewhere
 from raftctl.errors import CliError, UsageError
-from raftd import join_file
+from raftd.security import join_file
 
 
 def connect(asked: Invocation, *, timeout_s: float | None = None) -> client.AsyncClient:

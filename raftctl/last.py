@@ -20,7 +20,7 @@ from pathlib import Path
 from raftctl.cluster.process import identify
 from raftctl.context import state_home
 from raftctl.errors import CliError
-from raftd.replacing import replacing
+from raftd.base.replacing import replacing
 
 _LEADER = "_leader"
 

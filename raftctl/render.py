@@ -19,7 +19,7 @@ from typing import Any, Final
 
 from raftctl.errors import CliError
 from raftctl.reading import read_file
-from raftd.replacing import replacing
+from raftd.base.replacing import replacing
 from raftd.tasks.render import INSTALL, PACKAGE
 
 MAGIC: Final = b"RAFTTILE"

@@ -1,6 +1,6 @@
 """``python -m raftd``: the same as the ``raftd`` command."""
 
-from raftd.cli import main
+from raftd.app.cli import main
 
 if __name__ == "__main__":
     main()

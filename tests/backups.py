@@ -6,8 +6,8 @@ import asyncio
 from collections.abc import Iterable
 from pathlib import Path
 
+from raftd.backup.make import Backups
 from raftd.blobs.ref import ref_of
-from raftd.node.backup import Backups
 from raftd.scheduler.commands import RecordBlob
 from raftd.scheduler.machine import StateMachine
 from raftd.scheduler.state import State

@@ -14,11 +14,11 @@ from typing import cast
 
 from msgspec.structs import replace
 
-from raftd.certificates import Signer, create_key, create_signer, issue, public_key
-from raftd.encryption import Encryption, Owner
-from raftd.join_file import MEMBER, JoinFile, write
+from raftd.security.certificates import Signer, create_key, create_signer, issue, public_key
+from raftd.security.encryption import Encryption, Owner
+from raftd.security.join_file import MEMBER, JoinFile, write
 from raftd.services.tokens import attempt_key
-from raftd.transport.base import LocalNode
+from raftd.transport.channels import LocalNode
 
 TOKEN = "open sesame"
 """The token of each cluster of these tests."""

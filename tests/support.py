@@ -16,7 +16,7 @@ from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 from typing import TypeVar
 
-from raftd.filesystem import RealFileSystem
+from raftd.base.filesystem import RealFileSystem
 from raftd.storage.identity import read_identity, read_incarnation, write_incarnation
 
 T = TypeVar("T")

@@ -20,8 +20,9 @@ from msgspec.structs import fields, replace
 
 from raftctl.client import models, wire
 from raftctl.views import data
+from raftd.base.formats import FORMAT
 from raftd.codec.api import decode_submission, encode_job, encode_task
-from raftd.codec.log import (
+from raftd.codec.entries import (
     decode_batch,
     decode_conf_change,
     decode_genesis,
@@ -30,7 +31,6 @@ from raftd.codec.log import (
     encode_genesis,
 )
 from raftd.codec.snapshot import decode_snapshot, encode_snapshot
-from raftd.formats import FORMAT
 from raftd.pb import scheduler_pb2 as pb
 from raftd.scheduler import commands, members, model
 from raftd.scheduler.dates import Dates
@@ -44,7 +44,7 @@ from raftd.scheduler.model import (
     TaskSpec,
     TaskState,
 )
-from raftd.scheduler.requests import request_digest
+from raftd.scheduler.request_ids import request_digest
 from raftd.scheduler.state import State
 from raftd.scheduler.tables import pack, unpack
 from tests.scheduler.invariants import state_hash

@@ -16,7 +16,7 @@ from raftctl.client.raft_watching import RaftWatcher
 from raftd.pb import admin_pb2 as admin
 
 if TYPE_CHECKING:
-    from raftd.backup_file import Checked
+    from raftd.backup.archive import Checked
 
 Req = TypeVar("Req")
 Res = TypeVar("Res")

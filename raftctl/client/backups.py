@@ -15,7 +15,7 @@ from raftctl.errors import naming_file
 from raftd.pb import admin_pb2 as admin
 
 if TYPE_CHECKING:
-    from raftd.backup_file import Checked
+    from raftd.backup.archive import Checked
 
 SILENCE_S = 60.0
 """How long a node may send nothing. It sends an empty piece every few seconds while it prepares the next one."""
@@ -38,7 +38,7 @@ async def write_backup(
         OSError: the file cannot be written.
     """
     # Not at the top: it is slow to import, and every client imports this module.
-    from raftd.backup_file import check_replaceable, complete, create_backup
+    from raftd.backup.archive import check_replaceable, complete, create_backup
 
     infos, _ = await survey.node_infos(router, survey.NODE_ANSWERS_S)
     members = [info for info in infos.values() if info.role != "worker"]

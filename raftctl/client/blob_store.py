@@ -9,7 +9,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from raftctl.client.models import BlobRef, BlobStat
-from raftd.replacing import replacing
+from raftd.base.replacing import replacing
 from raftd.tasks.files import check_special
 
 if TYPE_CHECKING:

@@ -19,7 +19,7 @@ from raftctl.client.history import AttemptHistory
 from raftctl.client.models import ArrayRange, BlobRef, BlobStat, Task
 
 if TYPE_CHECKING:
-    from raftd.backup_file import Checked
+    from raftd.backup.archive import Checked
 
 T = TypeVar("T")
 

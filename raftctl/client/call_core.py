@@ -32,7 +32,7 @@ from raftctl.client.futures import Future
 from raftctl.client.models import Accepted
 from raftctl.client.parts import NO_CALL, PickledCall
 from raftctl.client.submitter import Room, new_request_id, note_age
-from raftd.pauses import GrowingPause
+from raftd.base.pauses import GrowingPause
 from raftd.pb import scheduler_pb2 as pb
 from raftd.tasks.files import KEPT
 

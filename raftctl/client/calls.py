@@ -27,7 +27,7 @@ from raftctl.client.runs import Runs
 from raftctl.client.shared_blobs import SharedBlobs
 from raftctl.client.waiting_notice import WaitingNotice
 from raftctl.endpoints import count_of
-from raftd.pauses import GrowingPause
+from raftd.base.pauses import GrowingPause
 from raftd.pb import scheduler_pb2 as pb
 
 if TYPE_CHECKING:

@@ -28,11 +28,11 @@ from raftctl.client.leaders import unless_replaced
 from raftctl.client.user import user_name
 from raftctl.endpoints import Endpoints
 from raftd import __version__
-from raftd.encryption import Encryption, Options, explain_refusal, open_channel
 from raftd.errors import HANDLER_FAILED
 from raftd.pb.admin_pb2 import Member, MembersRequest, NodeInfoRequest, NodeInfoResponse
 from raftd.pb.admin_pb2_grpc import AdminStub
 from raftd.pb.scheduler_pb2_grpc import SchedulerStub
+from raftd.security.encryption import Encryption, Options, explain_refusal, open_channel
 
 if TYPE_CHECKING:
     from raftd.pb.blobs_pb2_grpc import BlobsStub

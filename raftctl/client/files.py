@@ -13,7 +13,7 @@ from pathlib import Path
 from raftctl.client import errors
 from raftctl.client.blob_store import BlobStore
 from raftctl.client.models import ArrayRange, BlobRef, Task
-from raftd.scheduler.files import INLINE_BYTES, PROJECT, STDIN, name_for_index
+from raftd.scheduler.file_names import INLINE_BYTES, PROJECT, STDIN, name_for_index
 from raftd.scheduler.model import MAX_FILES
 from raftd.scheduler.values import fill, has_placeholder
 from raftd.tasks.files import (

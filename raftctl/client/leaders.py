@@ -14,7 +14,7 @@ from contextlib import aclosing
 from typing import TYPE_CHECKING, Any, TypeVar
 
 from raftctl.client import errors
-from raftd.pauses import GrowingPause
+from raftd.base.pauses import GrowingPause
 from raftd.pb.admin_pb2 import WatchMembersRequest
 
 if TYPE_CHECKING:

@@ -17,7 +17,7 @@ from typing import Any, NamedTuple, TypeAlias
 from weakref import WeakValueDictionary
 
 from raftctl.client import pickling
-from raftd.scheduler.files import INLINE_BYTES
+from raftd.scheduler.file_names import INLINE_BYTES
 
 PART_BYTES = 4 * 1024 * 1024
 """Smaller pieces of a pickle are joined to parts of this size."""

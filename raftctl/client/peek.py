@@ -11,9 +11,9 @@ from typing import TypeVar
 import grpc
 
 from raftctl.endpoints import Endpoints
-from raftd.encryption import Encryption, open_blocking_channel
 from raftd.pb import scheduler_pb2 as pb
 from raftd.scheduler.model import Settings
+from raftd.security.encryption import Encryption, open_blocking_channel
 
 Answer = TypeVar("Answer", pb.ListResponse, pb.ListJobsResponse)
 

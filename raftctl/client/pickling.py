@@ -21,7 +21,7 @@ from types import BuiltinFunctionType, CellType, CodeType, FunctionType, ModuleT
 from typing import Any, NamedTuple, TypeVar
 
 from raftctl.client.errors import ResultUnreadable
-from raftd.scheduler.files import INLINE_BYTES
+from raftd.scheduler.file_names import INLINE_BYTES
 
 T = TypeVar("T")
 

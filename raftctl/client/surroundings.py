@@ -27,7 +27,7 @@ from raftctl.client.main_program import MAIN, ExecutorSetup
 from raftctl.client.process_limits import process_limits
 from raftctl.client.program import PROGRAM
 from raftctl.client.record import Record
-from raftd.scheduler.files import PROJECT, SURROUNDINGS, SURROUNDINGS_VARIABLE
+from raftd.scheduler.file_names import PROJECT, SURROUNDINGS, SURROUNDINGS_VARIABLE
 from raftd.tasks.files import KEPT, inputs_of
 from raftd.tasks.surroundings import SETUP, Surroundings, encrypt
 

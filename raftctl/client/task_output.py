@@ -11,7 +11,7 @@ from raftctl.client import errors, wire
 from raftctl.client.channel import LONGEST_PAUSE_S, RoundTimes, Router
 from raftctl.client.models import LogChunk, OutputStream, Task, TaskState
 from raftd.pb import scheduler_pb2 as pb
-from raftd.scheduler.files import STDOUT_RESULT_BYTES
+from raftd.scheduler.file_names import STDOUT_RESULT_BYTES
 
 CONFIRM_BYTES = 4 * 1024 * 1024
 """After this many bytes, a program that reads a complete output confirms them. Its node then deletes them."""

@@ -2,7 +2,7 @@
 
 A cut is a pair of node names: messages from the first node to the second are dropped. The sender does not send them,
 and the receiver ignores them. All cuts of a cluster are in one file, which every node reads
-(`raftd.transport.faults`).
+(`raftd.transport.cuts`).
 
 Faults do not take the cluster's lock: a node can be killed, or a partition healed, while ``cluster start`` still waits
 for it. Only processes that are identified by pid and start time get signals (`raftctl.cluster.process`).

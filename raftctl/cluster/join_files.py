@@ -16,8 +16,8 @@ from msgspec.structs import replace
 
 from raftctl.cluster.layout import ClusterDirectory, ClusterRecord, NodeRecord
 from raftctl.errors import naming_file
-from raftd import join_file
-from raftd.join_file import JoinFile
+from raftd.security import join_file
+from raftd.security.join_file import JoinFile
 
 INVITATION = "local-workers"
 """The name of the workers' invitation, as ``raftctl cluster invitations`` lists it."""

@@ -53,8 +53,8 @@ from raftctl.cluster.spawn import MARK_VARIABLE, RaftdCommand, Starting, mark_of
 from raftctl.cluster.start_errors import NotStarted, StartFailed
 from raftctl.durations import now_ms
 from raftctl.errors import CliError, reported_error_try
-from raftd import join_file
 from raftd.errors import ExitCode
+from raftd.security import join_file
 
 CREATE_ATTEMPTS = 3
 STOP_GRACE_S = 15.0
@@ -400,7 +400,7 @@ class Launcher:
         """Return the value of `JoinFile.backup` for a new cluster."""
         if self.backup is None:
             return ""
-        from raftd.backup_file import Restoration  # slow to import, and rarely needed
+        from raftd.backup.archive import Restoration  # slow to import, and rarely needed
 
         return str(Restoration(now_ms(), self.backup.checksum, Path(self.directory.backup_link.name)))
 

@@ -28,9 +28,9 @@ from raftctl.cluster.process import ProcessIdentity, ProcessState, is_of_this_bo
 from raftctl.context import state_home
 from raftctl.endpoints import GO_THERE, NO_FILES, RUNNING_ON, Endpoints, after_lost_majority, start_command
 from raftctl.errors import CliError
-from raftd import join_file
+from raftd.base.replacing import replacing
 from raftd.errors import ExitCode
-from raftd.replacing import replacing
+from raftd.security import join_file
 
 FORMAT: Final = 3
 OLD_FORMAT: Final = 2

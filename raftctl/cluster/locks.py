@@ -81,7 +81,7 @@ def trying(path: Path, operation: int) -> Iterator[bool]:
     Args:
         operation: ``fcntl.LOCK_EX``; or ``fcntl.LOCK_SH`` to look at the lock, which must take only a moment.
     """
-    from raftd.filesystem import LockHeld, NoLocks, lock_file  # not needed while all nodes run
+    from raftd.base.filesystem import LockHeld, NoLocks, lock_file  # not needed while all nodes run
 
     with contextlib.ExitStack() as held:
         is_free = True

@@ -20,7 +20,7 @@ from raftctl.cluster.join_files import INVITATION
 from raftctl.cluster.layout import HOST, ClusterDirectory, NodeRecord, load_endpoints
 from raftctl.errors import CliError
 from raftd.errors import ExitCode, NotFound, RaftdError
-from raftd.join_file import WORKER
+from raftd.security.join_file import WORKER
 
 if TYPE_CHECKING:
     from raftctl.client import Client

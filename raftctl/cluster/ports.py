@@ -16,7 +16,7 @@ from pathlib import Path
 from raftctl.cluster.layout import HOST, BrokenState, ClusterDirectory, NodeRecord, cluster_names
 from raftctl.cluster.locks import exclusive
 from raftctl.errors import CliError
-from raftd.addresses import MAX_PORT, node_port
+from raftd.base.addresses import MAX_PORT, node_port
 
 PORTS = range(10_000, MAX_PORT - 1)
 OUTGOING_FILE = Path("/proc/sys/net/ipv4/ip_local_port_range")

@@ -21,7 +21,7 @@ from raftctl.commands._submitted import waiting_text
 from raftctl.commands._task_output import LogWriter, last_lines
 from raftctl.commands._transcript import Transcript
 from raftctl.context import Invocation
-from raftd.pauses import GrowingPause
+from raftd.base.pauses import GrowingPause
 
 if TYPE_CHECKING:
     from raftctl.client.async_client import AsyncClient

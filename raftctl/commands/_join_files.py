@@ -14,7 +14,7 @@ from raftctl.context import Invocation, check_cluster_name
 from raftctl.durations import format_duration, now_ms, parse_duration_ms
 from raftctl.errors import CliError, UsageError, naming_file
 from raftctl.output import emit, say
-from raftd import join_file
+from raftd.security import join_file
 
 if TYPE_CHECKING:
     from raftctl.client.nodes import Membership
@@ -61,7 +61,7 @@ def prepare(
 
 def _describe_backup(asked: Invocation, backup: Path) -> str:
     """Check a backup, and return the value of `JoinFile.backup`. Raises StorageError if it is damaged."""
-    from raftd.backup_file import Restoration, check_backup  # imports modules that no other command needs
+    from raftd.backup.archive import Restoration, check_backup  # imports modules that no other command needs
 
     if not backup.name.isascii() or not backup.name.isprintable():
         raise UsageError(f"the name of {backup} may only contain ASCII characters", "rename the file")

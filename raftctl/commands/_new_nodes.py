@@ -35,9 +35,9 @@ from raftctl.context import Invocation
 from raftctl.errors import CliError, UsageError, naming_file
 from raftctl.output import emit, say
 from raftctl.parsing import command_line
-from raftd import join_file
-from raftd.addresses import DEFAULT_PORT
+from raftd.base.addresses import DEFAULT_PORT
 from raftd.errors import ExitCode, NodeNotFound, OutcomeUnknown, RaftdError, Unavailable
+from raftd.security import join_file
 
 if TYPE_CHECKING:
     from raftctl.client import Client

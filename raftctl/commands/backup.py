@@ -17,7 +17,7 @@ from raftctl.errors import UsageError
 from raftctl.output import printable
 
 if TYPE_CHECKING:
-    from raftd.backup_file import Checked
+    from raftd.backup.archive import Checked
 
 app = typer.Typer(add_completion=False)
 
@@ -60,7 +60,7 @@ def backup(
         if allow_missing or without_results:
             option = "--allow-missing" if allow_missing else "--without-results"
             raise UsageError(f"--check and {option} cannot be combined", f"raftctl backup --check {file}")
-        from raftd.backup_file import check_backup
+        from raftd.backup.archive import check_backup
 
         _print(asked, file, check_backup(file))
     else:

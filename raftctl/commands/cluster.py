@@ -170,7 +170,7 @@ def up(
 
 def _restoring(cluster: LocalCluster, backup: Path) -> LocalCluster:
     """Return the same cluster, with a launcher that creates it from a backup. Raises StorageError if it is damaged."""
-    from raftd.backup_file import check_backup  # imports modules that no other command needs
+    from raftd.backup.archive import check_backup  # imports modules that no other command needs
 
     checked = Backup(backup, check_backup(backup).checksum)
     return replace(cluster, launcher=replace(cluster.launcher, backup=checked))

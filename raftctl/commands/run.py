@@ -15,7 +15,7 @@ from raftctl.errors import UsageError
 from raftctl.other_tools import as_program
 from raftctl.parsing import command_line
 from raftd.errors import ExitCode
-from raftd.scheduler.files import SHELL_VARIABLE
+from raftd.scheduler.file_names import SHELL_VARIABLE
 
 app = typer.Typer(add_completion=False)
 

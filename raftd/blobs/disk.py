@@ -31,6 +31,7 @@ from io import FileIO, RawIOBase
 from pathlib import Path
 from typing import Self
 
+from raftd.base.descriptors import is_exhausted
 from raftd.blobs.ref import (
     DEFAULT_MAX_BLOB_BYTES,
     FRAME_BYTES,
@@ -42,7 +43,6 @@ from raftd.blobs.ref import (
     check_size,
     frames_of,
 )
-from raftd.descriptors import is_exhausted
 from raftd.errors import BlobNotFound, DiskFull, RaftdError, StorageError, Unavailable
 
 DEFAULT_CACHE_BYTES = 1024**3

@@ -29,10 +29,10 @@ from zlib import crc32
 
 from msgspec import Struct
 
+from raftd.base.filesystem import File, FileSystem
 from raftd.blobs.disk import FREE_SPACE, storage_error, write_error
 from raftd.blobs.ref import FRAME_BYTES
 from raftd.errors import DiskFull, StorageError
-from raftd.filesystem import File, FileSystem
 
 log = logging.getLogger(__name__)
 

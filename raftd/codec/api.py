@@ -13,7 +13,7 @@ from raftd.errors import InvalidRequest
 from raftd.pb import scheduler_pb2 as pb
 from raftd.scheduler.commands import GraphEdge, GraphTask, Purge, Retry, Submit, SubmitGraph
 from raftd.scheduler.dates import Dates
-from raftd.scheduler.files import SURROUNDINGS_VARIABLE, files_for
+from raftd.scheduler.file_names import SURROUNDINGS_VARIABLE, files_for
 from raftd.scheduler.model import (
     ArraySpec,
     Attempt,
@@ -38,7 +38,7 @@ from raftd.scheduler.replies import (
     Reply,
     TaskChanged,
 )
-from raftd.scheduler.requests import graph_digest, request_digest, retry_digest
+from raftd.scheduler.request_ids import graph_digest, request_digest, retry_digest
 from raftd.scheduler.values import fill_all, task_args, task_title
 
 TOKEN = Mirror(FencingToken, pb.FencingToken)
@@ -116,7 +116,7 @@ def decode_submission(submission: pb.Submission, created_ms: int) -> Submit:
     """Return the command for a submission. The request id must be set.
 
     Args:
-        created_ms: the result of ``requests.created_ms`` for the request id; 0 if the client did not state its age.
+        created_ms: the result of ``request_ids.created_ms`` for the request id; 0 if the client did not state its age.
 
     Raises:
         InvalidRequest: the kind is missing, or an id or the condition of a dependency is invalid.

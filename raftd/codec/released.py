@@ -18,7 +18,7 @@ from pathlib import Path
 from msgspec import Struct
 from msgspec.structs import fields
 
-from raftd.formats import FORMAT
+from raftd.base.formats import FORMAT
 from raftd.scheduler.commands import SetSettings
 from raftd.scheduler.model import Settings
 

@@ -16,8 +16,8 @@ import msgspec
 from msgspec.structs import replace
 
 from raftd import __version__
+from raftd.base.formats import check_format
 from raftd.errors import StorageError
-from raftd.formats import check_format
 from raftd.scheduler.model import (
     RECEIVED_FILE_BYTES,
     BlobName,

@@ -17,21 +17,21 @@ from raftd.errors import (
     StoreTwice,
     VersionTooOld,
 )
-from raftd.executor.attach import AttachLoop
-from raftd.executor.config import (
+from raftd.executor.attach_loop import AttachLoop
+from raftd.executor.executor_config import (
     AttachTransport,
     BlobStore,
     ExecutorConfig,
     LeaderWatch,
     NextIncarnation,
 )
-from raftd.executor.kernel import boottime_ms
-from raftd.executor.logs import LogStore
 from raftd.executor.memory import OomMonitor
 from raftd.executor.slot_link import Results
-from raftd.executor.slots import SlotPool
+from raftd.executor.slot_pool import SlotPool
 from raftd.executor.supervisor_client import SupervisorClient
-from raftd.executor.work_dirs import remove_trees
+from raftd.output.streams import LogStore
+from raftd.slot.kernel import boottime_ms
+from raftd.slot.work_dirs import remove_trees
 
 log = logging.getLogger(__name__)
 

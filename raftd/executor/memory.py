@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from raftd.executor import kernel
-from raftd.executor.config import Clock
+from raftd.executor.executor_config import Clock
+from raftd.slot import kernel
 
 RECENT_MS = 10_000
 """If an attempt ends within this time after the kernel has killed a process, assume that the kill ended the attempt.
@@ -13,7 +13,7 @@ interval: otherwise the leader could miss a kill.
 """
 
 _KILLED = ("killed by signal 9 (", "exit status 137")
-"""What ``limits.describe_status`` returns if SIGKILL has ended a process, or the program that a shell ran."""
+"""What ``raftd.slot.usage.describe_status`` returns if SIGKILL has ended a process, or the program that a shell ran."""
 
 
 class OomMonitor:

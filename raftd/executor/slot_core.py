@@ -1,9 +1,9 @@
 """The slots of a node as a pure core: it decides which attempts are sent, stopped, killed and reported.
 
 ``SlotCore`` gets events as calls of its methods, and acts by calling its ``SlotPort``. It does no input or output
-itself, so tests can try every order of events. ``slots.SlotPool`` is the port that leads to real processes.
+itself, so tests can try every order of events. ``slot_pool.SlotPool`` is the port that leads to real processes.
 
-An attempt is in one of these phases (``attempts.Phase``). It begins in UNSENT, and the core forgets it in ENDED.
+An attempt is in one of these phases (``slot_states.Phase``). It begins in UNSENT, and the core forgets it in ENDED.
 
     phase        event                                                     next phase
     -----------  --------------------------------------------------------  -----------
@@ -20,7 +20,7 @@ An attempt is in one of these phases (``attempts.Phase``). It begins in UNSENT, 
     STORING      the result is stored, or can never be stored              ENDED
                  it is stopped or discarded, or its grace period ends      ENDED
 
-The process of a slot (``attempts.SlotProcess``) begins in ABSENT, and gets attempts only in READY.
+The process of a slot (``slot_states.SlotProcess``) begins in ABSENT, and gets attempts only in READY.
 
     state        event                                                     next state
     -----------  --------------------------------------------------------  -----------
@@ -44,7 +44,7 @@ from contextlib import contextmanager
 from typing import Protocol
 
 from raftd.errors import StaleToken, TooManyWaiting
-from raftd.executor.attempts import (
+from raftd.executor.slot_states import (
     REPORTED_AS,
     STOPPED_AS,
     Attempt,

@@ -18,15 +18,15 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Protocol, TypeVar
 
-from raftd.descriptors import is_exhausted
+from raftd.base.descriptors import is_exhausted
+from raftd.base.pauses import GrowingPause
 from raftd.errors import RaftdError, Unavailable
-from raftd.executor import kernel
-from raftd.executor.config import BlobStore
-from raftd.executor.frames import BlobAnswer, Decoder, Frame, OutputPipes, QueueWriter, encode
-from raftd.executor.logs import STDERR, STDOUT, AttemptOutput
+from raftd.executor.executor_config import BlobStore
 from raftd.executor.supervisor_client import SlotPipes
-from raftd.pauses import GrowingPause
+from raftd.output.streams import STDERR, STDOUT, AttemptOutput
 from raftd.scheduler.model import BlobRef
+from raftd.slot import kernel
+from raftd.slot.frames import BlobAnswer, Decoder, Frame, OutputPipes, QueueWriter, encode
 
 log = logging.getLogger(__name__)
 
@@ -41,7 +41,7 @@ _PAUSE_S = 0.002
 
 
 class LinkOwner(Protocol):
-    """Handles what arrives from a slot process; ``slots.SlotPool`` implements it."""
+    """Handles what arrives from a slot process; ``slot_pool.SlotPool`` implements it."""
 
     def on_frames(self, link: SlotLink, frames: list[Frame]) -> bool:
         """Handle frames. Return True if the next frames of this slot can wait for a moment.

@@ -6,9 +6,9 @@ import asyncio
 import logging
 from collections.abc import Callable, Mapping
 
-from raftd.executor import kernel
-from raftd.executor.attempts import Attempt
-from raftd.executor.limits import cpu_ms_of_waiting
+from raftd.executor.slot_states import Attempt
+from raftd.slot import kernel
+from raftd.slot.usage import cpu_ms_of_waiting
 
 log = logging.getLogger(__name__)
 

@@ -34,8 +34,9 @@ from collections import defaultdict, deque
 from enum import IntEnum
 from typing import NoReturn
 
-from raftd.executor import kernel
-from raftd.executor.kernel import (
+from raftd.base.pauses import GrowingPause
+from raftd.slot import kernel
+from raftd.slot.kernel import (
     HASH_SEED,
     LOCK_FD,
     QUEUE_FD,
@@ -48,7 +49,6 @@ from raftd.executor.kernel import (
     process_table,
     send_signal,
 )
-from raftd.pauses import GrowingPause
 
 _LAYOUT = struct.Struct("!BBHIIxxxxq")
 

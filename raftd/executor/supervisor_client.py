@@ -20,12 +20,12 @@ from pathlib import Path
 from typing import Protocol
 
 import raftd
-from raftd.descriptors import INHERITED_LIMIT
+from raftd.base.descriptors import INHERITED_LIMIT
+from raftd.base.pauses import GrowingPause
 from raftd.errors import Unavailable
-from raftd.executor import kernel
-from raftd.executor.config import ExecutorConfig
+from raftd.executor.executor_config import ExecutorConfig
 from raftd.executor.supervisor import FDS_COUNT, RECORD_BYTES, Cause, Op, Record, decode
-from raftd.pauses import GrowingPause
+from raftd.slot import kernel
 
 log = logging.getLogger(__name__)
 
@@ -159,7 +159,7 @@ class SupervisorClient:
         self._send(Record(Op.KILL, serial=serial))
 
     def set_slot_lease(self, serial: int, deadline_ms: int) -> None:
-        """See ``slots.SlotControl``."""
+        """See ``slot_pool.SlotControl``."""
         self._send(Record(Op.SLOT_LEASE, serial=serial, value=deadline_ms))
 
     def set_added(self, index: int, wanted: bool) -> None:

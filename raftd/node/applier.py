@@ -12,10 +12,10 @@ from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass
 from typing import Protocol
 
-from raftd.codec.log import decode_batch, decode_conf_change, decode_genesis, to_core
+from raftd.codec.entries import decode_batch, decode_conf_change, decode_genesis, to_core
 from raftd.node.clock import Clock, ClusterClock
+from raftd.node.proposals import Proposer
 from raftd.node.protocols import Received
-from raftd.node.requests import Proposer
 from raftd.raft.membership import LEAVE_JOINT, ConfChange, next_configuration
 from raftd.raft.raw_node import RawNode
 from raftd.raft.types import Configuration, Entry, EntryType, entry_bytes

@@ -19,9 +19,9 @@ from contextlib import suppress
 
 from raftd.blobs.local import Copy, in_groups
 from raftd.errors import RaftdError
+from raftd.node.blob_directory import ASK_TIMEOUT_S, select
 from raftd.node.member import Member
-from raftd.node.results import ASK_TIMEOUT_S, select
-from raftd.scheduler.blobs import is_needed_on, is_unused
+from raftd.scheduler.blob_records import is_needed_on, is_unused
 from raftd.scheduler.commands import ForgetBlobs
 from raftd.scheduler.model import BlobRecord
 

@@ -25,7 +25,7 @@ from raftd.raft.quorum import has_quorum
 from raftd.raft.types import Configuration, NodeId
 from raftd.scheduler.commands import CompareStates
 from raftd.scheduler.replies import ComparisonDue, Effect
-from raftd.storage.errors import WrongState
+from raftd.storage.refusals import WrongState
 
 log = logging.getLogger(__name__)
 

@@ -25,6 +25,7 @@ from raftd.errors import (
 )
 from raftd.node.applier import Applier, ApplyQueue
 from raftd.node.clock import Clock, ClusterClock, Passed, Ticks
+from raftd.node.proposals import SHARE_ENTRY_S, Proposal, Proposer, Reads
 from raftd.node.protocols import (
     LeaderDuties,
     MemberCalls,
@@ -32,7 +33,6 @@ from raftd.node.protocols import (
     Received,
     Storage,
 )
-from raftd.node.requests import SHARE_ENTRY_S, Proposal, Proposer, Reads
 from raftd.node.role import DiskFailover, LeadershipState
 from raftd.node.writes import Writes
 from raftd.raft import types as raft
@@ -44,7 +44,7 @@ from raftd.scheduler.replies import Reply
 from raftd.storage.thread import LogStore
 
 if TYPE_CHECKING:
-    from raftd.node.snapshots import Snapshots
+    from raftd.node.snapshotting import Snapshots
 
 log = logging.getLogger(__name__)
 
@@ -256,7 +256,7 @@ class Loop:
         self._on_fatal(error)
 
     def snapshot_taken(self, snapshot: raft.Snapshot, kept_entries: int, kept_bytes: int) -> None:
-        """See ``raftd.node.snapshots.Core.snapshot_taken``."""
+        """See ``raftd.node.snapshotting.Core.snapshot_taken``."""
         self._raw.snapshot_taken(snapshot)
         self._writes.compact(snapshot.index, kept_entries, kept_bytes)
         self.wake()

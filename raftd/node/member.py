@@ -4,15 +4,15 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
+from raftd.base.config import Config
 from raftd.blobs.cluster import Blobs
-from raftd.config import Config
 from raftd.node.applier import Applier
 from raftd.node.clock import Clock, ClusterClock
-from raftd.node.members import Members
+from raftd.node.member_views import Members
 from raftd.node.node import Node
 from raftd.node.protocols import MemberCalls
 from raftd.scheduler.state import State
-from raftd.transport.base import LocalNode
+from raftd.transport.channels import LocalNode
 
 
 @dataclass(frozen=True, kw_only=True, eq=False)
@@ -55,7 +55,7 @@ Leader = tuple[str, str]
 
 
 class MemberLeaderWatch:
-    """The leader's name and address, for the executor of a member (``raftd.executor.config.LeaderWatch``)."""
+    """The leader's name and address, for the executor of a member (``raftd.executor.executor_config.LeaderWatch``)."""
 
     def __init__(self, member: Member) -> None:
         self._member = member

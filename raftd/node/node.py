@@ -11,7 +11,7 @@ from contextlib import contextmanager
 
 from raftd.errors import DeadlinePassed, DiskFull, InvalidChange, OutcomeUnknown
 from raftd.node.loop import Loop
-from raftd.node.requests import Proposal, ProposedChange, Waiter
+from raftd.node.proposals import Proposal, ProposedChange, Waiter
 from raftd.raft import types as raft
 from raftd.scheduler.commands import Command, MembershipChange, Retry, Submit, SubmitGraph
 from raftd.scheduler.replies import Reply

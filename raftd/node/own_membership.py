@@ -8,11 +8,11 @@ from collections.abc import Awaitable, Callable, Sequence
 
 from raftd.errors import OldCopy, RaftdError, StoreRemoved, StoreTwice
 from raftd.node.member import Member
-from raftd.node.members import MemberView
+from raftd.node.member_views import MemberView
 from raftd.raft.types import NodeId
 from raftd.scheduler.replies import Effect, MembersChanged, NodeChanged
 from raftd.storage.directory import DataDirectory
-from raftd.transport.base import RemoteNode
+from raftd.transport.channels import RemoteNode
 
 log = logging.getLogger(__name__)
 

@@ -12,8 +12,8 @@ from raftd.raft import types as raft
 from raftd.raft.messages import InstallSnapshot, Message
 from raftd.scheduler.commands import Command
 from raftd.scheduler.state import State
-from raftd.storage.snapshots import SnapshotWriter
-from raftd.transport.base import RemoteNode
+from raftd.storage.snapshot_files import SnapshotWriter
+from raftd.transport.channels import RemoteNode
 
 
 class Storage(Protocol):
@@ -73,7 +73,7 @@ class MemberCalls(Protocol):
 
 
 class LeaderDuties(Protocol):
-    """The work of a node while it leads (``raftd.node.leadership.Leadership``)."""
+    """The work of a node while it leads (``raftd.leader.leadership.Leadership``)."""
 
     def begin(self, term: int) -> None:
         """Start, because this node leads and has applied everything that was committed before."""

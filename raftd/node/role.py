@@ -5,9 +5,9 @@ from __future__ import annotations
 import asyncio
 import logging
 
+from raftd.base.pauses import GrowingPause
 from raftd.errors import NotLeader, RaftdError, no_leader
 from raftd.node.protocols import LeaderDuties
-from raftd.pauses import GrowingPause
 from raftd.raft import types as raft
 from raftd.raft.progress import ProgressState
 from raftd.raft.raw_node import RawNode

@@ -5,8 +5,8 @@ from __future__ import annotations
 import random
 from collections.abc import Callable
 
-from raftd.config import Config
-from raftd.node.snapshots import InitialState
+from raftd.base.config import Config
+from raftd.node.snapshotting import InitialState
 from raftd.raft.raw_node import RawNode
 from raftd.raft.ready import Transition
 from raftd.raft.types import Config as RaftConfig

@@ -395,7 +395,7 @@ class RaftEvent(_message.Message):
     term: _builtins.int
     """for pre-votes, the term that the election would have"""
     event: _builtins.str
-    """one of those in raftd/node/raft_events.py, for example voted or leads"""
+    """one of those in raftd/monitoring/raft_events.py, for example voted or leads"""
     index: _builtins.int
     """the log entry in it, for example the first one of a term; 0 = none"""
     message: _builtins.str

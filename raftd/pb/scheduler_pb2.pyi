@@ -4,7 +4,7 @@ isort:skip_file
 The scheduler's API for clients, and its connection to executors.
 
 Every node accepts every call. A follower forwards a call to the leader if only the leader can answer it. A call that
-fails returns a gRPC status with trailing metadata: `raftd-error` is the error's code (raftd/errors.py), `raftd-try`
+fails returns a gRPC status with trailing metadata: `raftd-error` is the error's code (raftd/errors/__init__.py), `raftd-try`
 says what to do next, and `raftd-leader` is the leader (name=address) if the node knows it. Fields that end in
 `_at_ms` are points in time, in milliseconds since 1970; 0 means that it has not happened.
 """
@@ -1015,7 +1015,7 @@ class Refusal(_message.Message):
     TRY_FIELD_NUMBER: _builtins.int
     RETRYABLE_FIELD_NUMBER: _builtins.int
     code: _builtins.str
-    """as in raftd/errors.py"""
+    """as in raftd/errors/__init__.py"""
     message: _builtins.str
     retryable: _builtins.bool
     def __init__(
@@ -2775,7 +2775,7 @@ class StoreLogsRequest(_message.Message):
 
     BATCH_FIELD_NUMBER: _builtins.int
     batch: _builtins.bytes
-    """the output of ended attempts; raftd/executor/copies.py explains the format"""
+    """the output of ended attempts; raftd/output/batches.py explains the format"""
     def __init__(
         self,
         *,

@@ -4,7 +4,7 @@ isort:skip_file
 The scheduler's API for clients, and its connection to executors.
 
 Every node accepts every call. A follower forwards a call to the leader if only the leader can answer it. A call that
-fails returns a gRPC status with trailing metadata: `raftd-error` is the error's code (raftd/errors.py), `raftd-try`
+fails returns a gRPC status with trailing metadata: `raftd-error` is the error's code (raftd/errors/__init__.py), `raftd-try`
 says what to do next, and `raftd-leader` is the leader (name=address) if the node knows it. Fields that end in
 `_at_ms` are points in time, in milliseconds since 1970; 0 means that it has not happened.
 """

@@ -18,7 +18,7 @@ from raftd.raft.messages import (
     RequestVoteReply,
     TimeoutNow,
 )
-from raftd.raft.state import RaftState
+from raftd.raft.raft_state import RaftState
 from raftd.raft.types import MAX_TERM, MAX_TERM_RISE, NO_NODE, Event, NodeId, Role
 
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from raftd.raft.leader import become_leader
 from raftd.raft.messages import RequestVote, RequestVoteReply
 from raftd.raft.quorum import VoteResult
-from raftd.raft.state import RaftState
+from raftd.raft.raft_state import RaftState
 from raftd.raft.types import MAX_TERM, NO_NODE, Event, NodeId, Role, role_after
 
 ELECTION_LASTS_TICKS = 3

@@ -5,7 +5,7 @@ from __future__ import annotations
 from msgspec.structs import replace
 
 from raftd.raft.messages import AppendEntries, AppendEntriesReply, InstallSnapshot, InstallSnapshotReply
-from raftd.raft.state import RaftState
+from raftd.raft.raft_state import RaftState
 from raftd.raft.types import NO_NODE, Event, LostEntries, NodeId, Role
 
 

@@ -17,7 +17,7 @@ from raftd.raft.messages import (
 )
 from raftd.raft.progress import Progress, ProgressState
 from raftd.raft.quorum import committed_index
-from raftd.raft.state import RaftState
+from raftd.raft.raft_state import RaftState
 from raftd.raft.types import (
     NO_NODE,
     Entry,

@@ -18,7 +18,7 @@ import enum
 from dataclasses import dataclass
 
 from raftd.raft import leader
-from raftd.raft.state import RaftState
+from raftd.raft.raft_state import RaftState
 from raftd.raft.types import (
     NO_NODE,
     Configuration,

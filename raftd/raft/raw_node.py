@@ -13,8 +13,8 @@ from raftd.raft import core, election, follower, leader, membership
 from raftd.raft.log import LogReader
 from raftd.raft.membership import ConfChange
 from raftd.raft.messages import AppendEntriesReply, Message
+from raftd.raft.raft_state import RaftState, TransitionHook
 from raftd.raft.ready import ProgressStatus, Ready, Status
-from raftd.raft.state import RaftState, TransitionHook
 from raftd.raft.types import (
     Config,
     Configuration,

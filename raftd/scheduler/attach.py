@@ -1,7 +1,7 @@
 """The Attach protocol between an executor and the leader: its messages, and the leases of nodes.
 
 The messages are records without behaviour. ``raftd.node`` builds those of the leader from the replicated state, the
-executor acts on them, and ``raftd.codec.attach`` converts them to the messages of the same names in
+executor acts on them, and ``raftd.codec.attach_messages`` converts them to the messages of the same names in
 ``protos/scheduler.proto``. docs/attach.md describes the protocol.
 
 A lease says until when a node may run its attempts. The executor and the leader each compute its end on their own
@@ -23,7 +23,7 @@ from collections.abc import Collection, Iterable, Mapping
 from dataclasses import dataclass
 
 from raftd import __version__
-from raftd.formats import FORMAT
+from raftd.base.formats import FORMAT
 from raftd.scheduler.model import AttemptOutcome, BlobRef, FencingToken, JobId, Record, StopReason, TaskId
 
 MAX_ATTEMPT_LEASE_MS = 600_000
@@ -46,7 +46,7 @@ class Hello(Message):
         start: a random number that the process has drawn at its start, to tell two processes of one store apart; 0 if
             unknown.
         version: the version of raftd.
-        format: the newest format that it can read (``raftd.formats``).
+        format: the newest format that it can read (``raftd.base.formats``).
     """
 
     store_id: int

@@ -19,7 +19,7 @@ from types import MappingProxyType
 from msgspec import Struct
 from msgspec.structs import replace
 
-from raftd.scheduler.blobs import is_valid_ref, record_holders
+from raftd.scheduler.blob_records import is_valid_ref, record_holders
 from raftd.scheduler.commands import Occupy, OccupyNew, Vacate
 from raftd.scheduler.model import (
     MAX_FILE_NAME_CHARS,

@@ -12,7 +12,7 @@ from __future__ import annotations
 from enum import IntEnum
 from typing import TypeAlias
 
-from raftd.formats import FORMAT, RELEASE
+from raftd.base.formats import FORMAT, RELEASE
 from raftd.scheduler.model import (
     ArraySpec,
     AttemptOutcome,
@@ -38,8 +38,9 @@ class Header(Record):
         cluster_time_ms: how long the cluster has been running, from an arbitrary start. It never goes back on one
             leader. If a new leader's time is lower than that of the state, ``apply`` keeps the time of the state.
         random_u64: spreads retries in time.
-        format: the format of the entry (``raftd.formats``). A node that does not know it stops instead of guessing.
-        release: the version of raftd that wrote the entry (``raftd.formats.release_number``).
+        format: the format of the entry (``raftd.base.formats``). A node that does not know it stops instead of
+            guessing.
+        release: the version of raftd that wrote the entry (``raftd.base.formats.release_number``).
         date_ms: the leader's wall clock as Unix milliseconds, to show dates to users only; 0 if unknown.
     """
 
@@ -75,7 +76,7 @@ class Submit(Record, tag=2):
     """Create one task, or an array of tasks as one job. The whole request is accepted or refused.
 
     Attributes:
-        digest: digest of the request's content (``requests.request_digest``).
+        digest: digest of the request's content (``request_ids.request_digest``).
         created_ms: the earliest cluster time at which the client can have created the request id; 0 if the client did
             not say how old the id is.
         payload_holders: the nodes that have stored the payload, if it is a blob.
@@ -167,7 +168,7 @@ class Retry(Record, tag=11):
 
     Attributes:
         task_id: the task; 0 for a job.
-        request_id, digest, created_ms: as in ``Submit``; the digest is ``requests.retry_digest``.
+        request_id, digest, created_ms: as in ``Submit``; the digest is ``request_ids.retry_digest``.
         job_id: the job; None for a task.
         failed_only: only tasks of the job that have not succeeded.
     """

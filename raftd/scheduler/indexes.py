@@ -14,7 +14,7 @@ from collections.abc import Iterable, Iterator
 from heapq import merge
 from typing import Any, Generic, Literal, Protocol, TypeVar
 
-from raftd.scheduler.files import SURROUNDINGS
+from raftd.scheduler.file_names import SURROUNDINGS
 from raftd.scheduler.model import (
     INLINE_PAYLOAD_BYTES,
     MAX_TIME_MS,

@@ -14,7 +14,7 @@ from dataclasses import dataclass
 from typing import Any
 
 from raftd.scheduler.attempts import occupy, occupy_new, vacate, write_slots
-from raftd.scheduler.blobs import forget_blobs, name_blob, record_blob, remove_blob_name
+from raftd.scheduler.blob_records import forget_blobs, name_blob, record_blob, remove_blob_name
 from raftd.scheduler.cancellation import cancel, enforce_max_failures, expire, mark_stopping
 from raftd.scheduler.commands import (
     Batch,
@@ -49,9 +49,10 @@ from raftd.scheduler.commands import (
 )
 from raftd.scheduler.creation import create_next
 from raftd.scheduler.dependencies import start_next, update_dependents
+from raftd.scheduler.first_state import begin_again
 from raftd.scheduler.invitations import invite, uninvite
+from raftd.scheduler.member_rules import add_founding_members, change_members
 from raftd.scheduler.members import Genesis
-from raftd.scheduler.membership import add_founding_members, change_members
 from raftd.scheduler.model import MAX_TIME_MS
 from raftd.scheduler.nodes import (
     declare_dead,
@@ -63,7 +64,6 @@ from raftd.scheduler.nodes import (
     set_waiting,
 )
 from raftd.scheduler.replies import ComparisonDue, Effect, Reply
-from raftd.scheduler.restoring import begin_again
 from raftd.scheduler.retention import forget_old, purge
 from raftd.scheduler.settings import set_settings, use_format
 from raftd.scheduler.state import ApplyContext, State
@@ -195,7 +195,7 @@ class StateMachine:
         return Outcome((), tuple(ctx.effects))
 
     def apply_restoration(self, index: int, genesis: Genesis, stored_blobs: Collection[str]) -> None:
-        """Turn the state in a backup into the first state of a new cluster (``restoring.begin_again``)."""
+        """Turn the state in a backup into the first state of a new cluster (``first_state.begin_again``)."""
         self._advance(index)
         ctx = ApplyContext(self.state, index, 0)
         begin_again(ctx, genesis, stored_blobs)

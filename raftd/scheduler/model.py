@@ -21,7 +21,7 @@ from typing import Annotated, Self, dataclass_transform
 from msgspec import Meta, Struct
 from msgspec.msgpack import Encoder
 
-from raftd.scheduler.files import to_utf8
+from raftd.scheduler.file_names import to_utf8
 
 MAX_TIME_MS = 1 << 60
 """The latest time that the state may contain. Sums of times and durations stay well within 64 bits."""
@@ -688,7 +688,7 @@ class Invitation(Record):
     """A token for a person or for workers.
 
     Attributes:
-        role: one of ``raftd.join_file.INVITED_ROLES``.
+        role: one of ``raftd.security.join_file.INVITED_ROLES``.
         token_digest: SHA-256 of the token. The token itself is not stored.
         ends_ms: the cluster time at which the token ends; 0 for never.
     """

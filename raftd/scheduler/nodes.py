@@ -13,7 +13,7 @@ from msgspec.structs import replace
 
 from raftd.scheduler.attach import MAX_WAITING
 from raftd.scheduler.attempts import end_attempt
-from raftd.scheduler.blobs import forget_holder
+from raftd.scheduler.blob_records import forget_holder
 from raftd.scheduler.commands import (
     DeclareDead,
     ForgetNode,

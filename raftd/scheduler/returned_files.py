@@ -24,9 +24,9 @@ from itertools import islice
 
 from msgspec.structs import replace
 
-from raftd.scheduler.blobs import is_not_in_backup
+from raftd.scheduler.blob_records import is_not_in_backup
 from raftd.scheduler.commands import GraphEdge, GraphTask
-from raftd.scheduler.files import files_for
+from raftd.scheduler.file_names import files_for
 from raftd.scheduler.model import MAX_FILES, Dependency, Job, ReceivedFile, Settings, Task, TaskSpec, Value
 from raftd.scheduler.replies import Refused
 from raftd.scheduler.state import State

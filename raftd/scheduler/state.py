@@ -16,7 +16,7 @@ from typing import Any, TypeVar
 
 from msgspec.structs import replace
 
-from raftd.formats import BASE_FORMAT, FIRST_FORMAT
+from raftd.base.formats import BASE_FORMAT, FIRST_FORMAT
 from raftd.scheduler.dates import Dates
 from raftd.scheduler.indexes import Indexes, blob_key, blobs_of
 from raftd.scheduler.members import Genesis, MemberRecord
@@ -111,7 +111,7 @@ class State:
         invitations: the tokens of persons and workers, oldest first. Some may have ended.
         blob_names: names of blobs, oldest first. Removed names stay here, so that they never refer to other bytes.
         arrays: the large arrays by job id, oldest first.
-        format: the format that the cluster uses (``raftd.formats``). It never goes back.
+        format: the format that the cluster uses (``raftd.base.formats``). It never goes back.
     """
 
     __slots__ = (

@@ -10,7 +10,7 @@ from collections.abc import Sequence
 
 from msgspec.structs import replace
 
-from raftd.scheduler.blobs import record_holders, refuse_files
+from raftd.scheduler.blob_records import record_holders, refuse_files
 from raftd.scheduler.cancellation import end_pending, find_task_or_job
 from raftd.scheduler.commands import GraphTask, Retry, SetPriority, Submit, SubmitGraph
 from raftd.scheduler.creation import ArrayTask, add_array, add_job, add_task, add_tasks
@@ -20,7 +20,7 @@ from raftd.scheduler.dependencies import (
     refuse_edges,
     resolve_dependencies,
 )
-from raftd.scheduler.files import NOT_IN_BACKUP, SURROUNDINGS_VARIABLE
+from raftd.scheduler.file_names import NOT_IN_BACKUP, SURROUNDINGS_VARIABLE
 from raftd.scheduler.limits import (
     refuse_array,
     refuse_dependencies,
@@ -42,7 +42,7 @@ from raftd.scheduler.model import (
     TaskState,
 )
 from raftd.scheduler.replies import Accepted, Affected, Refused, Reply, no_job, no_task
-from raftd.scheduler.requests import answer_known, record_request
+from raftd.scheduler.request_ids import answer_known, record_request
 from raftd.scheduler.returned_files import (
     ReturnedFiles,
     refuse_inputs_of,

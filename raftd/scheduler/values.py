@@ -6,7 +6,7 @@ import re
 from collections.abc import Callable, Mapping, Sequence
 from functools import lru_cache
 
-from raftd.scheduler.files import from_utf8
+from raftd.scheduler.file_names import from_utf8
 from raftd.scheduler.model import ArraySpec, Task, TaskSpec, Value
 
 MAX_TITLE_CHARS = 256

@@ -28,12 +28,12 @@ from raftd.errors import (
     ShuttingDown,
     no_leader,
 )
-from raftd.node.members import Members
+from raftd.node.member_views import Members
 from raftd.node.node import Node
+from raftd.services.grpc_status import Context, leader_pair, remaining_s
 from raftd.services.proved_caller import proved_caller
-from raftd.services.status import Context, leader_pair, remaining_s
-from raftd.transport.base import RemoteNode
 from raftd.transport.caller import ERROR_KEY, FORWARDED_KEY, Caller, CallFailed, Purpose
+from raftd.transport.channels import RemoteNode
 
 log = logging.getLogger(__name__)
 

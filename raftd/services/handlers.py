@@ -11,8 +11,8 @@ import grpc
 
 from raftd import __version__
 from raftd.errors import RaftdError, UnknownFormat
-from raftd.services.status import Context, abort_with
-from raftd.transport.base import VERSION_KEY
+from raftd.services.grpc_status import Context, abort_with
+from raftd.transport.channels import VERSION_KEY
 
 MethodHandler: TypeAlias = "grpc.RpcMethodHandler[Any, Any]"
 Continuation: TypeAlias = "Callable[[grpc.HandlerCallDetails], Awaitable[MethodHandler | None]]"

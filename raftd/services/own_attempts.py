@@ -14,11 +14,11 @@ from functools import partial
 
 from raftd.codec.mirror import parse_id
 from raftd.errors import InvalidRequest
-from raftd.executor.logs import AttemptLogs
+from raftd.output.streams import AttemptLogs
 from raftd.pb import scheduler_pb2 as pb
+from raftd.services.grpc_status import Context, served
 from raftd.services.proved_caller import proved_caller
 from raftd.services.serving import ServingNode
-from raftd.services.status import Context, served
 
 CHUNK_BYTES = 256 * 1024
 

@@ -1,8 +1,8 @@
 """Tells a handler who calls it.
 
-Each port has one interceptor that checks callers: ``raftd.services.auth`` for clients, and ``raftd.services.certified``
-for nodes. It puts what it has proved into a context variable, which gRPC passes on to the handler of the same call.
-Handlers do not check callers again, and do not read tokens or identities from the metadata.
+Each port has one interceptor that checks callers: ``raftd.services.client_port`` for clients, and
+``raftd.services.node_port`` for nodes. It puts what it has proved into a context variable, which gRPC passes on to the
+handler of the same call. Handlers do not check callers again, and do not read tokens or identities from the metadata.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ from urllib.parse import unquote
 from msgspec import Struct
 
 from raftd.services.tokens import AttemptId
-from raftd.transport.base import USER_KEY
+from raftd.transport.channels import USER_KEY
 
 if TYPE_CHECKING:  # Workers do not need this module, and importing it takes time.
     pass

@@ -14,20 +14,20 @@ import grpc
 from grpc_health.v1 import health, health_pb2, health_pb2_grpc
 from grpc_reflection.v1alpha import reflection
 
-from raftd.addresses import split_address
-from raftd.descriptors import max_connections
-from raftd.encryption import Encryption, node_address
+from raftd.base.addresses import split_address
+from raftd.base.descriptors import max_connections
 from raftd.errors import ConfigError
 from raftd.pb import admin_pb2, blobs_pb2, consensus_pb2, scheduler_pb2
 from raftd.pb.admin_pb2_grpc import AdminServicer, add_AdminServicer_to_server
 from raftd.pb.blobs_pb2_grpc import BlobsServicer, add_BlobsServicer_to_server
 from raftd.pb.consensus_pb2_grpc import ConsensusServicer, add_ConsensusServicer_to_server
 from raftd.pb.scheduler_pb2_grpc import SchedulerServicer, add_SchedulerServicer_to_server
-from raftd.services.auth import AttemptCheck, ClientInterceptor, InvitationCheck, accept_no_invitation
-from raftd.services.certified import NodeInterceptor
+from raftd.security.encryption import Encryption, node_address
+from raftd.services.client_port import AttemptCheck, ClientInterceptor, InvitationCheck, accept_no_invitation
+from raftd.services.node_port import NodeInterceptor
 from raftd.transport.admission import Stores
-from raftd.transport.base import MAX_MESSAGE_BYTES, LocalNode
-from raftd.transport.faults import FaultTable
+from raftd.transport.channels import MAX_MESSAGE_BYTES, LocalNode
+from raftd.transport.cuts import FaultTable
 
 SCHEDULER = scheduler_pb2.DESCRIPTOR.services_by_name["Scheduler"].full_name
 ADMIN = admin_pb2.DESCRIPTOR.services_by_name["Admin"].full_name

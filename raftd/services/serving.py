@@ -8,13 +8,13 @@ from dataclasses import dataclass
 from datetime import UTC, datetime
 
 import raftd
-from raftd.certificates import validity_of
-from raftd.config import Config
+from raftd.base.config import Config
 from raftd.executor.executor import Executor
 from raftd.pb import admin_pb2
-from raftd.transport.base import LocalNode, hex_id
+from raftd.security.certificates import validity_of
 from raftd.transport.caller import Caller
-from raftd.transport.faults import FaultTable
+from raftd.transport.channels import LocalNode, hex_id
+from raftd.transport.cuts import FaultTable
 
 
 @dataclass(frozen=True, kw_only=True, eq=False)

@@ -9,22 +9,22 @@ from typing import Any, TypeVar, cast
 
 from google.protobuf.message import Message
 
+from raftd.backup.make import Backups
 from raftd.errors import from_code
-from raftd.executor.copies import CopyStore
-from raftd.node.backup import Backups
+from raftd.leader.leadership import Leadership
+from raftd.leader.member_changes import Membership
+from raftd.monitoring.raft_events import RaftEvents
 from raftd.node.comparison import Comparison
 from raftd.node.history import AwaitedTasks, History
-from raftd.node.leadership import Leadership
 from raftd.node.member import Member
-from raftd.node.membership import Membership
-from raftd.node.raft_events import RaftEvents
-from raftd.node.snapshots import Snapshots
+from raftd.node.snapshotting import Snapshots
+from raftd.output.batches import CopyStore
 from raftd.scheduler.commands import Command
 from raftd.scheduler.replies import Refused, Reply
 from raftd.services.forwarding import Forwarder
+from raftd.services.grpc_status import Context, remaining_s
 from raftd.services.serving import ServingNode
 from raftd.services.signing_keys import SigningKeys
-from raftd.services.status import Context, remaining_s
 from raftd.storage.directory import DataDirectory
 from raftd.storage.thread import StorageThread
 from raftd.tasks.registry import Registry

@@ -2,7 +2,7 @@
 
 Each member has the key in its join file. A removed member keeps its file, so it can still sign certificates for itself.
 ``raftctl cluster renew-key`` creates a new key on the leader. From then on, each member gives it to the others until
-all have it. ``raftd.certificates.valid_keys`` says which keys are valid at which time.
+all have it. ``raftd.security.certificates.valid_keys`` says which keys are valid at which time.
 
 The log never contains a key. Members send it over connections between members, which are encrypted.
 """
@@ -16,8 +16,13 @@ from datetime import UTC, datetime, timedelta
 
 import msgspec
 
-from raftd import join_file
-from raftd.certificates import (
+from raftd.base.config import Config
+from raftd.base.filesystem import RealFileSystem
+from raftd.errors import ConfigError, RaftdError, WrongIdentity
+from raftd.pb import admin_pb2 as pb
+from raftd.pb import consensus_pb2
+from raftd.security import join_file
+from raftd.security.certificates import (
     Signer,
     create_key,
     create_signer,
@@ -27,15 +32,10 @@ from raftd.certificates import (
     store_id_of,
     valid_keys,
 )
-from raftd.config import Config
-from raftd.encryption import Encryption, Owner
-from raftd.errors import ConfigError, RaftdError, WrongIdentity
-from raftd.filesystem import RealFileSystem
-from raftd.pb import admin_pb2 as pb
-from raftd.pb import consensus_pb2
-from raftd.storage.certificates import write_trusted
-from raftd.transport.base import RemoteNode
+from raftd.security.encryption import Encryption, Owner
+from raftd.storage.key_files import write_trusted
 from raftd.transport.caller import Caller
+from raftd.transport.channels import RemoteNode
 from raftd.transport.member_calls import share_keys
 
 log = logging.getLogger(__name__)

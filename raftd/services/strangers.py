@@ -10,8 +10,8 @@ from typing import Any
 import grpc
 
 from raftd.errors import DeadlinePassed, Overloaded, PayloadTooLarge
+from raftd.services.grpc_status import Context, abort_with
 from raftd.services.handlers import MethodHandler, behaviour_of, write_answers
-from raftd.services.status import Context, abort_with
 
 CHECKS_AT_ONCE = 4
 """How many short calls without a token are handled at the same time. Further ones wait."""

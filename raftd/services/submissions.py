@@ -20,17 +20,17 @@ from raftd.codec.api import (
     task_count,
 )
 from raftd.errors import DiskFull, InvalidRequest, Overloaded, QueueFull, RaftdError, UnknownKind
-from raftd.node.requests import MAX_CLIENT_COMMANDS
+from raftd.node.proposals import MAX_CLIENT_COMMANDS
 from raftd.pb import scheduler_pb2 as pb
 from raftd.scheduler import commands
 from raftd.scheduler.limits import refuse_array
 from raftd.scheduler.model import INLINE_PAYLOAD_BYTES, MAX_TIME_MS, BlobRef, TaskSpec
 from raftd.scheduler.replies import Refused, Reply
-from raftd.scheduler.requests import created_ms
+from raftd.scheduler.request_ids import created_ms
 from raftd.scheduler.submission import refuse_new
 from raftd.scheduler.values import fill, has_placeholder
+from raftd.services.grpc_status import Context, refuse, remaining_s
 from raftd.services.serving_member import MemberService, ServingMember, on_leader
-from raftd.services.status import Context, refuse, remaining_s
 from raftd.tasks.files import check_files
 
 MAX_SUBMISSIONS = 10_000

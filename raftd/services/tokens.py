@@ -12,7 +12,7 @@ import secrets
 from dataclasses import dataclass
 
 from raftd.scheduler.model import FencingToken
-from raftd.transport.base import LocalNode, hex_id
+from raftd.transport.channels import LocalNode, hex_id
 
 
 def _sign(key: str, cluster_id: int, name: str) -> str:

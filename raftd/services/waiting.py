@@ -9,16 +9,16 @@ import grpc
 
 from raftd.errors import Unavailable
 from raftd.pb import consensus_pb2 as pb
-from raftd.services.auth import ClientInterceptor
-from raftd.services.certified import NodeInterceptor
-from raftd.services.consensus import latest_start_response
+from raftd.services.client_port import ClientInterceptor
+from raftd.services.consensus_calls import latest_start_response
+from raftd.services.grpc_status import Context, abort_with
+from raftd.services.node_port import NodeInterceptor
 from raftd.services.proved_caller import proved_caller
 from raftd.services.server import Ports
-from raftd.services.status import Context, abort_with
 from raftd.services.tokens import AttemptId
 from raftd.storage.starts import Start
-from raftd.transport.base import LocalNode, RemoteNode
-from raftd.transport.faults import FaultTable
+from raftd.transport.channels import LocalNode, RemoteNode
+from raftd.transport.cuts import FaultTable
 from raftd.transport.member_calls import LATEST_START
 
 GRACE_S = 0.5

@@ -36,21 +36,10 @@ import threading
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager, suppress
 
+from raftd.base.filesystem import FileSystem, Lock, LockHeld, NoLocks, RealFileSystem
 from raftd.errors import StorageError
-from raftd.filesystem import FileSystem, Lock, LockHeld, NoLocks, RealFileSystem
 from raftd.raft.types import Entry, HardState, Snapshot
 from raftd.scheduler.members import Member
-from raftd.storage.certificates import CERTIFICATE_FILE
-from raftd.storage.errors import (
-    AlreadyInitialised,
-    Condemned,
-    DamagedLog,
-    DataDirectoryLocked,
-    NoFileLocks,
-    NotInitialised,
-    StorageFailed,
-    StorageFull,
-)
 from raftd.storage.identity import (
     IDENTITY_FILE,
     INCARNATION_FILE,
@@ -68,8 +57,19 @@ from raftd.storage.identity import (
     write_identity,
     write_incarnation,
 )
-from raftd.storage.recovery import Recovered
-from raftd.storage.snapshots import SnapshotStore, open_snapshots
+from raftd.storage.key_files import CERTIFICATE_FILE
+from raftd.storage.refusals import (
+    AlreadyInitialised,
+    Condemned,
+    DamagedLog,
+    DataDirectoryLocked,
+    NoFileLocks,
+    NotInitialised,
+    StorageFailed,
+    StorageFull,
+)
+from raftd.storage.replay import Recovered
+from raftd.storage.snapshot_files import SnapshotStore, open_snapshots
 from raftd.storage.starts import Starts
 from raftd.storage.thread import LogStore
 from raftd.storage.wal import DEFAULT_SEGMENT_BYTES, Wal, create_log, open_log

@@ -15,10 +15,10 @@ from typing import Any
 from zlib import crc32
 
 from raftd import __version__
+from raftd.base.filesystem import FileSystem, Inode
+from raftd.base.formats import BASE_FORMAT, check_format
 from raftd.errors import WrongIdentity
-from raftd.filesystem import FileSystem, Inode
-from raftd.formats import BASE_FORMAT, check_format
-from raftd.storage.errors import Condemned, CopiedDirectory, DamagedLog, OldDirectory
+from raftd.storage.refusals import Condemned, CopiedDirectory, DamagedLog, OldDirectory
 
 IDENTITY_FILE = "identity.json"
 INCARNATION_FILE = "incarnation.json"

@@ -16,7 +16,7 @@ from dataclasses import dataclass
 from enum import IntEnum
 from zlib import crc32
 
-from raftd.filesystem import File, FileSystem
+from raftd.base.filesystem import File, FileSystem
 from raftd.raft.types import Entry, EntryType, HardState
 from raftd.storage.bit_errors import find_flipped_bit
 

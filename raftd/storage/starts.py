@@ -11,9 +11,9 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import NamedTuple
 
-from raftd.filesystem import FileSystem
-from raftd.storage.errors import DamagedLog, StorageFailed
+from raftd.base.filesystem import FileSystem
 from raftd.storage.identity import replace_file, seal, unseal
+from raftd.storage.refusals import DamagedLog, StorageFailed
 
 STARTS_FILE = "starts.json"
 OWN_STARTS_FILE = "own-starts.json"

@@ -20,9 +20,9 @@ from dataclasses import dataclass
 from queue import Empty, SimpleQueue
 from typing import Protocol
 
-from raftd.histogram import LATENCIES_S, Histogram
+from raftd.base.histogram import LATENCIES_S, Histogram
 from raftd.raft.types import Entry, HardState, Snapshot, entry_bytes
-from raftd.storage.errors import StorageFull
+from raftd.storage.refusals import StorageFull
 
 MAX_GROUP_BYTES = 8 * 1024 * 1024
 """When a group has reached this size, further submissions go into the next one. So no submission waits too long."""
@@ -101,7 +101,7 @@ class StorageMetrics:
 
 
 class Installable(Protocol):
-    """The file of a received snapshot (``snapshots.SnapshotWriter``)."""
+    """The file of a received snapshot (``snapshot_files.SnapshotWriter``)."""
 
     def publish(self) -> Snapshot:
         """Give the file its final name, durably. Idempotent."""

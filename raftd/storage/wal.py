@@ -32,10 +32,10 @@ from collections.abc import Sequence
 from dataclasses import dataclass, field
 from zlib import crc32
 
-from raftd.filesystem import File, FileSystem
+from raftd.base.filesystem import File, FileSystem
 from raftd.raft.types import Entry, HardState, LostEntries, Snapshot
-from raftd.storage.errors import StorageFailed, StorageFull, is_full
-from raftd.storage.recovery import Recovered, Walk, walk_log
+from raftd.storage.refusals import StorageFailed, StorageFull, is_full
+from raftd.storage.replay import Recovered, Walk, walk_log
 from raftd.storage.segment import (
     SECTOR_BYTES,
     TEMP_NAME,

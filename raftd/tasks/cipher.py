@@ -1,7 +1,7 @@
 """Encrypts and decrypts the blob with the surroundings of a task (``raftd.tasks.surroundings``).
 
 Import this module only when it is needed: ``cryptography`` takes 6 ms and 8 MB. Keep that import at the top of this
-file, because an interpreter may later find only the packages of its program (``raftd.executor.own_packages``).
+file, because an interpreter may later find only the packages of its program (``raftd.slot.own_packages``).
 """
 
 from __future__ import annotations

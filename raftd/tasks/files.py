@@ -27,7 +27,7 @@ from types import MappingProxyType
 from typing import TYPE_CHECKING, TypeAlias
 
 from raftd.errors import InvalidArguments
-from raftd.scheduler.files import PROJECT, STDIN, without_index
+from raftd.scheduler.file_names import PROJECT, STDIN, without_index
 from raftd.scheduler.model import MAX_FILE_NAME_CHARS, MAX_FILES
 from raftd.tasks.failure import TaskFailed
 

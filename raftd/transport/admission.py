@@ -12,7 +12,7 @@ from typing import Never, Protocol
 
 from raftd.errors import OldCopy, RaftdError, StoreRemoved, WrongIdentity
 from raftd.raft.types import NO_NODE, NodeId
-from raftd.transport.base import CallerIdentity, LocalNode, hex_id
+from raftd.transport.channels import CallerIdentity, LocalNode, hex_id
 
 log = logging.getLogger(__name__)
 

@@ -1,7 +1,7 @@
 """Calls to other nodes: forwarded calls, blobs, logs, and the Attach stream.
 
 Each purpose has a connection of its own. Failed calls become typed errors. If a test has cut the network between two
-nodes (``faults``), calls between them fail here. A forwarded call is passed on as bytes and is not decoded.
+nodes (``cuts``), calls between them fail here. A forwarded call is passed on as bytes and is not decoded.
 """
 
 from __future__ import annotations
@@ -15,7 +15,6 @@ from urllib.parse import quote
 import grpc
 from msgspec.structs import replace
 
-from raftd.encryption import Encryption, explain_refusal, node_address
 from raftd.errors import (
     DeadlinePassed,
     NotLeader,
@@ -26,7 +25,8 @@ from raftd.errors import (
     UnknownFormat,
     from_code,
 )
-from raftd.transport.base import (
+from raftd.security.encryption import Encryption, explain_refusal, node_address
+from raftd.transport.channels import (
     CONNECT_TIMEOUT_MS,
     USER_KEY,
     LocalNode,
@@ -35,7 +35,7 @@ from raftd.transport.base import (
     call_metadata,
     open_channel,
 )
-from raftd.transport.faults import FaultTable
+from raftd.transport.cuts import FaultTable
 
 ERROR_KEY = "raftd-error"
 TRY_KEY = "raftd-try"

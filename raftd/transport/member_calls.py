@@ -1,7 +1,7 @@
 """Calls to other nodes: check an identity, get a read index, compare states, ask who leads and who is a member.
 
-Only workers ask for the leader and the members, because they have no log. ``raftd.node.discovery`` decides which member
-to ask, and which answer to believe.
+Only workers ask for the leader and the members, because they have no log. ``raftd.transport.discovery`` decides which
+member to ask, and which answer to believe.
 """
 
 from __future__ import annotations
@@ -13,15 +13,15 @@ import grpc
 from google.protobuf.message import Message
 
 from raftd.codec.digest import DIGEST, StateDigest
-from raftd.encryption import Encryption
 from raftd.errors import PeerUnreachable, WrongIdentity
 from raftd.pb import admin_pb2, consensus_pb2
 from raftd.pb import admin_pb2 as pb
 from raftd.pb.admin_pb2_grpc import AdminStub
 from raftd.raft.types import NodeId
 from raftd.scheduler.members import Member
-from raftd.transport.base import RemoteNode, hex_id, open_channel
+from raftd.security.encryption import Encryption
 from raftd.transport.caller import CONNECT_TIMEOUT_S, Caller, CallFailed, call_failed
+from raftd.transport.channels import RemoteNode, hex_id, open_channel
 
 NODE_INFO = "/raftd.v1.Admin/NodeInfo"
 READ_INDEX = "/raftd.v1.Consensus/GetReadIndex"

@@ -15,15 +15,15 @@ from collections import OrderedDict
 from collections.abc import Callable, Iterable, Sequence
 from contextlib import suppress
 
-from raftd.addresses import split_address
+from raftd.base.addresses import split_address
+from raftd.base.pauses import until_next_multiple_s
 from raftd.errors import RaftdError
-from raftd.pauses import until_next_multiple_s
 from raftd.raft.messages import Message
 from raftd.raft.types import NodeId
-from raftd.transport.base import LocalNode, RemoteNode
 from raftd.transport.caller import CONNECT_TIMEOUT_S
-from raftd.transport.faults import FaultTable
-from raftd.transport.peer import PeerSender
+from raftd.transport.channels import LocalNode, RemoteNode
+from raftd.transport.cuts import FaultTable
+from raftd.transport.raft_sender import PeerSender
 
 LEARNED_KEPT = 16
 """This node remembers the addresses of this many senders that it does not know as members, so that it can answer them.

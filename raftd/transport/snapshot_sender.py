@@ -13,15 +13,15 @@ from zlib import crc32
 
 import grpc
 
-from raftd.codec.peer import ANNOUNCEMENT
+from raftd.codec.raft_messages import ANNOUNCEMENT
 from raftd.errors import PeerUnreachable
 from raftd.pb import consensus_pb2 as pb
 from raftd.pb.consensus_pb2_grpc import ConsensusStub
 from raftd.raft.messages import InstallSnapshot
 from raftd.raft.types import NodeId
-from raftd.transport.base import RemoteNode
 from raftd.transport.caller import CONNECT_TIMEOUT_S, Caller, call_failed
-from raftd.transport.peer import peer_header
+from raftd.transport.channels import RemoteNode
+from raftd.transport.raft_sender import peer_header
 from raftd.transport.stream import StreamEnd
 
 CHUNK_BYTES = 256 * 1024
@@ -37,7 +37,7 @@ SnapshotCall: TypeAlias = "grpc.aio.StreamUnaryCall[pb.SnapshotChunk, pb.Snapsho
 
 
 class SnapshotSender:
-    """Sends snapshots (``raftd.node.snapshots.SnapshotTransport``).
+    """Sends snapshots (``raftd.node.snapshotting.SnapshotTransport``).
 
     Args:
         caller: calls other nodes.

@@ -14,13 +14,13 @@ import time
 from pathlib import Path
 from typing import NoReturn
 
-from raftd import join_file
-from raftd.config import Config
-from raftd.founding import create_founder_dir
-from raftd.node import requests
+from raftd.app.founding import create_founder_dir
+from raftd.app.member_server import Server
+from raftd.base.config import Config
+from raftd.node import proposals
 from raftd.scheduler.commands import Cancel
+from raftd.security import join_file
 from raftd.storage.directory import DataDirectory
-from raftd.wiring.member import Server
 from scripts._bench.processes import memory_mib
 
 AT_ONCE = 2_000
@@ -32,7 +32,7 @@ def _end(error: BaseException) -> NoReturn:
 
 async def main(directory: Path, listen: str, entries: int) -> None:
     """Write this many entries, and print the figures that the module docstring lists."""
-    requests.MAX_CLIENT_COMMANDS = 1  # each command is a log entry of its own
+    proposals.MAX_CLIENT_COMMANDS = 1  # each command is a log entry of its own
     (joined,) = join_file.prepare("growth", [listen], allow=())
     config = Config(directory, listen=listen, join_file=directory.with_suffix(".join"))
     join_file.write(config.join_file, joined, replace=True)

@@ -9,7 +9,7 @@ from collections.abc import Sequence
 from itertools import count
 from statistics import median
 
-from raftd.codec.log import decode_batch, encode_batch
+from raftd.codec.entries import decode_batch, encode_batch
 from raftd.codec.snapshot import encode_snapshot
 from raftd.scheduler import planner
 from raftd.scheduler.commands import Batch, Command, Header, Vacate

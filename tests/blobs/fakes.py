@@ -18,13 +18,13 @@ from pathlib import Path
 from types import SimpleNamespace
 from typing import TYPE_CHECKING, Any, cast
 
+from raftd.base.filesystem import RealFileSystem
 from raftd.blobs.cluster import Blobs
 from raftd.blobs.disk import DiskBlobs
 from raftd.blobs.local import LocalBlobs, Piece
 from raftd.blobs.packs import Packs
 from raftd.blobs.ref import BlobRef, ref_of
 from raftd.errors import PeerUnreachable, RaftdError
-from raftd.filesystem import RealFileSystem
 from raftd.scheduler.commands import Command, RecordBlob
 from raftd.scheduler.model import BlobRecord
 from raftd.scheduler.replies import Reply

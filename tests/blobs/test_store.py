@@ -9,11 +9,11 @@ from pathlib import Path
 
 import pytest
 
+from raftd.base.filesystem import RealFile
 from raftd.blobs.local import GROUP_BYTES
 from raftd.blobs.packs import SMALL_BYTES
 from raftd.blobs.ref import NotEnoughReplicas, ref_of
 from raftd.errors import DiskFull
-from raftd.filesystem import RealFile
 from tests.blobs.fakes import FakeDirectory, FakeNetwork
 from tests.support import eventually
 

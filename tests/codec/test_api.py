@@ -14,7 +14,7 @@ from raftd.errors import InvalidRequest
 from raftd.pb import scheduler_pb2 as pb
 from raftd.scheduler.commands import GraphEdge, GraphTask
 from raftd.scheduler.dates import Dates
-from raftd.scheduler.files import SURROUNDINGS_VARIABLE
+from raftd.scheduler.file_names import SURROUNDINGS_VARIABLE
 from raftd.scheduler.model import Attempt, Condition, Dependency, FencingToken, TaskSpec, TaskState
 from tests.scheduler.world import World, graph, submission
 

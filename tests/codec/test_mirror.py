@@ -13,9 +13,9 @@ def test_all_records_and_messages_have_the_same_fields() -> None:
     for name in (
         "raftctl.client.wire",
         "raftd.codec.api",
-        "raftd.codec.attach",
-        "raftd.codec.log",
-        "raftd.codec.peer",
+        "raftd.codec.attach_messages",
+        "raftd.codec.entries",
+        "raftd.codec.raft_messages",
     ):
         importlib.import_module(name)
     assert compare_all() > 100

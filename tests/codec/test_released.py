@@ -12,10 +12,10 @@ from hypothesis import given
 from msgspec import NODEFAULT, inspect
 
 from raftd import __version__
-from raftd.codec.log import encode_batch
+from raftd.base.formats import FIRST_FORMAT, FORMAT
+from raftd.codec.entries import encode_batch
 from raftd.codec.released import DIRECTORY, newer_parts
 from raftd.codec.snapshot import Slice
-from raftd.formats import FIRST_FORMAT, FORMAT
 from raftd.raft.types import Entry
 from raftd.scheduler.commands import Batch, Cancel, Header, MembershipChange, SetSettings, UseFormat
 from raftd.scheduler.machine import StateMachine
@@ -174,4 +174,6 @@ def test_later_versions_still_read_every_released_format(number: int) -> None:
         "never change or remove a released field; docs/formats.md says what to do"
     )
     if number == FORMAT:
-        assert now == before, "this format was released: raise FORMAT in raftd/formats.py (docs/formats.md)"
+        assert now == before, (
+            "this format was released: raise FORMAT in raftd/base/formats.py (docs/formats.md)"
+        )

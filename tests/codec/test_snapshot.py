@@ -8,9 +8,9 @@ from hypothesis import given
 from hypothesis import strategies as st
 from msgspec.structs import replace
 
+from raftd.base.formats import FORMAT
 from raftd.codec.snapshot import decode_snapshot, encode_snapshot
 from raftd.errors import StorageError, UnknownFormat
-from raftd.formats import FORMAT
 from raftd.scheduler.commands import SetPriority
 from raftd.scheduler.members import MemberRecord, Standing
 from raftd.scheduler.model import (

@@ -20,8 +20,8 @@ import pytest
 
 from raftctl.cluster.process import ProcessIdentity, marked_with, send_signal, wait_gone
 from raftctl.endpoints import Endpoints
-from raftd import join_file
-from raftd.encryption import Encryption
+from raftd.security import join_file
+from raftd.security.encryption import Encryption
 from tests.e2e.commands import run_command
 from tests.support import wait_until
 

@@ -245,7 +245,7 @@ def test_an_emptied_directory_and_that_of_another_node_are_refused(three: Cluste
         assert three.nodes()["n1"]["process"] == "down"
 
 
-@pytest.mark.nightly  # tests/test_cli.py has a faster test of this, without a cluster
+@pytest.mark.nightly  # tests/app/test_cli.py has a faster test of this, without a cluster
 def test_the_directory_of_another_cluster_is_refused(cluster: ClusterFactory) -> None:
     made, other = cluster(1), cluster(1, name="other")
     made.run("cluster", "stop")

@@ -8,9 +8,9 @@ from pathlib import Path
 
 import pytest
 
+from raftd.base.filesystem import RealFileSystem
 from raftd.codec.snapshot import decode_snapshot, encode_snapshot
-from raftd.filesystem import RealFileSystem
-from raftd.storage.snapshots import open_snapshots
+from raftd.storage.snapshot_files import open_snapshots
 from tests.e2e.conftest import PATIENT, Cluster, ClusterFactory
 from tests.e2e.writes import isolate_amid_writes
 from tests.support import wait_until

@@ -21,7 +21,8 @@ def files(cluster: Cluster, node: str) -> Path:
     return cluster.directory / node / "data"
 
 
-# Only nightly, because tests/test_wiring.py has a faster test of this, and test_membership.py refuses a replaced store.
+# Only nightly, because tests/app/test_member_server.py has a faster test of this, and test_membership.py refuses a
+# replaced store.
 @pytest.mark.nightly
 def test_the_directory_of_a_removed_node_is_refused(
     cluster: ClusterFactory, by_hand: RunByHand, tmp_path: Path
@@ -72,7 +73,7 @@ def put_copy_back(made: Cluster, node: str) -> None:
     data.with_name("copy").rename(data)
 
 
-@pytest.mark.nightly  # it starts ten nodes; tests/test_moving.py has faster tests of this, without processes
+@pytest.mark.nightly  # it starts ten nodes; tests/app/test_moving.py has faster tests of this, without processes
 def test_a_backup_that_lacks_a_later_start_is_refused_and_a_moved_cluster_starts(
     cluster: ClusterFactory,
 ) -> None:
@@ -101,7 +102,7 @@ def test_a_backup_that_lacks_a_later_start_is_refused_and_a_moved_cluster_starts
     assert [task["state"] for task in made.tasks()] == ["succeeded"]
 
 
-@pytest.mark.nightly  # tests/test_wiring.py has a faster version of this test, with all nodes in one process
+@pytest.mark.nightly  # tests/app/test_member_server.py has a faster version of this test, with all nodes in one process
 def test_an_old_copy_of_a_data_directory_is_refused(cluster: ClusterFactory) -> None:
     made = cluster(3)
     victim = next(name for name in ("n1", "n2", "n3") if name != made.leader())

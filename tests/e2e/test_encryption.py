@@ -8,7 +8,7 @@ from collections.abc import Iterator
 
 import pytest
 
-from raftd.join_file import read
+from raftd.security.join_file import read
 from tests.hosts import Host, network
 from tests.support import wait_until
 

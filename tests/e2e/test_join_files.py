@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from raftd.join_file import read
+from raftd.security.join_file import read
 from tests.e2e.conftest import COMMAND_TIMEOUT_S, Cluster, says
 from tests.support import free_port, free_ports, wait_until
 

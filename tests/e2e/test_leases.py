@@ -41,7 +41,7 @@ def slots_of(cluster: Cluster, node: str) -> tuple[ProcessIdentity, ...]:
     """Return the processes of a node's slots and their supervisor. An environment variable marks all of them."""
     marked = marked_with("RAFTD_SLOT_OF", [cluster.of_raft()[node]["store_id"]])
     return tuple(
-        one for one in marked if b"raftd.executor.slot\0" in Path(f"/proc/{one.pid}/cmdline").read_bytes()
+        one for one in marked if b"raftd.slot.main\0" in Path(f"/proc/{one.pid}/cmdline").read_bytes()
     )
 
 

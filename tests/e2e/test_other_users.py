@@ -14,10 +14,10 @@ import pytest
 
 from raftctl.client import Client
 from raftctl.client.models import Submission
-from raftd import join_file
-from raftd.addresses import node_port, split_address
-from raftd.certificates import create_signer, validity_of
-from raftd.encryption import Owner
+from raftd.base.addresses import node_port, split_address
+from raftd.security import join_file
+from raftd.security.certificates import create_signer, validity_of
+from raftd.security.encryption import Owner
 from tests.certificates import certified
 from tests.e2e.conftest import Cluster, ClusterFactory
 from tests.e2e.test_encryption import CAPTURE

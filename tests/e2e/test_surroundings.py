@@ -18,7 +18,7 @@ from raftctl.client.models import Accepted, ArrayRange, Graph, GraphEdge, GraphT
 from raftctl.sdk import Client, RaftExecutor
 from tests.e2e import pools
 from tests.e2e.conftest import ROOT, Cluster, ClusterFactory
-from tests.executor.test_projects import UV
+from tests.slot.test_projects import UV
 
 DOCUMENT = ROOT / "docs" / "first-hour.md"
 

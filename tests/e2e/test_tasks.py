@@ -16,7 +16,7 @@ from grpc_reflection.v1alpha.proto_reflection_descriptor_database import ProtoRe
 from raftctl import Backoff, Client, Submission
 from raftctl.client.errors import InvalidRequest, PayloadTooLarge
 from raftctl.client.user import user_name
-from raftd.encryption import open_blocking_channel
+from raftd.security.encryption import open_blocking_channel
 from tests.e2e.conftest import Cluster, lend, plain_cluster, shell
 from tests.e2e.test_leases import token
 from tests.support import wait_until

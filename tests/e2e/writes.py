@@ -16,11 +16,11 @@ import grpc
 from raftctl.client import AsyncClient
 from raftctl.client.errors import Unavailable
 from raftctl.client.models import Submission as OneTask
-from raftd.encryption import open_channel
 from raftd.pb.admin_pb2 import NodeInfoRequest
 from raftd.pb.admin_pb2_grpc import AdminStub
 from raftd.pb.scheduler_pb2 import Submission, SubmitRequest
 from raftd.pb.scheduler_pb2_grpc import SchedulerStub
+from raftd.security.encryption import open_channel
 from tests.e2e.conftest import COMMAND_TIMEOUT_S, Cluster
 from tests.support import eventually, wait_until
 
@@ -162,7 +162,7 @@ async def _write_until_refused(
     """Submit tasks to a node until it is isolated and refuses one.
 
     Return the ids of the requests that were sent after the isolation, and the outcome of every request: ACKNOWLEDGED,
-    or the code of the error (raftd/errors.py).
+    or the code of the error (raftd/errors/__init__.py).
     """
     signed = (("authorization", f"Bearer {cluster.token}"),)
     after_isolation: set[str] = set()

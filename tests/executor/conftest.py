@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 
-from raftd.executor.kernel import process_table, send_signal
+from raftd.slot.kernel import process_table, send_signal
 from tests.support import wait_until
 
 TEST_S = 90.0

@@ -13,13 +13,12 @@ from typing import Any, Self
 
 from msgspec import structs
 
-from raftd.config import SETTINGS, Config
+from raftd.base.config import SETTINGS, Config
 from raftd.errors import BlobNotFound, PeerUnreachable, RaftdError
-from raftd.executor.attempts import RunningAttempt
-from raftd.executor.config import ExecutorConfig
 from raftd.executor.executor import Executor
-from raftd.executor.limits import NONE, Limits
+from raftd.executor.executor_config import ExecutorConfig
 from raftd.executor.slot_core import SlotCore
+from raftd.executor.slot_states import RunningAttempt
 from raftd.scheduler.attach import (
     Assignment,
     AttachDown,
@@ -33,6 +32,7 @@ from raftd.scheduler.attach import (
     Welcome,
 )
 from raftd.scheduler.model import BlobRef, FencingToken, StopReason
+from raftd.slot.usage import NONE, Limits
 from tests.support import eventually
 
 WAIT_S = 30.0

@@ -11,11 +11,11 @@ from collections.abc import Callable, Collection, Mapping
 from contextlib import ExitStack
 from functools import partial
 
-from raftd.executor.attempts import Attempt, Phase, SlotProcess
-from raftd.executor.frames import EndReport, Frame, ProcessEnded, RunRequest
 from raftd.executor.slot_core import SlotCore, SlotPort
+from raftd.executor.slot_states import Attempt, Phase, SlotProcess
 from raftd.scheduler.attach import Assignment, AttemptEnded
 from raftd.scheduler.model import AttemptOutcome, BlobRef, StopReason
+from raftd.slot.frames import EndReport, Frame, ProcessEnded, RunRequest
 from tests.executor.fakes import assignment, token
 
 GRACE_MS = 1_000

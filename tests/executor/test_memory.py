@@ -4,9 +4,9 @@ from pathlib import Path
 
 import pytest
 
-from raftd.executor import kernel
 from raftd.executor.memory import RECENT_MS, OomMonitor
 from raftd.scheduler.model import AttemptOutcome
+from raftd.slot import kernel
 from tests.executor.fakes import FakeClock, Rig, assignment
 
 OWN_SCORE = int(Path("/proc/self/oom_score_adj").read_text())

@@ -8,15 +8,15 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from raftd.config import Config
-from raftd.executor import kernel
-from raftd.executor.attach import Lease, Plan, reconcile
-from raftd.executor.config import ExecutorConfig
-from raftd.executor.frames import BlobAnswer, Decoder, EndReport, RunRequest, encode
-from raftd.executor.limits import Limits, describe_status
+from raftd.base.config import Config
+from raftd.executor.attach_loop import Lease, Plan, reconcile
+from raftd.executor.executor_config import ExecutorConfig
 from raftd.executor.supervisor import RECORD_BYTES, Cause, Op, Record, decode
 from raftd.scheduler.attach import Assignment
 from raftd.scheduler.model import StopReason
+from raftd.slot import kernel
+from raftd.slot.frames import BlobAnswer, Decoder, EndReport, RunRequest, encode
+from raftd.slot.usage import Limits, describe_status
 from tests.executor.fakes import FakeClock, assignment, token
 
 

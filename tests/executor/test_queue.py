@@ -6,13 +6,13 @@ import socket
 from pathlib import Path
 from typing import Any
 
-from raftd.executor.frames import Frame, LargeRequest, QueueReader, QueueWriter, RunRequest
 from raftd.executor.slot_link import SlotLink
 from raftd.scheduler.attach import Assignment
 from raftd.scheduler.model import AttemptOutcome, StopReason
+from raftd.slot.frames import Frame, LargeRequest, QueueReader, QueueWriter, RunRequest
 from tests.executor.fakes import WAIT_S, Rig, assignment, token
-from tests.executor.test_python import call, rig
-from tests.executor.test_slots import slot_pid
+from tests.executor.test_slot_pool import slot_pid
+from tests.slot.test_python import call, rig
 from tests.support import eventually, wait_until
 
 

@@ -13,12 +13,12 @@ import pytest
 from msgspec.structs import replace
 
 from raftd.errors import Unavailable
-from raftd.executor.attempts import Attempt
-from raftd.executor.limits import cpu_ms_of_waiting
+from raftd.executor.slot_states import Attempt
 from raftd.executor.stalls import StallWatch
 from raftd.scheduler.model import AttemptOutcome
+from raftd.slot.usage import cpu_ms_of_waiting
 from tests.executor.fakes import Rig, assignment, token
-from tests.executor.test_slots import with_test_kinds
+from tests.executor.test_slot_pool import with_test_kinds
 from tests.support import eventually, wait_until
 
 WAITS = "print('up', flush=True); import signal; signal.pause()"

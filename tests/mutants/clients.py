@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from tests.mutants.mutant import TESTS, Edit, Mutant
 
-SESSIONS = "raftd/node/sessions.py"
+SESSIONS = "raftd/leader/sessions.py"
 
 MUTANTS = (
     Mutant(
@@ -12,14 +12,14 @@ MUTANTS = (
         "an unreachable node compares its attempts with the record before it gets a lease",
         (Edit(SESSIONS, "elif effect.change is NodeChange.UNREACHABLE:", "elif False:"),),
         checks=(TESTS,),
-        tests=("tests/node/test_attach.py",),
+        tests=("tests/leader/test_leadership.py",),
     ),
     Mutant(
         "accept the end of an attempt from any node",
         "only the node of an attempt reports its end",
         (Edit(SESSIONS, "one.token == end.token and one.node == name", "one.token == end.token"),),
         checks=(TESTS,),
-        tests=("tests/node/test_sessions.py",),
+        tests=("tests/leader/test_sessions.py",),
     ),
     Mutant(
         "give a refused call a new request id",
@@ -46,12 +46,12 @@ MUTANTS = (
         "a backup contains everything that was acknowledged before it began",
         (
             Edit(
-                "raftd/node/backup.py",
+                "raftd/backup/make.py",
                 "await self._refresh()\n        state = self._state()\n",
                 "state = self._state()\n        await self._refresh()\n",
             ),
         ),
         checks=(TESTS,),
-        tests=("tests/node/test_backup.py",),
+        tests=("tests/backup/test_make.py",),
     ),
 )

@@ -4,17 +4,17 @@ from __future__ import annotations
 
 from tests.mutants.mutant import TESTS, Edit, Mutant
 
-CONSENSUS = "raftd/services/consensus.py"
+CONSENSUS = "raftd/services/consensus_calls.py"
 STARTS = "raftd/storage/starts.py"
-ASKING = "raftd/wiring/earlier_starts.py"
-MOVING = "raftd/wiring/moving.py"
-CHOICE = "raftd/storage/choice.py"
-RECOVERING = "raftd/recovering.py"
+ASKING = "raftd/app/earlier_starts.py"
+MOVING = "raftd/app/moving.py"
+CHOICE = "raftd/backup/choice.py"
+RECOVERING = "raftd/backup/recover.py"
 PEER_TESTS = "tests/transport/test_copies.py"
 DIRECTORY_TESTS = "tests/storage/test_directory.py"
-MOVING_TESTS = "tests/test_moving.py"
-CHOICE_TESTS = "tests/storage/test_salvage.py"
-RECOVERING_TESTS = "tests/test_recovering.py"
+MOVING_TESTS = "tests/app/test_moving.py"
+CHOICE_TESTS = "tests/backup/test_salvage.py"
+RECOVERING_TESTS = "tests/backup/test_recover.py"
 
 
 def _mutant(name: str, breaks: str, edit: Edit, tests: str) -> Mutant:

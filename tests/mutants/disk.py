@@ -6,8 +6,8 @@ from tests.mutants.mutant import SIMULATOR, TESTS, Edit, Mutant
 
 WAL = "raftd/storage/wal.py"
 SEGMENT = "raftd/storage/segment.py"
-RECOVERY = "raftd/storage/recovery.py"
-SNAPSHOTS = "raftd/storage/snapshots.py"
+RECOVERY = "raftd/storage/replay.py"
+SNAPSHOTS = "raftd/storage/snapshot_files.py"
 WHERE = (SIMULATOR, TESTS)
 CRASH_TESTS = (
     "tests/storage/test_wal_crash.py",
@@ -32,13 +32,13 @@ MUTANTS = (
         "a damaged entry is taken from another log only if that log contains the same later entry",
         (
             Edit(
-                "raftd/storage/choice.py",
+                "raftd/backup/choice.py",
                 "        same_leader = EntryId(one.term, one.index - 1)\n",
                 "        same_leader = next((it for it in self._entries if it.index == one.index - 1), START)\n",
             ),
         ),
         checks=(TESTS,),
-        tests=("tests/storage/test_salvage.py",),
+        tests=("tests/backup/test_salvage.py",),
     ),
     Mutant(
         "start with a log that lost acknowledged records",

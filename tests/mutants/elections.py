@@ -5,7 +5,7 @@ from __future__ import annotations
 from tests.mutants.mutant import SIMULATOR, SOAK, TESTS, Edit, Mutant, blind
 
 ELECTION = "raftd/raft/election.py"
-STATE = "raftd/raft/state.py"
+STATE = "raftd/raft/raft_state.py"
 CORE = "raftd/raft/core.py"
 LEADER = "raftd/raft/leader.py"
 WHERE = (SIMULATOR, SOAK, TESTS)

@@ -8,10 +8,10 @@ from __future__ import annotations
 from tests.mutants.mutant import SIMULATOR, TESTS, Edit, Mutant
 
 WRITES = "raftd/node/writes.py"
-SESSIONS = "raftd/node/sessions.py"
+SESSIONS = "raftd/leader/sessions.py"
 APPLIER = "raftd/node/applier.py"
 CODEC = "raftd/codec/snapshot.py"
-NODE_SNAPSHOTS = "raftd/node/snapshots.py"
+NODE_SNAPSHOTS = "raftd/node/snapshotting.py"
 LEASES = "raftd/scheduler/attach.py"
 SLOTS = "raftd/executor/slot_core.py"
 WHERE = (SIMULATOR, TESTS)
@@ -52,7 +52,7 @@ MUTANTS = (
             ),
         ),
         checks=(TESTS,),
-        tests=("tests/services/test_scheduler.py",),
+        tests=("tests/services/test_task_calls.py",),
     ),
     Mutant(
         "send before the write is done",
@@ -87,7 +87,7 @@ MUTANTS = (
         "a confirmed read waits until this node has applied its index",
         (
             Edit(
-                "raftd/node/requests.py",
+                "raftd/node/proposals.py",
                 "while self._confirmed and self._confirmed[0][0] <= index:",
                 "while self._confirmed:",
             ),
@@ -105,7 +105,11 @@ MUTANTS = (
     Mutant(
         "regard another leader's entry as its own",
         "a proposal is answered only if the entry at its index has the same term",
-        (Edit("raftd/node/requests.py", "        if entry.term != term:\n", "        if entry.term < 0:\n"),),
+        (
+            Edit(
+                "raftd/node/proposals.py", "        if entry.term != term:\n", "        if entry.term < 0:\n"
+            ),
+        ),
         checks=WHERE,
         tests=("tests/node/test_books.py",),
     ),
@@ -120,7 +124,7 @@ MUTANTS = (
             ),
         ),
         checks=WHERE,
-        tests=("tests/node/test_attach.py",),
+        tests=("tests/leader/test_leadership.py",),
         focus="isolated leaders",
     ),
     Mutant(
@@ -164,13 +168,13 @@ MUTANTS = (
         "a new leader assumes that its predecessor has just renewed the leases of all attempts",
         (
             Edit(
-                "raftd/node/leases.py",
+                "raftd/leader/leases.py",
                 "now_ms), self._attempt_leases(node.name))",
                 "now_ms))",
             ),
         ),
         checks=WHERE,
-        tests=("tests/node/test_attach.py",),
+        tests=("tests/leader/test_leadership.py",),
         focus="long attempts",
     ),
     Mutant(
@@ -192,7 +196,7 @@ MUTANTS = (
         "an executor's lease begins when it sent the heartbeat",
         (
             Edit(
-                "raftd/executor/attach.py",
+                "raftd/executor/attach_loop.py",
                 "        deadline_ms = sent_ms + self.lease_ms\n",
                 "        deadline_ms = self._clock() + self.lease_ms\n",
             ),
@@ -258,7 +262,7 @@ MUTANTS = (
         "an attempt that has ended is not started again, even if its end is not recorded yet",
         (
             Edit(
-                "raftd/executor/attach.py",
+                "raftd/executor/attach_loop.py",
                 "if token not in running and token not in unrecorded and not is_stale(assignment)",
                 "if token not in running",
             ),
@@ -343,13 +347,13 @@ MUTANTS = (
         "a learner becomes a voter only after it has caught up (thesis §4.2.1)",
         (
             Edit(
-                "raftd/node/membership.py",
+                "raftd/leader/member_changes.py",
                 "            and goal is not None\n            and row.match_index >= goal\n",
                 "",
             ),
         ),
         checks=WHERE,
-        tests=("tests/node/test_membership.py",),
+        tests=("tests/leader/test_member_changes.py",),
     ),
     Mutant(
         "accept messages from a removed store",
@@ -376,7 +380,9 @@ MUTANTS = (
         "a snapshot that was damaged on the way is refused",
         (
             Edit(
-                "raftd/services/consensus.py", "    if crc32(chunk.data) != chunk.crc32:\n", "    if False:\n"
+                "raftd/services/consensus_calls.py",
+                "    if crc32(chunk.data) != chunk.crc32:\n",
+                "    if False:\n",
             ),
         ),
         checks=(TESTS,),
@@ -421,7 +427,7 @@ MUTANTS = (
             ),
         ),
         checks=WHERE,
-        tests=("tests/node/test_snapshots.py",),
+        tests=("tests/node/test_snapshotting.py",),
     ),
     Mutant(
         "begin a snapshot while stopping",
@@ -453,13 +459,13 @@ MUTANTS = (
         "a node that was removed while it is connected must learn that too",
         (
             Edit(
-                "raftd/transport/peer.py",
+                "raftd/transport/raft_sender.py",
                 "        self.send(())\n",
                 "        if not self.connected:\n            self.send(())\n",
             ),
         ),
         checks=(TESTS,),
-        tests=("tests/transport/test_peer.py",),
+        tests=("tests/transport/test_raft_sender.py",),
     ),
     Mutant(
         "keep sending to the first members",

@@ -214,7 +214,7 @@ MUTANTS = (
     Mutant(
         "restart with the configuration before a committed change",
         "a log with two changes proves that the first is committed (docs/decisions/raft.md)",
-        (Edit("raftd/raft/state.py", "        self.log.commit_changes_except_last()\n", ""),),
+        (Edit("raftd/raft/raft_state.py", "        self.log.commit_changes_except_last()\n", ""),),
         checks=WHERE,
         focus="changing members",
         tests=RECONFIGURATION_TESTS,
@@ -250,7 +250,7 @@ MUTANTS = (
     Mutant(
         "keep a TimeoutNow for the next term",
         "a node that could not campaign at once forgets the request when the term ends",
-        (Edit("raftd/raft/state.py", "            self.timeout_now_at = None\n", ""),),
+        (Edit("raftd/raft/raft_state.py", "            self.timeout_now_at = None\n", ""),),
         checks=(TESTS,),
         tests=("tests/raft/test_transfer.py",),
     ),

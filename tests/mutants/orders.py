@@ -105,7 +105,7 @@ DEPENDENCIES_AND_QUEUE = (
         "requests with different dependencies are different requests",
         (
             Edit(
-                "raftd/scheduler/requests.py",
+                "raftd/scheduler/request_ids.py",
                 '_digest("submit", _compared(spec), listed, tuple(after))',
                 '_digest("submit", _compared(spec), listed)',
             ),

@@ -7,7 +7,7 @@ from tests.mutants.mutant import CHECKS, SIMULATOR, SOAK, TESTS, Edit, Mutant, b
 FOLLOWER = "raftd/raft/follower.py"
 LEADER = "raftd/raft/leader.py"
 LOG = "raftd/raft/log.py"
-STATE = "raftd/raft/state.py"
+STATE = "raftd/raft/raft_state.py"
 QUORUM = "raftd/raft/quorum.py"
 WHERE = (SIMULATOR, SOAK, TESTS)
 """The checks for rules that depend on timeouts. The exploration is left out, because it has no clock."""

@@ -5,12 +5,12 @@ from __future__ import annotations
 from tests.mutants.mutant import SIMULATOR, TESTS, Edit, Mutant
 
 ATTEMPTS = "raftd/scheduler/attempts.py"
-MEMBERSHIP = "raftd/scheduler/membership.py"
-REQUESTS = "raftd/scheduler/requests.py"
+MEMBERSHIP = "raftd/scheduler/member_rules.py"
+REQUESTS = "raftd/scheduler/request_ids.py"
 REGISTRATION = "raftd/scheduler/nodes.py"
 WHERE = (SIMULATOR, TESTS)
 ATTEMPT_TESTS = ("tests/scheduler/test_attempts.py",)
-MEMBER_TESTS = ("tests/scheduler/test_membership.py", "tests/scheduler/test_nodes.py")
+MEMBER_TESTS = ("tests/scheduler/test_member_rules.py", "tests/scheduler/test_nodes.py")
 NODE_TESTS = ("tests/scheduler/test_nodes.py",)
 SUBMISSION_TESTS = ("tests/scheduler/test_submission.py", "tests/scheduler/test_retention.py")
 

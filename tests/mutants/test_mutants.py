@@ -66,7 +66,7 @@ def test_every_mutant_has_a_unique_name_and_a_check_that_can_detect_it() -> None
         ("count a learner", SOAK, "QuorumsMeet"),
         ("commit with half of the voters", EXPLORATION, "OneLeaderPerTerm"),
         ("vote without comparing the logs", EXPLORATION, "LeaderComplete"),
-        ("forget removed stores", TESTS, "tests/scheduler/test_membership.py"),
+        ("forget removed stores", TESTS, "tests/scheduler/test_member_rules.py"),
     ],
 )
 def test_a_mutant_is_detected(campaign: Campaign, name: str, check: str, by: str | tuple[str, ...]) -> None:

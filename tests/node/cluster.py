@@ -14,23 +14,23 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Self, cast
 
+from raftd.base.config import Config as Settings
 from raftd.codec.digest import StateDigest
-from raftd.codec.log import encode_genesis
+from raftd.codec.entries import encode_genesis
 from raftd.codec.snapshot import decode_snapshot
-from raftd.config import Config as Settings
 from raftd.errors import PeerUnreachable
+from raftd.leader.blob_upkeep import Upkeep
+from raftd.leader.leadership import Leadership
+from raftd.leader.member_changes import Membership
 from raftd.node.applier import Applier
-from raftd.node.blob_upkeep import Upkeep
 from raftd.node.clock import ClusterClock, SystemClock
 from raftd.node.comparison import Comparison
 from raftd.node.history import AwaitedTasks, History
-from raftd.node.leadership import Leadership
 from raftd.node.member import Member as RealMember
-from raftd.node.members import Members
-from raftd.node.membership import Membership
+from raftd.node.member_views import Members
 from raftd.node.node import Node
 from raftd.node.protocols import MemberCalls
-from raftd.node.snapshots import IncomingSnapshot, Policy, SnapshotFiles, Snapshots
+from raftd.node.snapshotting import IncomingSnapshot, Policy, SnapshotFiles, Snapshots
 from raftd.raft.messages import InstallSnapshot, Message
 from raftd.raft.raw_node import RawNode
 from raftd.raft.types import Config, Configuration, Entry, EntryType, HardState
@@ -41,7 +41,7 @@ from raftd.scheduler.replies import Effect, MembersChanged
 from raftd.scheduler.state import State
 from raftd.storage.identity import Identity
 from raftd.storage.thread import LogStore, StorageThread
-from raftd.transport.base import RemoteNode
+from raftd.transport.channels import RemoteNode
 from tests.blobs.fakes import FakeSmallBlobs
 from tests.certificates import simulated_node
 from tests.node.snapshot_files import MemoryFiles, Streams

@@ -6,7 +6,7 @@ from collections.abc import AsyncIterator, Callable
 from dataclasses import dataclass, field
 
 from raftd.errors import StorageError, Unavailable
-from raftd.node.snapshots import IncomingSnapshot
+from raftd.node.snapshotting import IncomingSnapshot
 from raftd.raft.messages import InstallSnapshot
 from raftd.raft.types import Configuration, Snapshot
 
@@ -57,7 +57,7 @@ class MemoryFile:
 
 @dataclass
 class MemoryFiles:
-    """A replacement for ``raftd.storage.snapshots.SnapshotStore`` without a disk. It survives restarts of its node.
+    """A replacement for ``SnapshotStore`` without a disk. It survives restarts of its node.
 
     Attributes:
         full: writes fail.
@@ -91,7 +91,7 @@ class MemoryFiles:
 
 
 class Streams:
-    """Sends snapshots to the members that ``find`` returns (``raftd.node.snapshots.SnapshotTransport``).
+    """Sends snapshots to the members that ``find`` returns (``raftd.node.snapshotting.SnapshotTransport``).
 
     Attributes:
         break_after: the number of chunks after which a stream breaks; None: never.

@@ -12,8 +12,8 @@ from raftd.errors import DeadlinePassed, NotLeader, OutcomeUnknown, ShuttingDown
 from raftd.node.clock import ClusterClock
 from raftd.node.history import History, task_subject
 from raftd.node.member import MemberLeaderWatch
-from raftd.node.members import Members
-from raftd.node.requests import (
+from raftd.node.member_views import Members
+from raftd.node.proposals import (
     MAX_BATCH_BYTES,
     MAX_BATCH_COMMANDS,
     MAX_CLIENT_COMMANDS,

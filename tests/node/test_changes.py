@@ -21,14 +21,14 @@ from raftd.errors import (
     TransferFailed,
     Unavailable,
 )
-from raftd.node.snapshots import Policy
+from raftd.node.snapshotting import Policy
 from raftd.raft.types import HardState, Role, Snapshot
 from raftd.scheduler.commands import GraphTask, Retry, Submit, SubmitGraph
 from raftd.scheduler.members import Standing
 from raftd.scheduler.model import TaskSpec
 from raftd.scheduler.replies import Accepted
-from raftd.scheduler.requests import graph_digest, request_digest, retry_digest
-from raftd.storage.errors import DamagedLog, StorageFull
+from raftd.scheduler.request_ids import graph_digest, request_digest, retry_digest
+from raftd.storage.refusals import DamagedLog, StorageFull
 from tests.node.cluster import Cluster, Member
 from tests.node.snapshot_files import BytesReader
 from tests.node.test_node import propose_somewhere, register

@@ -12,7 +12,7 @@ from raftd.errors import InvalidRequest, RaftdError, Unavailable
 from raftd.scheduler.commands import Expire, RegisterNode, Submit
 from raftd.scheduler.model import NodeRole, TaskSpec
 from raftd.scheduler.replies import Accepted, Reply
-from raftd.scheduler.requests import request_digest
+from raftd.scheduler.request_ids import request_digest
 from tests.node.cluster import Cluster, Member
 from tests.support import eventually
 

@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import pytest
 
-from raftd.codec.log import encode_batch, encode_genesis
+from raftd.codec.entries import encode_batch, encode_genesis
 from raftd.codec.snapshot import encode_snapshot
 from raftd.errors import StorageError, UnknownFormat
-from raftd.node.snapshots import InitialState, load_initial_state, registered_incarnations
+from raftd.node.snapshotting import InitialState, load_initial_state, registered_incarnations
 from raftd.raft.types import Configuration, Entry, EntryType, HardState, Snapshot
 from raftd.scheduler.commands import Batch, Header, RegisterNode
 from raftd.scheduler.machine import StateMachine

@@ -8,8 +8,8 @@ from functools import partial
 import pytest
 
 from raftd.errors import OutcomeUnknown
+from raftd.leader.leases import ClientLeases
 from raftd.node.clock import STAMP_EVERY_MS
-from raftd.node.leases import ClientLeases
 from tests.node.cluster import Cluster, Member
 from tests.node.test_node import a_submit, register, run
 from tests.support import eventually

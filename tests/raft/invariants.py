@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 from raftd.raft.progress import ProgressState
+from raftd.raft.raft_state import RaftState
 from raftd.raft.raw_node import RawNode
-from raftd.raft.state import RaftState
 from raftd.raft.types import NO_NODE, InvariantViolation, Role
 
 __all__ = ["InvariantViolation", "check"]

@@ -5,7 +5,7 @@ from collections.abc import Callable
 import pytest
 
 from raftd.raft.messages import AppendEntries
-from raftd.raft.state import RaftState
+from raftd.raft.raft_state import RaftState
 from raftd.raft.types import InvariantViolation, Role
 from tests.raft import invariants
 from tests.raft.cluster import Cluster

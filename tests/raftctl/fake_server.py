@@ -23,12 +23,13 @@ import grpc
 
 from raftctl.cluster.layout import ClusterDirectory, ClusterOptions, ClusterRecord, NodeRecord
 from raftctl.endpoints import Endpoints
-from raftd import __version__, join_file
+from raftd import __version__
 from raftd.codec.api import decode_submission
 from raftd.pb import admin_pb2, blobs_pb2, scheduler_pb2
-from raftd.scheduler.files import SURROUNDINGS, SURROUNDINGS_VARIABLE
+from raftd.scheduler.file_names import SURROUNDINGS, SURROUNDINGS_VARIABLE
 from raftd.scheduler.model import Task, TaskSpec, TaskState, Value
 from raftd.scheduler.values import task_args, task_title
+from raftd.security import join_file
 from raftd.tasks.surroundings import Surroundings, read
 from tests.certificates import member_node, signer_of
 from tests.raftctl.fake_members import FakeMembership, MemberHandlers

@@ -15,8 +15,8 @@ from typing import Any, TypeAlias
 from hypothesis import strategies as st
 from msgspec.structs import replace
 
-from raftd.codec.log import decode_batch, decode_conf_change, encode_batch, encode_conf_change, to_core
-from raftd.formats import FORMAT
+from raftd.base.formats import FORMAT
+from raftd.codec.entries import decode_batch, decode_conf_change, encode_batch, encode_conf_change, to_core
 from raftd.raft.membership import InvalidConfChange, next_configuration
 from raftd.raft.types import Configuration
 from raftd.scheduler import queries
@@ -51,8 +51,8 @@ from raftd.scheduler.commands import (
     Vacate,
 )
 from raftd.scheduler.machine import Outcome, StateMachine
+from raftd.scheduler.member_rules import check_change
 from raftd.scheduler.members import Standing
-from raftd.scheduler.membership import check_change
 from raftd.scheduler.model import (
     ArraySpec,
     AttemptOutcome,

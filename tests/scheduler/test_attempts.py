@@ -3,7 +3,7 @@
 import pytest
 
 from raftd.scheduler.attempts import RETURN_BACKOFF_FIRST_MS
-from raftd.scheduler.blobs import find_blob
+from raftd.scheduler.blob_records import find_blob
 from raftd.scheduler.commands import NodeLost, Occupy, RecordBlob, Vacate
 from raftd.scheduler.model import AttemptOutcome, BlobRef, FencingToken, Settings, TaskSpec, TaskState
 from raftd.scheduler.replies import (

@@ -6,7 +6,7 @@ from collections.abc import Callable
 
 import pytest
 
-from raftd.codec.log import decode_batch, encode_batch
+from raftd.codec.entries import decode_batch, encode_batch
 from raftd.scheduler import tables
 from raftd.scheduler.commands import Batch, Command, Header, Occupy, Submit, Vacate
 from raftd.scheduler.machine import StateMachine

@@ -9,7 +9,7 @@ from typing import Any
 from hypothesis import given
 from hypothesis import strategies as st
 
-from raftd.formats import BASE_FORMAT
+from raftd.base.formats import BASE_FORMAT
 from raftd.scheduler import queries
 from raftd.scheduler.commands import Batch, Cancel, Command, Header, MarkStopping, NodeLost, Occupy, UseFormat
 from raftd.scheduler.indexes import class_of

@@ -4,10 +4,10 @@ import pytest
 from msgspec.structs import replace
 
 from raftd.scheduler.commands import GraphTask, Purge, Submit
-from raftd.scheduler.files import SURROUNDINGS, SURROUNDINGS_VARIABLE
+from raftd.scheduler.file_names import SURROUNDINGS, SURROUNDINGS_VARIABLE
 from raftd.scheduler.model import ArraySpec, Backoff, Settings, TaskSpec, TaskState
 from raftd.scheduler.replies import Accepted, JobChanged, Refused, TaskChange, TaskChanged
-from raftd.scheduler.requests import created_ms, graph_digest, request_digest
+from raftd.scheduler.request_ids import created_ms, graph_digest, request_digest
 from raftd.scheduler.state import State
 from tests.scheduler import invariants
 from tests.scheduler.invariants import request_records

@@ -12,7 +12,7 @@ from typing import TypeVar
 
 from msgspec import structs
 
-from raftd.scheduler import planner, queries, requests
+from raftd.scheduler import planner, queries, request_ids
 from raftd.scheduler.commands import (
     Batch,
     Cancel,
@@ -99,21 +99,21 @@ def made_ms(request_id: str) -> int:
 def submission(
     request_id: str, spec: TaskSpec, array: ArraySpec | None = None, after: tuple[Dependency, ...] = ()
 ) -> Submit:
-    digest = requests.request_digest(spec, array, after)
+    digest = request_ids.request_digest(spec, array, after)
     return Submit(request_id, digest, made_ms(request_id), spec, array, after)
 
 
 def graph(request_id: str, *tasks: GraphTask, max_failures: int = 0) -> SubmitGraph:
-    digest = requests.graph_digest("graph", tasks, max_failures)
+    digest = request_ids.graph_digest("graph", tasks, max_failures)
     return SubmitGraph(request_id, digest, made_ms(request_id), "graph", tasks, max_failures)
 
 
 def resubmission(request_id: str, task_id: int) -> Retry:
-    return Retry(task_id, request_id, requests.retry_digest(task_id), made_ms(request_id))
+    return Retry(task_id, request_id, request_ids.retry_digest(task_id), made_ms(request_id))
 
 
 def job_resubmission(request_id: str, job_id: int, *, failed_only: bool = False) -> Retry:
-    digest = requests.retry_digest(0, job_id, failed_only)
+    digest = request_ids.retry_digest(0, job_id, failed_only)
     return Retry(0, request_id, digest, made_ms(request_id), job_id, failed_only)
 
 

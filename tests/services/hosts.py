@@ -17,9 +17,8 @@ from google.protobuf.message import Message
 from google.protobuf.message_factory import GetMessageClass
 from msgspec.structs import replace
 
-from raftd.encryption import cluster_name
 from raftd.errors import RaftdError
-from raftd.node.members import Members
+from raftd.node.member_views import Members
 from raftd.node.node import Node
 from raftd.pb import blobs_pb2
 from raftd.pb import scheduler_pb2 as pb
@@ -27,14 +26,15 @@ from raftd.pb.admin_pb2_grpc import AdminServicer
 from raftd.pb.blobs_pb2_grpc import BlobsServicer
 from raftd.pb.consensus_pb2_grpc import ConsensusServicer
 from raftd.pb.scheduler_pb2_grpc import SchedulerServicer
-from raftd.services.auth import AttemptCheck, InvitationCheck, accept_no_invitation
+from raftd.security.encryption import cluster_name
+from raftd.services.client_port import AttemptCheck, InvitationCheck, accept_no_invitation
 from raftd.services.forwarding import Forwarder
+from raftd.services.grpc_status import own_call, remaining_s, served
 from raftd.services.server import ServerHost, Services
-from raftd.services.status import own_call, remaining_s, served
 from raftd.services.tokens import AttemptId
 from raftd.storage.starts import Starts
-from raftd.transport.base import LocalNode, RemoteNode, open_channel
 from raftd.transport.caller import Caller
+from raftd.transport.channels import LocalNode, RemoteNode, open_channel
 from tests.certificates import TOKEN, member_node, signer_of
 from tests.sim.disk import SimulatedDisk
 from tests.support import free_port
@@ -92,7 +92,7 @@ class FakeStores:
 
 
 async def no_attempt(attempt: AttemptId) -> bool:
-    """Return False: no attempt is running (``raftd.services.auth.AttemptCheck``)."""
+    """Return False: no attempt is running (``raftd.services.client_port.AttemptCheck``)."""
     return False
 
 

@@ -15,29 +15,29 @@ from pathlib import Path
 from types import SimpleNamespace
 from typing import cast
 
+from raftd.backup.make import Backups
 from raftd.errors import BlobNotFound, InvalidArguments
-from raftd.executor.copies import CopyStore
 from raftd.executor.executor import Executor
-from raftd.executor.logs import LogStore
-from raftd.node.backup import Backups
+from raftd.monitoring.raft_events import RaftEvents
 from raftd.node.comparison import Comparison
-from raftd.node.raft_events import RaftEvents
+from raftd.output.batches import CopyStore
+from raftd.output.streams import LogStore
 from raftd.pb.admin_pb2_grpc import AdminStub
 from raftd.pb.scheduler_pb2_grpc import SchedulerStub
 from raftd.scheduler.model import FencingToken
-from raftd.services.admin import AdminService
-from raftd.services.attempts import AttemptCalls
-from raftd.services.consensus import ConsensusService
+from raftd.services.admin_calls import AdminService
+from raftd.services.attempt_calls import AttemptCalls
+from raftd.services.consensus_calls import ConsensusService
 from raftd.services.forwarding import Forwarder
-from raftd.services.scheduler import SchedulerService
 from raftd.services.server import ServerHost, Services
 from raftd.services.serving_member import ServingMember
 from raftd.services.signing_keys import SigningKeys
+from raftd.services.task_calls import SchedulerService
 from raftd.storage.directory import DataDirectory
 from raftd.tasks import registry
 from raftd.tasks.registry import Registry
-from raftd.transport.base import RemoteNode
 from raftd.transport.caller import Caller
+from raftd.transport.channels import RemoteNode
 from raftd.transport.member_calls import PeerCalls
 from raftd.transport.network import Network
 from tests.certificates import member_file, member_node, worker_node

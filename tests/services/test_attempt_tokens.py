@@ -13,9 +13,9 @@ from google.protobuf import descriptor_pool
 from msgspec.structs import replace
 
 from raftd.scheduler.model import FencingToken
-from raftd.services.attempts import AttemptCalls
+from raftd.services.attempt_calls import AttemptCalls
 from raftd.services.tokens import AttemptId, AttemptTokens
-from raftd.transport.base import Metadata
+from raftd.transport.channels import Metadata
 from raftd.transport.stream import WRITE_FAILED
 from tests.certificates import member_node
 from tests.scheduler.world import World

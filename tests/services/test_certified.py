@@ -13,15 +13,15 @@ from msgspec.structs import replace
 from raftctl.client import AsyncClient
 from raftctl.client.errors import NodeUnreachable
 from raftctl.endpoints import Endpoints
-from raftd.certificates import Signer, create_signer
-from raftd.encryption import Encryption, Owner, open_channel
 from raftd.errors import PeerUnreachable
 from raftd.pb.admin_pb2 import NodeInfoRequest
 from raftd.pb.admin_pb2_grpc import AdminStub
+from raftd.security.certificates import Signer, create_signer
+from raftd.security.encryption import Encryption, Owner, open_channel
 from raftd.services.serving import old_certificate_ends_ms
-from raftd.transport.base import LocalNode, Metadata, RemoteNode, call_metadata
 from raftd.transport.caller import Caller
-from raftd.transport.faults import FaultTable
+from raftd.transport.channels import LocalNode, Metadata, RemoteNode, call_metadata
+from raftd.transport.cuts import FaultTable
 from raftd.transport.member_calls import NODE_INFO
 from tests.certificates import TOKEN, certified, client_encryption, member_node, signer_of
 from tests.services.hosts import CLUSTER, make_host, run, serving

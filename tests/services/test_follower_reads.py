@@ -12,7 +12,7 @@ from raftd.pb import scheduler_pb2 as pb
 from tests.node.test_node import run
 from tests.services.hosts import failure_of
 from tests.services.members import served_cluster
-from tests.services.test_scheduler import STALE, a_task, an_array, ready, submit
+from tests.services.test_task_calls import STALE, a_task, an_array, ready, submit
 from tests.support import eventually
 
 Code = grpc.StatusCode

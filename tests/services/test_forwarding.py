@@ -17,9 +17,9 @@ from raftd import errors
 from raftd.pb import scheduler_pb2 as pb
 from raftd.pb.scheduler_pb2_grpc import SchedulerStub
 from raftd.services.forwarding import Forwarder
-from raftd.services.status import Context, OwnCall
+from raftd.services.grpc_status import Context, OwnCall
 from raftd.transport.caller import FORWARDED_KEY, Caller
-from raftd.transport.faults import FaultTable
+from raftd.transport.cuts import FaultTable
 from tests.certificates import member_node
 from tests.services.hosts import (
     FakeNode,

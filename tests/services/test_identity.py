@@ -17,7 +17,7 @@ from raftd.pb import admin_pb2, blobs_pb2, consensus_pb2, scheduler_pb2
 from raftd.pb.admin_pb2_grpc import AdminStub
 from raftd.pb.consensus_pb2_grpc import ConsensusStub
 from raftd.pb.scheduler_pb2_grpc import SchedulerStub
-from raftd.transport.base import Metadata
+from raftd.transport.channels import Metadata
 from raftd.transport.member_calls import PeerCalls
 from tests.services.hosts import (
     channel_of,

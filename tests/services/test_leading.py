@@ -8,19 +8,19 @@ from pathlib import Path
 import grpc
 import pytest
 
+from raftd.base.formats import FORMAT
 from raftd.errors import NoLeader
-from raftd.formats import FORMAT
 from raftd.pb import scheduler_pb2 as pb
 from raftd.scheduler.attach import Assignment, AttachDown
 from raftd.scheduler.model import FencingToken
-from raftd.transport.base import RemoteNode, call_metadata
+from raftd.transport.channels import RemoteNode, call_metadata
 from raftd.transport.stream import Stream
 from tests.certificates import worker_node
 from tests.node.cluster import CLUSTER_ID
 from tests.node.test_node import run
 from tests.services.hosts import failure_of
 from tests.services.members import ServedMember, served_cluster
-from tests.services.test_scheduler import STALE, a_task, ready, submit
+from tests.services.test_task_calls import STALE, a_task, ready, submit
 from tests.support import eventually
 
 Code = grpc.StatusCode

@@ -7,14 +7,14 @@ from urllib.parse import quote
 
 from raftd.pb import admin_pb2 as pb
 from raftd.pb.admin_pb2_grpc import AdminServicer, AdminStub
+from raftd.services.grpc_status import Context
 from raftd.services.proved_caller import (
     MAX_USER_CHARS,
     ProvedCaller,
     proved_caller,
 )
-from raftd.services.status import Context
 from raftd.services.tokens import AttemptTokens, InvitationTokens
-from raftd.transport.base import USER_KEY
+from raftd.transport.channels import USER_KEY
 from tests.certificates import TOKEN
 from tests.services.hosts import channel_of, channel_to, empty_answers, make_host, run, serving
 from tests.services.test_attempt_tokens import ATTEMPT, NODE, is_running

@@ -20,7 +20,7 @@ from raftd.pb.admin_pb2_grpc import AdminStub
 from raftd.pb.blobs_pb2_grpc import BlobsStub
 from raftd.pb.scheduler_pb2_grpc import SchedulerStub
 from raftd.services import strangers
-from raftd.transport.base import RemoteNode, call_metadata
+from raftd.transport.channels import RemoteNode, call_metadata
 from tests.certificates import TOKEN, member_node
 from tests.services.hosts import CLUSTER, channel_of, channel_to, failure_of, make_host, run, serving
 from tests.support import eventually

@@ -9,17 +9,17 @@ from pathlib import Path
 
 import pytest
 
-from raftd import join_file
-from raftd.certificates import KEY_STEP, create_signer
-from raftd.config import Config
+from raftd.app.credentials import member_node
+from raftd.base.config import Config
 from raftd.errors import ConfigError, PeerUnreachable, WrongIdentity
 from raftd.pb.consensus_pb2 import ShareKeysRequest, ShareKeysResponse
+from raftd.security import join_file
+from raftd.security.certificates import KEY_STEP, create_signer
+from raftd.services.grpc_status import served
 from raftd.services.signing_keys import SigningKeys
-from raftd.services.status import served
 from raftd.storage.identity import Identity
-from raftd.transport.base import RemoteNode
+from raftd.transport.channels import RemoteNode
 from raftd.transport.member_calls import NODE_INFO
-from raftd.wiring.local import member_node
 from tests.services.hosts import Context, FakeConsensus, make_host, run, serving
 from tests.support import eventually
 

@@ -10,7 +10,7 @@ import pytest
 from raftd.pb import scheduler_pb2 as pb
 from tests.node.test_node import run
 from tests.services.members import served_cluster
-from tests.services.test_scheduler import a_task, ready, submit
+from tests.services.test_task_calls import a_task, ready, submit
 from tests.support import eventually
 
 HOUR_MS = 3_600_000

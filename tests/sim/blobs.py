@@ -16,10 +16,10 @@ from raftd.blobs.disk import DiskBlobs
 from raftd.blobs.local import LocalBlobs, Piece
 from raftd.blobs.packs import SMALL_BYTES, Packs
 from raftd.errors import NoLeader, Unavailable
+from raftd.leader.blob_upkeep import Upkeep
 from raftd.node.blob_cleanup import Cleanup
-from raftd.node.blob_upkeep import Upkeep
+from raftd.node.blob_directory import ASK_TIMEOUT_S, Directory
 from raftd.node.member import Member
-from raftd.node.results import ASK_TIMEOUT_S, Directory
 from raftd.scheduler.commands import Command, ForgetBlobs, RecordBlob
 from raftd.scheduler.indexes import blob_key
 from raftd.scheduler.model import BlobRecord, BlobRef
@@ -66,7 +66,7 @@ class BlobDisk:
 
 
 class NodeBlobs:
-    """The parts of one process that handle blobs, connected as ``raftd.wiring`` does.
+    """The parts of one process that handle blobs, connected as ``raftd.app`` does.
 
     It replaces the gRPC calls between them (``PeerBlobs``, ``Enter``), and gives the slots a store
     (``BlobStore``).
@@ -98,7 +98,7 @@ class NodeBlobs:
     async def fetch(self, digest: str) -> Path:
         return await self.cluster.fetch(digest)
 
-    # What ``raftd.services.blobs.BlobsService`` does.
+    # What ``raftd.services.blob_calls.BlobsService`` does.
 
     async def _enter(self, ref: BlobRef, holders: Sequence[str], task_id: int) -> None:
         reply = await self._propose(RecordBlob(ref, tuple(holders), task_id))

@@ -21,7 +21,7 @@ from raftd.raft.messages import (
 from raftd.raft.ready import Transition
 from raftd.raft.types import Configuration, Entry, EntryType, InvariantViolation, Role
 from raftd.scheduler.replies import Reply
-from raftd.storage.recovery import Recovered
+from raftd.storage.replay import Recovered
 from tests.raft import invariants as core_invariants
 from tests.scheduler import invariants as state_invariants
 from tests.sim.books import Broken

@@ -1,6 +1,6 @@
 """Simulated clients that submit, cancel and read, retry under the same request id, and record every answer.
 
-A real client sends the age of a request id, for example 200 ms. From that, ``raftd.services.scheduler`` computes the
+A real client sends the age of a request id, for example 200 ms. From that, ``raftd.services.task_calls`` computes the
 cluster time at which the id was created. Here, the simulated client computes this time itself.
 """
 
@@ -26,7 +26,7 @@ from raftd.scheduler.model import (
     TaskState,
 )
 from raftd.scheduler.replies import Accepted, Refused, Reply
-from raftd.scheduler.requests import created_ms, graph_digest, request_digest, retry_digest
+from raftd.scheduler.request_ids import created_ms, graph_digest, request_digest, retry_digest
 from tests.sim.books import Broken
 from tests.sim.loop import sleep
 from tests.sim.network import Host

@@ -16,8 +16,8 @@ from collections.abc import Callable
 from dataclasses import dataclass, field
 from zlib import crc32
 
-from raftd.filesystem import Inode as FileInode
-from raftd.filesystem import LockHeld
+from raftd.base.filesystem import Inode as FileInode
+from raftd.base.filesystem import LockHeld
 
 SECTOR = 512
 

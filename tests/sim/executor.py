@@ -12,7 +12,8 @@ from functools import partial
 from random import Random
 from typing import TYPE_CHECKING, TypeVarTuple
 
-from raftd.executor.frames import (
+from raftd.executor.supervisor import Cause
+from raftd.slot.frames import (
     BlobAnswer,
     EndReport,
     Frame,
@@ -22,7 +23,6 @@ from raftd.executor.frames import (
     StopRequest,
     StoreBlob,
 )
-from raftd.executor.supervisor import Cause
 from tests.executor.slot_world import FakeProcess
 from tests.sim.blobs import content_of
 from tests.sim.clock import MachineClock
@@ -228,7 +228,7 @@ class SlotProcess(FakeProcess):
 
 
 class Supervisor:
-    """The parent process of the slots on a machine (``raftd.executor.slots.SlotControl``).
+    """The parent process of the slots on a machine (``raftd.executor.slot_pool.SlotControl``).
 
     It kills all slots when the lease expires or ``raftd`` ends. In reality each ``raftd`` starts its own supervisor,
     which waits until everything is dead that an earlier one has started.

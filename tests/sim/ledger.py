@@ -12,7 +12,7 @@ from dataclasses import dataclass
 
 from msgspec.structs import replace
 
-from raftd.codec.log import decode_batch
+from raftd.codec.entries import decode_batch
 from raftd.raft.types import Entry
 from raftd.scheduler.commands import Command, OccupyNew, Retry, Submit, SubmitGraph, Vacate
 from raftd.scheduler.model import AttemptOutcome, FencingToken, TaskState

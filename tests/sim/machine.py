@@ -1,6 +1,6 @@
 """Simulated machine: its disk, clocks and supervisor, and the node processes that run on it one after the other.
 
-It connects the real parts of a node as ``raftd.wiring`` does, and starts, stops and kills them.
+It connects the real parts of a node as ``raftd.app`` does, and starts, stops and kills them.
 """
 
 from __future__ import annotations
@@ -14,22 +14,22 @@ from pathlib import Path
 from random import Random
 from typing import TYPE_CHECKING, Any, cast
 
+from raftd.base.config import Config
 from raftd.codec.digest import StateDigest
-from raftd.config import Config
 from raftd.errors import RaftdError, ShuttingDown, StorageError, Unavailable
-from raftd.executor.attach import AttachLoop
-from raftd.executor.config import ExecutorConfig
+from raftd.executor.attach_loop import AttachLoop
+from raftd.executor.executor_config import ExecutorConfig
+from raftd.leader.leadership import Leadership
+from raftd.leader.member_changes import Membership
 from raftd.node.applier import Applier
 from raftd.node.clock import ClusterClock
 from raftd.node.comparison import Comparison
 from raftd.node.history import History
-from raftd.node.leadership import Leadership
 from raftd.node.member import Member, MemberLeaderWatch
-from raftd.node.members import Members
-from raftd.node.membership import Membership
+from raftd.node.member_views import Members
 from raftd.node.node import Node
 from raftd.node.own_membership import OwnMembership
-from raftd.node.snapshots import IncomingSnapshot, Policy, Snapshots, load_initial_state
+from raftd.node.snapshotting import IncomingSnapshot, Policy, Snapshots, load_initial_state
 from raftd.raft.messages import InstallSnapshot, Message
 from raftd.raft.raw_node import RawNode
 from raftd.raft.ready import Transition
@@ -38,14 +38,14 @@ from raftd.scheduler.machine import StateMachine
 from raftd.scheduler.replies import Reply
 from raftd.scheduler.state import State
 from raftd.storage.directory import DataDirectory, init_directory
-from raftd.storage.errors import DamagedLog, StorageFailed
 from raftd.storage.identity import Identity
-from raftd.storage.recovery import Recovered
+from raftd.storage.refusals import DamagedLog, StorageFailed
+from raftd.storage.replay import Recovered
 from raftd.storage.segment import parse_segment_name
-from raftd.storage.snapshots import SnapshotReader, SnapshotWriter
-from raftd.storage.snapshots import SnapshotStore as Store
+from raftd.storage.snapshot_files import SnapshotReader, SnapshotWriter
+from raftd.storage.snapshot_files import SnapshotStore as Store
 from raftd.storage.thread import Installable, LogStore
-from raftd.transport.base import RemoteNode
+from raftd.transport.channels import RemoteNode
 from tests.certificates import simulated_node
 from tests.sim.blobs import BlobDisk, NodeBlobs
 from tests.sim.clock import MachineClock
@@ -94,7 +94,7 @@ class WatchedApplier(Applier):
 
 
 class WatchedFiles:
-    """The snapshot files of a node (``raftd.node.snapshots.SnapshotFiles``). The checks see every new snapshot."""
+    """The snapshot files of a node (``raftd.node.snapshotting.SnapshotFiles``). The checks see every new snapshot."""
 
     def __init__(self, host: SimulatedNode, store: Store) -> None:
         self._host = host
@@ -153,7 +153,7 @@ class WatchedStorage(SteppedStorage):
 
 
 class SnapshotStream:
-    """Sends snapshots to other nodes, one chunk per call (``raftd.node.snapshots.SnapshotTransport``)."""
+    """Sends snapshots to other nodes, one chunk per call (``raftd.node.snapshotting.SnapshotTransport``)."""
 
     def __init__(self, host: SimulatedNode) -> None:
         self._host = host
@@ -418,7 +418,7 @@ class SimulatedNode:
         except RaftdError as error:
             stream.refuse(error)
 
-    # Methods of ``raftd.executor.config.AttachTransport``.
+    # Methods of ``raftd.executor.executor_config.AttachTransport``.
 
     async def connect(self, _leader_name: str, address: str, /) -> AttachPipe:
         network, server_id = self.world.network, self.world.by_name(address.partition(":")[0]).store_id
@@ -430,7 +430,7 @@ class SimulatedNode:
         return network.open_pipe(self, server_id)
 
     async def _elsewhere(self, work: Callable[..., Any], *args: Any, **named: Any) -> Any:
-        """Run a blocking disk operation of the node after a short delay (``raftd.node.snapshots.Blocking``)."""
+        """Run a blocking disk operation of the node after a short delay (``raftd.node.snapshotting.Blocking``)."""
         await sleep(self.machine.random.random() * 0.003)
         if self.process.fenced:
             raise ShuttingDown("this process has ended")

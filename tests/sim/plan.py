@@ -11,7 +11,7 @@ from random import Random
 
 from msgspec import structs
 
-from raftd.codec.log import encode_genesis
+from raftd.codec.entries import encode_genesis
 from raftd.raft.types import Config, Entry, EntryType
 from raftd.scheduler.members import Genesis, Member
 from raftd.scheduler.model import Settings

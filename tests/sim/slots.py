@@ -12,16 +12,16 @@ from random import Random
 from typing import ParamSpec, TypeVar, cast
 
 from raftd.errors import StaleToken, TooManyWaiting
-from raftd.executor.attempts import Attempt
-from raftd.executor.config import ExecutorConfig
-from raftd.executor.frames import Frame, RunRequest
-from raftd.executor.logs import LogStore
+from raftd.executor.executor_config import ExecutorConfig
 from raftd.executor.memory import OomMonitor
 from raftd.executor.slot_core import SlotCore
 from raftd.executor.slot_link import Results, SlotLink
-from raftd.executor.slots import SlotPool
+from raftd.executor.slot_pool import SlotPool
+from raftd.executor.slot_states import Attempt
+from raftd.output.streams import LogStore
 from raftd.scheduler.attach import Assignment, AttemptEnded
 from raftd.scheduler.model import AttemptOutcome, BlobRef, FencingToken
+from raftd.slot.frames import Frame, RunRequest
 from tests.executor.slot_world import check_agreement
 from tests.sim.blobs import NodeBlobs, content_of
 from tests.sim.executor import SlotProcess, Supervisor

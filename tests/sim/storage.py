@@ -12,8 +12,8 @@ from random import Random
 
 from raftd.errors import StorageError
 from raftd.raft.types import Entry, HardState, Snapshot
-from raftd.storage.errors import StorageFull
-from raftd.storage.recovery import Recovered
+from raftd.storage.refusals import StorageFull
+from raftd.storage.replay import Recovered
 from raftd.storage.thread import FULL_RETRY_S, IDLE_FLUSH_S, DurableLog, Installable, StorageThread
 from raftd.storage.wal import Wal
 from tests.sim.disk import SimulatedCrash, SimulatedDisk

@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from pathlib import Path
 
-from raftd.config import Config
+from raftd.base.config import Config
 from raftd.scheduler.commands import Submit
 from raftd.scheduler.model import ArraySpec, TaskSpec, TaskState
-from raftd.scheduler.requests import request_digest
+from raftd.scheduler.request_ids import request_digest
 from tests.sim.loop import Process, sleep
 from tests.sim.plan import Plan
 from tests.sim.world import World

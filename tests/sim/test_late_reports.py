@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from raftd.scheduler.commands import Submit
 from raftd.scheduler.model import BlobRef, Health, Settings, TaskSpec, TaskState
-from raftd.scheduler.requests import request_digest
+from raftd.scheduler.request_ids import request_digest
 from tests.sim.blobs import GRACE_S
 from tests.sim.loop import sleep
 from tests.sim.machine import SimulatedNode

@@ -6,7 +6,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass, replace
 
 from raftd.raft.types import Entry, EntryType, HardState
-from raftd.storage.recovery import Recovered
+from raftd.storage.replay import Recovered
 from raftd.storage.wal import Wal, create_log, open_log
 from tests.sim.disk import SimulatedDisk
 

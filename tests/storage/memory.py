@@ -9,7 +9,7 @@ from collections.abc import Sequence
 
 from raftd.raft.types import Entry, HardState, Snapshot
 from raftd.storage.identity import Identity
-from raftd.storage.recovery import Recovered
+from raftd.storage.replay import Recovered
 
 
 class MemoryLog:

@@ -11,9 +11,9 @@ import pytest
 
 from raftd.raft.types import Configuration, Entry, HardState, Snapshot
 from raftd.storage.directory import DataDirectory, init_directory
-from raftd.storage.errors import DamagedLog, SnapshotGone, StorageFailed, StorageFull
 from raftd.storage.identity import Identity
-from raftd.storage.snapshots import SnapshotWriter
+from raftd.storage.refusals import DamagedLog, SnapshotGone, StorageFailed, StorageFull
+from raftd.storage.snapshot_files import SnapshotWriter
 from raftd.storage.thread import LogStore
 from tests.sim.disk import Choose, SimulatedCrash, SimulatedDisk
 from tests.storage.logs import CLUSTER, FIRST, GENESIS, STORE, entry

@@ -11,14 +11,14 @@ from pathlib import Path
 
 import pytest
 
-from raftd.filesystem import RealFileSystem
+from raftd.base.filesystem import RealFileSystem
 from raftd.raft.types import Configuration, Entry, HardState, Snapshot
 from raftd.storage.directory import DataDirectory, init_directory
-from raftd.storage.errors import DamagedLog, StorageFailed, StorageFull
 from raftd.storage.identity import Identity
-from raftd.storage.recovery import Replay
+from raftd.storage.refusals import DamagedLog, StorageFailed, StorageFull
+from raftd.storage.replay import Replay
 from raftd.storage.segment import Record, RecordKind
-from raftd.storage.snapshots import SnapshotStore, open_snapshots
+from raftd.storage.snapshot_files import SnapshotStore, open_snapshots
 from raftd.storage.wal import Wal, open_log
 from tests.sim.disk import SimulatedCrash, SimulatedDisk
 from tests.storage.logs import CLUSTER, FIRST, GENESIS, SEGMENT_BYTES, STORE, entry, make_log, reopen

@@ -18,11 +18,12 @@ from zlib import crc32
 
 import pytest
 
+from raftd.base.filesystem import Inode
 from raftd.errors import UnknownFormat, WrongIdentity
-from raftd.filesystem import Inode
 from raftd.raft.types import HardState
 from raftd.storage.directory import DataDirectory, init_directory
-from raftd.storage.errors import (
+from raftd.storage.identity import Identity, replace_file, seal
+from raftd.storage.refusals import (
     AlreadyInitialised,
     Condemned,
     CopiedDirectory,
@@ -32,7 +33,6 @@ from raftd.storage.errors import (
     NotInitialised,
     StorageFailed,
 )
-from raftd.storage.identity import Identity, replace_file, seal
 from raftd.storage.starts import Start, Starts
 from tests.sim.disk import SimulatedCrash, SimulatedDisk
 from tests.storage.logs import (

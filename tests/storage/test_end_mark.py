@@ -8,7 +8,7 @@ from __future__ import annotations
 import pytest
 
 from raftd.raft.types import HardState, LostEntries
-from raftd.storage.recovery import walk_log
+from raftd.storage.replay import walk_log
 from raftd.storage.wal import Wal
 from tests.sim.disk import SimulatedCrash, SimulatedDisk
 from tests.storage.logs import (

@@ -10,7 +10,7 @@ from contextlib import contextmanager
 import pytest
 
 from raftd.raft.types import Configuration, Entry, HardState, Snapshot
-from raftd.storage.errors import StorageFailed, StorageFull
+from raftd.storage.refusals import StorageFailed, StorageFull
 from raftd.storage.thread import DurableLog, StorageThread
 from tests.sim.disk import SimulatedDisk
 from tests.storage.logs import FIRST, GENESIS, SEGMENT_BYTES, content, entry, make_log, reopen

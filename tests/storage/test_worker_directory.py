@@ -17,14 +17,14 @@ from raftd.storage.directory import (
     init_directory,
     init_worker,
 )
-from raftd.storage.errors import (
+from raftd.storage.identity import Identity
+from raftd.storage.refusals import (
     AlreadyInitialised,
     Condemned,
     DamagedLog,
     DataDirectoryLocked,
     NotInitialised,
 )
-from raftd.storage.identity import Identity
 
 W1 = Identity(0xC1, 0xAB, "w1", worker=True)
 MEMBERS = (Member("n1", 1, "127.0.0.1:1"), Member("n2", 2**64 - 1, "[::1]:2", voter=False))

@@ -15,18 +15,18 @@ from typing import Any, cast
 import grpc
 from msgspec.structs import replace
 
-from raftd.addresses import node_port
+from raftd.base.addresses import node_port
 from raftd.codec.digest import StateDigest
-from raftd.encryption import Encryption
 from raftd.errors import NotLeader, RaftdError
 from raftd.pb import consensus_pb2 as pb
 from raftd.pb.consensus_pb2_grpc import ConsensusStub, add_ConsensusServicer_to_server
 from raftd.raft.messages import AppendEntries, InstallSnapshot, Message, RequestVote
 from raftd.raft.types import Entry, EntryType
-from raftd.services.certified import NodeInterceptor
-from raftd.services.consensus import ConsensusService
+from raftd.security.encryption import Encryption
+from raftd.services.consensus_calls import ConsensusService
+from raftd.services.node_port import NodeInterceptor
 from raftd.services.server import server_options
-from raftd.transport.base import RemoteNode, call_metadata, open_channel
+from raftd.transport.channels import RemoteNode, call_metadata, open_channel
 from raftd.transport.network import Network
 from raftd.transport.stream import Stream
 from tests.certificates import member_node
@@ -59,7 +59,7 @@ class CountingFaults(OwnFaults):
 
 
 class HeldIntake:
-    """A snapshot that is being received, and its outcome (``raftd.services.consensus.Intake``).
+    """A snapshot that is being received, and its outcome (``raftd.services.consensus_calls.Intake``).
 
     `on_chunk` is called before each chunk is accepted. While `may_continue` is cleared, the transfer waits.
     """

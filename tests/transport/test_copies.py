@@ -8,11 +8,11 @@ from typing import Any
 import grpc
 import pytest
 
-from raftd.codec.peer import encode_message
+from raftd.codec.raft_messages import encode_message
 from raftd.errors import OldCopy, PeerUnreachable, RaftdError
 from raftd.pb.consensus_pb2 import RaftBatch
 from raftd.storage.starts import Start, Starts
-from raftd.transport.peer import peer_header
+from raftd.transport.raft_sender import peer_header
 from tests.services.hosts import run
 from tests.support import eventually
 from tests.transport.streams import Receiver, Sender, channel_between, connected, open_stream, vote

@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from raftd.errors import PeerUnreachable, WrongIdentity
-from raftd.transport.base import RemoteNode
+from raftd.transport.channels import RemoteNode
 from raftd.transport.member_calls import PeerCalls
 from tests.services.hosts import make_host, run, serving
 from tests.support import free_ports

@@ -9,7 +9,7 @@ from pathlib import Path
 import grpc
 
 from raftd.services.server import server_options
-from raftd.transport.base import open_channel
+from raftd.transport.channels import open_channel
 from tests.certificates import client_encryption, member_node
 from tests.services.hosts import CLUSTER, run
 from tests.support import eventually

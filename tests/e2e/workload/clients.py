@@ -21,9 +21,9 @@ from raftctl.client import models as m
 from raftctl.client.channel import error_of
 from raftctl.client.errors import NotFound, RaftdError, RequestIdConflict, Unavailable
 from raftctl.endpoints import Endpoints
-from raftd.encryption import Encryption, open_channel
 from raftd.pb.scheduler_pb2 import GetRequest
 from raftd.pb.scheduler_pb2_grpc import SchedulerStub
+from raftd.security.encryption import Encryption, open_channel
 from tests.e2e.workload.history import CANCEL, READ, RECORD, RESULT, SUBMIT, WATCH, History, TaskView
 
 CALL_S = 4.0

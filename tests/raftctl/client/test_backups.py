@@ -11,12 +11,12 @@ import pytest
 
 from raftctl.client import errors
 from raftctl.client.async_client import AsyncClient
-from raftd.backup_file import complete, create_backup, encode_about
+from raftd.backup.archive import complete, create_backup, encode_about
 from raftd.errors import StorageError
+from tests.backup.test_archive import ABOUT, WHOLE, content
 from tests.kills import in_new_process, kill_before_each_change
 from tests.raftctl.conftest import with_client
 from tests.raftctl.fake_server import Failure, FakeCluster
-from tests.test_backup_file import ABOUT, WHOLE, content
 
 
 def make(cluster: FakeCluster, path: Path, *, force: bool = False) -> None:

@@ -26,7 +26,7 @@ from raftctl.client.submitter import new_request_id
 from raftctl.client.surroundings import ProgramSurroundings
 from raftctl.client.sync_client import Client
 from raftd.pb import scheduler_pb2 as pb
-from raftd.scheduler.files import INLINE_BYTES, SURROUNDINGS_VARIABLE
+from raftd.scheduler.file_names import INLINE_BYTES, SURROUNDINGS_VARIABLE
 from tests.raftctl.conftest import with_client
 from tests.raftctl.fake_server import Failure, FakeCluster
 from tests.raftctl.fake_slots import FakeSlots

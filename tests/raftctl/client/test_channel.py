@@ -20,8 +20,8 @@ from raftctl.client.channel import LONGEST_TRY_S, RoundTimes, more_useful
 from raftctl.client.models import Accepted, Submission
 from raftctl.client.transfer import FRAME_BYTES
 from raftctl.endpoints import NO_FILES, Endpoints
-from raftd import encryption
 from raftd.errors import HANDLER_FAILED, ExitCode
+from raftd.security import encryption
 from tests.raftctl.conftest import with_client
 from tests.raftctl.fake_server import CERTIFICATES, Failure, FakeCluster
 from tests.support import eventually, free_port

@@ -12,7 +12,7 @@ import pytest
 
 from raftctl.client.parts import pickle_call
 from raftctl.client.sync_client import Client
-from raftd.scheduler.files import INLINE_BYTES
+from raftd.scheduler.file_names import INLINE_BYTES
 from raftd.scheduler.model import MAX_FILES
 from tests.raftctl.fake_server import Failure, FakeCluster
 from tests.raftctl.fake_slots import FakeSlots

@@ -21,7 +21,7 @@ from raftctl.client.surroundings import ProgramSurroundings, file_system
 from raftctl.client.sync_client import Client
 from raftd import __version__
 from raftd.pb import scheduler_pb2 as pb
-from raftd.scheduler.files import PROJECT, SURROUNDINGS, SURROUNDINGS_VARIABLE
+from raftd.scheduler.file_names import PROJECT, SURROUNDINGS, SURROUNDINGS_VARIABLE
 from raftd.tasks.surroundings import Surroundings
 from tests.raftctl.fake_server import FakeCluster, decoded
 from tests.raftctl.fake_slots import FakeSlots

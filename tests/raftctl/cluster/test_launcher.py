@@ -31,10 +31,10 @@ from raftctl.cluster.request import UpRequest
 from raftctl.cluster.spawn import MARK_VARIABLE, mark_of
 from raftctl.cluster.start_errors import Degraded, StartFailed, ended_early
 from raftctl.errors import CliError
-from raftd import join_file
+from raftd.base.filesystem import RealFileSystem
 from raftd.errors import ExitCode
-from raftd.filesystem import RealFileSystem
-from raftd.storage.errors import CopiedDirectory, NotInitialised
+from raftd.security import join_file
+from raftd.storage.refusals import CopiedDirectory, NotInitialised
 from tests.raftctl.cluster.conftest import FakeProbe, Started
 from tests.support import wait_until
 

@@ -16,9 +16,9 @@ from raftctl.cluster import join_files, layout, locks, ports
 from raftctl.cluster.layout import BrokenState, ClusterDirectory, ClusterOptions, ClusterRecord, NodeRecord
 from raftctl.cluster.process import ProcessIdentity
 from raftctl.errors import CliError
-from raftd import join_file
-from raftd.certificates import create_signer
 from raftd.errors import ExitCode
+from raftd.security import join_file
+from raftd.security.certificates import create_signer
 
 RECORD = ClusterRecord(
     name="c",

@@ -9,7 +9,7 @@ from hypothesis import strategies as st
 from raftctl.commands._arrays import parse_each, split_lines
 from raftctl.errors import UsageError
 from raftd.errors import ExitCode
-from raftd.scheduler.files import from_utf8, to_utf8
+from raftd.scheduler.file_names import from_utf8, to_utf8
 from tests.raftctl.commands.conftest import Shell
 from tests.raftctl.fake_server import FakeCluster
 

@@ -15,7 +15,7 @@ import pytest
 
 from raftd.errors import ExitCode
 from raftd.pb import scheduler_pb2 as pb
-from raftd.scheduler.files import INLINE_BYTES, SURROUNDINGS, files_for
+from raftd.scheduler.file_names import INLINE_BYTES, SURROUNDINGS, files_for
 from raftd.tasks.files import files_below, pack, unpack
 from tests.raftctl.commands.conftest import Shell
 from tests.raftctl.fake_server import FakeCluster

@@ -10,13 +10,13 @@ import pytest
 from raftctl.app import run
 from raftctl.client.peek import newest_tasks
 from raftctl.connecting import find_endpoints
-from raftd import join_file
-from raftd.backup_file import Restoration, checksum_of, encode_about, encode_member
+from raftd.backup.archive import Restoration, checksum_of, encode_about, encode_member
 from raftd.errors import ExitCode
 from raftd.pb.scheduler_pb2 import Submission, SubmitRequest
+from raftd.security import join_file
+from tests.backup.test_archive import ABOUT, WHOLE, content
 from tests.raftctl.commands.conftest import Shell
 from tests.raftctl.fake_server import CERTIFICATES, FakeCluster
-from tests.test_backup_file import ABOUT, WHOLE, content
 
 HOSTS = ("m1:7411", "m2:7411")
 

@@ -13,7 +13,7 @@ from raftctl.client import task_output
 from raftctl.commands import _affected
 from raftd.errors import ExitCode
 from raftd.pb import scheduler_pb2 as pb
-from raftd.scheduler.files import STDOUT_RESULT_BYTES
+from raftd.scheduler.file_names import STDOUT_RESULT_BYTES
 from tests.raftctl.commands.conftest import Shell
 from tests.raftctl.commands.test_work import Later
 from tests.raftctl.fake_server import Failure, FakeCluster

@@ -74,7 +74,7 @@ SLOW_IMPORTS = {
     "raftctl.cluster.launcher",
     "raftctl.cluster.nodes",
     "raftctl.views.data",
-    "raftd.backup_file",
+    "raftd.backup.archive",
     "rich.live",
     "secrets",
     "tarfile",

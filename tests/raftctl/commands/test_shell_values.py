@@ -12,9 +12,9 @@ from raftctl.client.models import ArrayRange
 from raftctl.commands._shell_values import shell_words, user_shell
 from raftctl.context import Invocation
 from raftctl.errors import UsageError
-from raftd.executor.scripts import with_shell
 from raftd.scheduler.model import Value
 from raftd.scheduler.values import fill
+from raftd.slot.scripts import with_shell
 
 VALUE = """it's  "$(echo executed)" `echo too` * \\ {}"""
 

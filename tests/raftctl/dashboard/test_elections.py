@@ -9,7 +9,7 @@ import pytest
 
 from raftctl.client.nodes import RaftEvent
 from raftctl.dashboard.elections import RULES, STEPS_KEPT, elections
-from raftd.node.raft_events import RaftEventKind
+from raftd.monitoring.raft_events import RaftEventKind
 
 SENTENCES = {
     "killed_leader": """

@@ -1,0 +1,219 @@
+"""The ``raftd`` command: reads flags and starts a node.
+
+Each command imports slow modules such as gRPC itself, so that commands that do not need them start fast.
+
+Exit codes:
+
+    0    success
+    1    an error that no other code describes
+    2    a wrong flag or setting
+    3    the data directory cannot be used: it belongs to another node, was removed from the cluster, is in use, is
+         damaged, or its disk has failed
+    130  interrupted
+"""
+
+from __future__ import annotations
+
+import gc
+import json
+import logging
+import os
+import sys
+from pathlib import Path
+from typing import Annotated, Any, NoReturn
+
+import typer
+from typer.core import TyperCommand, TyperOption
+
+from raftd.base.config import HOW_TO_JOIN, IN_JOIN_FILE, SETTINGS, load, replaced_by_join_file
+from raftd.errors import (
+    ConfigError,
+    NameTaken,
+    RaftdError,
+    StorageError,
+    StoreRemoved,
+    UnknownFormat,
+    WrongIdentity,
+)
+from raftd.security.join_file import read
+
+MOVED_HELP = (
+    "Accept a data directory that was copied while its node was stopped. Never start the original again."
+)
+
+COMMON_SETTINGS = 10
+"""``raftd run --help`` shows this many settings: the first fields of ``Config``."""
+
+GC_THRESHOLD = 20_000
+"""How many new objects start a garbage collection.
+
+With Python's default of 700, a busy node would collect hundreds of times a second, and each full collection visits all
+tasks (36 ms for 200,000 objects).
+
+Every fifth collection also includes the middle generation: objects that have survived one collection. If this
+generation were collected less often, it would become larger. After many submissions, its collection could then take so
+long that followers start an election.
+
+The value is set before the modules of a node are imported: that creates many objects and no garbage.
+"""
+
+app = typer.Typer(
+    add_completion=False,
+    no_args_is_help=True,
+    pretty_exceptions_enable=False,
+    rich_markup_mode=None,
+    help="A node of a fault-tolerant scheduler: Raft peer, scheduler and executor in one process.",
+)
+
+
+def exit_code(error: RaftdError) -> int:
+    """Return the exit code for an error."""
+    if isinstance(error, ConfigError):
+        return 2
+    if isinstance(error, StorageError | WrongIdentity | StoreRemoved | NameTaken | UnknownFormat):
+        return 3
+    return 1
+
+
+def say(error: RaftdError) -> None:
+    """Print an error and what to try next."""
+    print(f"error: {error.message}", file=sys.stderr)
+    if error.try_:
+        print(f"try: {error.try_}", file=sys.stderr)
+
+
+class _RunCommand(TyperCommand):
+    """``raftd run``, which has an option for each setting. Their values reach the function as ``context.obj``."""
+
+    def __init__(self, *args: Any, **kwargs: Any) -> None:
+        super().__init__(*args, **kwargs)
+        self.params += [
+            TyperOption(
+                param_decls=[setting.name, setting.option],
+                is_flag=setting.type is bool,
+                multiple=setting.repeatable,
+                metavar=setting.forms[0],
+                help=setting.help,
+                hidden=position >= COMMON_SETTINGS,
+            )
+            for position, setting in enumerate(SETTINGS.values())
+        ]
+
+    def invoke(self, ctx: Any) -> Any:
+        ctx.obj = {name: ctx.params.pop(name) for name in SETTINGS}
+        return super().invoke(ctx)
+
+
+def _show_all_options(context: typer.Context) -> None:
+    for option in context.command.params:
+        if isinstance(option, TyperOption):
+            option.hidden = False
+    typer.echo(context.get_help())
+
+
+@app.command(cls=_RunCommand)
+def run(
+    context: typer.Context,
+    join_file: Annotated[
+        Path | None,
+        typer.Option(help="A file from `cluster prepare` or `cluster invite`, with all that a node needs."),
+    ] = None,
+    config: Annotated[Path | None, typer.Option(help="A TOML file with settings.")] = None,
+    moved: Annotated[bool, typer.Option("--moved", help=MOVED_HELP, hidden=True)] = False,
+    help_all: Annotated[bool, typer.Option("--help-all", help="Show all options and exit.")] = False,
+) -> None:
+    """Run a node until SIGTERM or Ctrl-C.
+
+    Only --join-file is necessary. The first start creates the data directory, below
+    ~/.local/state/raftd unless --data-dir names another. It waits until all members are up.
+
+    --help shows the ten settings that people change first, and --help-all shows all. Each setting is also an
+    environment variable and a key of the --config file: --log-level is RAFTD_LOG_LEVEL and log_level. (--label and
+    --peer are labels and peers there.) An option overrides a variable, which overrides the file.
+
+    You can leave out the word "run": raftd --join-file FILE
+    """
+    if help_all:
+        _show_all_options(context)
+        return
+    if join_file is None:
+        raise ConfigError("a node needs its join file", try_=HOW_TO_JOIN)
+    joined = read(join_file)
+    settings = load(context.obj, os.environ, config, joined.node_settings(join_file), joined.nodes_dir)
+    from raftd.app.process import serve
+
+    raise typer.Exit(serve(settings, joined, moved=moved))
+
+
+@app.command()
+def recover(
+    directories: Annotated[
+        list[Path], typer.Argument(metavar="DIR...", help="The data directories that are left.")
+    ],
+    into: Annotated[Path, typer.Option(metavar="FILE", help="The backup to write.")],
+    dry_run: Annotated[
+        bool, typer.Option("--dry-run", help="Only say what can be recovered, and write nothing.")
+    ] = False,
+    accept_loss: Annotated[
+        bool, typer.Option("--accept-loss", help="Go on if a part of the log is lost on all of these disks.")
+    ] = False,
+    force: Annotated[
+        bool, typer.Option("--force", help="Go on even if a majority of the nodes seems able to start.")
+    ] = False,
+    output: Annotated[str, typer.Option("--output", "-o", help="Output format: plain or json.")] = "plain",
+) -> None:
+    """Write a backup with what is left after a majority of the disks is lost.
+
+    Use this only if the lost disks cannot be repaired: tasks that only they know are missing in the backup. The
+    directories are only read. All of their nodes must be stopped.
+
+    `raftctl cluster up NAME --from FILE` makes a new cluster from the backup.
+    """
+    if output not in ("plain", "json"):
+        raise ConfigError(f"--output must be plain or json, not {output}")
+    from raftd.backup.recover import recover as read_remains
+
+    found = read_remains(directories, None if dry_run else into, accept_loss=accept_loss, force=force)
+    typer.echo(json.dumps(found.to_json()) if output == "json" else found.text())
+
+
+@app.command()
+def version() -> None:
+    """Print the version."""
+    from raftd import __version__
+
+    typer.echo(f"raftd {__version__}")
+
+
+def _words(words: list[str]) -> list[str]:
+    """Insert ``run`` if the command is missing: ``raftd --join-file FILE``. Refuse what only 0.2.0 knows."""
+    if words[:1] == ["init"]:
+        raise replaced_by_join_file("`raftd init`")
+    for option in (word.partition("=")[0] for word in words if word.startswith("--")):
+        if option.removeprefix("--").replace("-", "_") in IN_JOIN_FILE:
+            raise replaced_by_join_file(option)
+    return ["run", *words] if words and words[0].startswith("--") and words[0] != "--help" else words
+
+
+def main() -> NoReturn:
+    """Run the command ``raftd``. The installed script calls this function."""
+    gc.set_threshold(GC_THRESHOLD, 5, 400)
+    try:
+        code = app(_words(sys.argv[1:]), standalone_mode=False)
+    except RaftdError as error:
+        say(error)
+        sys.exit(exit_code(error))
+    except KeyboardInterrupt:
+        sys.exit(130)
+    except Exception as error:
+        # Typer has its own exceptions for wrong usage and Ctrl-C. Any other exception is a bug: log its traceback.
+        if isinstance(error, typer.Abort):
+            sys.exit(130)
+        show = getattr(error, "show", None)
+        if show is None:
+            logging.getLogger("raftd").exception("raftd failed")
+            print(f"error: {type(error).__name__}: {error}", file=sys.stderr)
+            sys.exit(1)
+        show()
+        sys.exit(getattr(error, "exit_code", 2))
+    sys.exit(code or 0)

@@ -1,0 +1,219 @@
+"""What this node needs to identify itself to others: its name, its certificate, and its keys.
+
+A member has the key that signs certificates, and signs its own at each start. Otherwise a cluster that was off for a
+year could never start again. A worker has a certificate that a member has signed.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import time
+from collections.abc import Awaitable, Callable, Sequence
+from datetime import UTC, datetime
+
+from raftd.base.config import Config
+from raftd.base.filesystem import RealFileSystem
+from raftd.errors import PeerUnreachable, RaftdError, Unavailable, WrongIdentity
+from raftd.scheduler.members import Member
+from raftd.security.certificates import (
+    has_newer_key,
+    is_usable,
+    private_key,
+    public_key,
+    valid_keys,
+    validity_of,
+)
+from raftd.security.encryption import Encryption, Owner
+from raftd.security.join_file import JoinFile, read
+from raftd.services.signing_keys import sign_own
+from raftd.storage.identity import Identity
+from raftd.storage.key_files import (
+    TRUSTED_FILE,
+    read_attempt_key,
+    read_own,
+    read_trusted,
+    write_attempt_key,
+    write_certificate,
+    write_trusted,
+)
+from raftd.transport.caller import Caller
+from raftd.transport.channels import LocalNode, RemoteNode, hex_id
+from raftd.transport.member_calls import Admission, join_cluster, renew_certificate
+
+log = logging.getLogger(__name__)
+
+LONGEST_PAUSE_S = 3600.0
+"""How often to check at least whether the certificate needs a renewal: clocks can be set, and machines can sleep."""
+
+KEY_CHECK_S = 60.0
+"""How often a worker whose certificate does not end looks for a new signing key in its join file."""
+
+JOIN_S = 30.0
+JOIN_PAUSE_S = 0.5
+"""A new worker tries for JOIN_S seconds to reach a member, and waits JOIN_PAUSE_S between tries."""
+
+
+def member_node(config: Config, identity: Identity, start: int = 0) -> LocalNode:
+    """Return a member as it presents itself to others, with a new certificate.
+
+    Args:
+        start: a random number for this start of the process; 0 if others need not notice a restart.
+    """
+    cluster_id, store_id = identity.cluster_id, identity.store_id
+    joined = read_member_file(config, cluster_id)
+    keys = valid_keys(datetime.now(UTC), joined.signer)
+    encryption = Encryption(keys.certificate, sign_own(config, keys, Owner(store_id, cluster_id)))
+    return LocalNode(cluster_id, store_id, identity.name, encryption, joined.token, config.address, start)
+
+
+def worker_node(config: Config, identity: Identity, start: int) -> LocalNode:
+    """Return a worker as it presents itself to others, with what ``accept_invitation`` has stored."""
+    path = str(config.data_dir)
+    return LocalNode(
+        identity.cluster_id,
+        identity.store_id,
+        identity.name,
+        Encryption(read_trusted(path), read_own(path)),
+        address=config.address,
+        start=start,
+        attempt_key=read_attempt_key(path),
+    )
+
+
+def read_member_file(config: Config, cluster_id: int) -> JoinFile:
+    """Read the join file of a member again. It may have been replaced while the member has waited for the others."""
+    content = read(config.join_file)
+    if not content.signer.belongs_to(cluster_id):
+        raise WrongIdentity(
+            f"{config.join_file} does not contain the keys of cluster {hex_id(cluster_id)}",
+            try_="start this node with its own join file",
+        )
+    return content
+
+
+def client_variables(config: Config, local: LocalNode) -> dict[str, str]:
+    """Return the environment variable with which tasks on this node connect to the cluster.
+
+    It contains the store id and the address of this node, and the path of the accepted signing certificates. With the
+    store id, a task can also call its own node if that is a worker.
+    """
+    directory = str(config.data_dir.absolute())
+    write_trusted(RealFileSystem(), directory, local.encryption.trusted)
+    return {"RAFTCTL_OWN_NODE": f"{hex_id(local.store_id)} {local.address} {directory}/{TRUSTED_FILE}"}
+
+
+async def accept_invitation(data_dir: str, invitation: JoinFile) -> None:
+    """Exchange the token of an invitation for a certificate, unless this worker has a valid one.
+
+    So the worker can start again after the invitation has ended. If its certificate has ended while it was off, it
+    needs a valid invitation again, and keeps its store.
+
+    Raises:
+        Unavailable: no member has answered for ``JOIN_S`` seconds.
+        RaftdError: a member refuses the invitation or the store.
+    """
+    own = read_own(data_dir)
+    if not is_usable(own, datetime.now(UTC)):
+        await _join(data_dir, own, invitation)
+
+
+async def _join(data_dir: str, own: bytes, invitation: JoinFile) -> None:
+    """Get a certificate for the key in ``own`` with the token of an invitation, and store it."""
+    encryption = Encryption(invitation.signing_certificates.encode())
+    addresses = [address for _, address in invitation.addresses]
+    deadline, reason = time.monotonic() + JOIN_S, ""
+    while time.monotonic() < deadline:
+        for address in addresses:
+            try:
+                admission = await join_cluster(address, encryption, invitation.token, public_key(own))
+            except Unavailable as error:
+                reason = error.message
+            else:
+                # The certificate comes last: after a crash, a worker without one asks again.
+                write_attempt_key(RealFileSystem(), data_dir, admission.attempt_key)
+                _store_certificate(data_dir, own, admission)
+                return
+        await asyncio.sleep(JOIN_PAUSE_S)
+    raise Unavailable(
+        f"none of {', '.join(addresses)} answers: {reason}",
+        try_="start a member first. If the members have moved: raftctl cluster invite NAME --role worker",
+    )
+
+
+async def renew_worker(data_dir: str, caller: Caller, members: Sequence[Member]) -> None:
+    """Let one of these members sign a new certificate for this worker, and use it."""
+    encryption = caller.local.encryption
+    failure: RaftdError = PeerUnreachable("no member is known")
+    for one in members:
+        remote = RemoteNode(one.name, one.store_id, one.address)
+        try:
+            admission = await renew_certificate(caller, remote, public_key(encryption.own))
+        except RaftdError as error:
+            failure = error
+        else:
+            encryption.renew(_store_certificate(data_dir, encryption.own, admission), admission.trusted)
+            return
+    raise failure
+
+
+async def follow_signing_key(
+    data_dir: str,
+    encryption: Encryption,
+    join_file: Callable[[], JoinFile],
+    renew: Callable[[], Awaitable[None]],
+) -> None:
+    """Get a certificate of each new signing key, for a worker whose certificate does not end. Runs until cancelled.
+
+    Other workers get the new key because they renew their certificates every two hours. This one sees it in its join
+    file, which ``raftctl`` updates. If the worker was off or asleep while the key was replaced, the members refuse its
+    old certificate. Only then does it need its invitation again.
+
+    Args:
+        join_file: returns what the join file contains now.
+        renew: gets a new certificate with the old one.
+    """
+    failure = ""
+    while True:
+        invitation = join_file()
+        try:
+            if has_newer_key(invitation.signing_certificates.encode(), encryption.trusted):
+                try:
+                    await renew()
+                except Unavailable:
+                    await _join(data_dir, encryption.own, invitation)
+                    encryption.renew(read_own(data_dir), read_trusted(data_dir))
+            failure = ""
+        except RaftdError as error:
+            if error.message != failure:
+                log.warning("cannot renew the certificate, whose signing key is replaced: %s", error.message)
+            failure = error.message
+        await asyncio.sleep(KEY_CHECK_S)
+
+
+def _store_certificate(data_dir: str, own: bytes, admission: Admission) -> bytes:
+    """Store the new certificate of a worker. Return it with the private key in ``own``, as one PEM text."""
+    key = private_key(own)
+    write_certificate(RealFileSystem(), data_dir, key, admission.certificate, admission.trusted)
+    return key + admission.certificate
+
+
+async def keep_renewed(encryption: Encryption, renew: Callable[[], Awaitable[None]]) -> None:
+    """Call ``renew`` whenever a twelfth of the time of this node's certificate has passed. Runs until cancelled."""
+    failure = ""
+    while True:
+        validity = validity_of(encryption.own)
+        lifetime, now = validity.ends - validity.issued, datetime.now(UTC)
+        if not validity.needs_renewal(now):
+            due = validity.issued + lifetime / 12 - now
+            await asyncio.sleep(min(due.total_seconds(), LONGEST_PAUSE_S))
+            continue
+        try:
+            await renew()
+            failure = ""
+        except (RaftdError, OSError) as error:  # OSError: there is no room for a temporary file
+            reason = error.message if isinstance(error, RaftdError) else str(error)
+            if reason != failure:
+                log.warning("cannot renew the certificate, which ends at %s: %s", validity.ends, reason)
+            failure = reason
+            await asyncio.sleep(min(lifetime.total_seconds() / 100, LONGEST_PAUSE_S))

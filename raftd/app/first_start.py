@@ -1,0 +1,80 @@
+"""The first start of a member from its join file.
+
+The file contains the identity of the store, so it could create the same store twice: again after the disk was lost. The
+second store would have forgotten how it has voted, and could vote for another leader of the same term. So a member
+without files first asks all members, and creates its store only if none of them knows an earlier start:
+
+1. While it waits, it has no store, votes for no candidate and acknowledges nothing. If it is restarted, it waits again.
+2. All members must answer, because only one of them may know. So the first start of a cluster waits until all its
+   members are up. Each of them already answers while it waits.
+3. Then the node creates its store, writes the number of this start to its disk, and takes part in elections. If it
+   crashes before that, it has sent no message of Raft, and it can begin again at any step.
+
+This is safe: a vote or an acknowledgement has an effect only if another member receives it, and that member writes the
+start of the sender to its own disk before it handles the message. So if the disk of this node is lost, that member
+still knows an earlier start. There are three exceptions:
+
+- That member was removed from the cluster. So if the members have changed since the file was written, the node does not
+  start, and must be replaced.
+- That member has lost its disk, too. If this happens to a majority of the members, Raft cannot protect the data.
+- The cluster has only one member. If its disk is lost, the cluster begins again without data.
+
+The node also calls its own address. If the file was copied to two machines, only the one at the address in the file can
+continue.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Mapping, Sequence
+
+from raftd.app.credentials import member_node
+from raftd.app.earlier_starts import ask_members
+from raftd.base.config import Config, parse_member
+from raftd.security.join_file import JoinFile
+from raftd.storage.identity import Identity
+from raftd.storage.refusals import LostStore
+from raftd.storage.starts import Start
+from raftd.transport.channels import RemoteNode
+
+log = logging.getLogger(__name__)
+
+
+async def confirm_first_start(config: Config, joined: JoinFile) -> None:
+    """Return when all members have answered, and none of them knows an earlier start of this node's store.
+
+    Raises:
+        LostStore: a member knows an earlier start, or the members of the cluster have changed.
+        StoreRemoved: this store was removed from the cluster.
+        ConfigError: the node cannot listen on its address.
+    """
+    members = [RemoteNode(*parse_member("members", one)) for one in joined.members]
+    own = Identity(int(joined.cluster_id, 16), joined.store_id, joined.name)
+    reported: set[str] = set()
+
+    def check(remote: RemoteNode, known: Start, others: Sequence[RemoteNode]) -> None:
+        if known.incarnation:
+            raise LostStore(
+                config.data_dir, own.name, f"{remote.name} knows start {known.incarnation} of this node"
+            )
+        present = {one.store_id for one in others}
+        gone = [one.name for one in members if one.store_id not in present]
+        if present and gone:  # a member that has just started names no members yet
+            raise LostStore(config.data_dir, own.name, f"the cluster has replaced {', '.join(gone)}")
+
+    def report(missing: Mapping[str, str]) -> None:
+        nonlocal reported
+        if missing and missing.keys() != reported:
+            reasons = "; ".join(f"{name}: {why}" for name, why in missing.items())
+            log.info("the first start waits until all members are up: %s", reasons)
+        reported = set(missing)
+
+    await ask_members(
+        config,
+        member_node(config, own),
+        members,
+        latest=lambda _: Start(),
+        why="waits until all members of the new cluster are up",
+        check=check,
+        on_missing=report,
+    )

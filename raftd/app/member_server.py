@@ -1,0 +1,293 @@
+"""A member of the cluster: creates its parts, and starts and stops them in order."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Sequence
+from functools import partial
+
+from msgspec.structs import replace
+
+from raftd.app.credentials import keep_renewed, read_member_file
+from raftd.app.parts import Fatal, Parts
+from raftd.backup.make import Backups
+from raftd.base.config import Config, parse_member
+from raftd.blobs.cluster import Blobs
+from raftd.leader.blob_upkeep import Upkeep
+from raftd.leader.leadership import Leadership
+from raftd.leader.member_changes import Membership
+from raftd.monitoring.measurements import Measurements
+from raftd.monitoring.raft_events import RaftEvents
+from raftd.monitoring.trace import TraceWriter
+from raftd.node.applier import Applier
+from raftd.node.blob_cleanup import Cleanup
+from raftd.node.blob_directory import ASK_TIMEOUT_S, Directory
+from raftd.node.clock import ClusterClock, SystemClock
+from raftd.node.comparison import Comparison
+from raftd.node.history import AwaitedTasks, History
+from raftd.node.member import Member, MemberLeaderWatch
+from raftd.node.member_views import Members
+from raftd.node.node import Node
+from raftd.node.own_membership import OwnMembership
+from raftd.node.slow_votes import SlowVotes
+from raftd.node.snapshotting import Policy, Snapshots, load_initial_state
+from raftd.node.startup import load_core
+from raftd.output.batches import CopyStore
+from raftd.raft.ready import Transition
+from raftd.raft.types import NodeId
+from raftd.scheduler.machine import StateMachine
+from raftd.scheduler.model import BlobRef
+from raftd.services.admin_calls import AdminService
+from raftd.services.blob_calls import BlobsService
+from raftd.services.consensus_calls import ConsensusService
+from raftd.services.forwarding import Forwarder
+from raftd.services.server import ServerHost, Services
+from raftd.services.serving_member import ServingMember
+from raftd.services.signing_keys import SigningKeys
+from raftd.services.task_calls import SchedulerService
+from raftd.storage.directory import DataDirectory
+from raftd.storage.thread import StorageThread
+from raftd.transport.channels import RemoteNode
+from raftd.transport.member_calls import PeerCalls
+from raftd.transport.network import Network
+from raftd.transport.peer_blobs import GrpcPeerBlobs
+from raftd.transport.snapshot_sender import SnapshotSender
+
+HAND_OVER_S = 2.0
+"""How long a stopping leader waits for another node to take over. The transfer fails after an election timeout."""
+
+STORAGE_CLOSE_S = 10.0
+"""How long a node waits for its disk when it stops. Data that is not written by then was never acknowledged."""
+
+CONFIRM_REMOVAL_S = 0.2
+"""How often a removed node contacts the other nodes, to find out whether they know about its removal.
+
+The node waits for that before it ends. A node that knows about the removal refuses the call.
+"""
+
+
+class Server:
+    """A member: a node that has the log and executes tasks. Call ``start`` and ``stop`` once each, on one event loop.
+
+    Args:
+        directory: the open data directory; ``stop`` closes it.
+
+    Raises:
+        ConfigError: the join file or the trace file cannot be opened, or the port is in use.
+        StorageError: the snapshot cannot be read.
+        UnknownFormat: a newer version wrote the data directory.
+    """
+
+    def __init__(self, config: Config, directory: DataDirectory, fatal: Fatal) -> None:
+        self._config = config
+        self._directory = directory
+        self._handing_over = True
+        self._parts = parts = Parts(config, directory, fatal)
+        self._initial = load_initial_state(directory)
+        self._machine = StateMachine(self._initial.state)
+        self._network = Network(
+            replace(parts.local, own_starts=directory.starts.own), self._incarnation, parts.faults
+        )
+        self._members = Members(self._machine, parts.local.store_id, self._network.remote)
+        self._trace = None if config.trace is None else TraceWriter(config.trace, self._name_of)
+        self._raft_events = RaftEvents(self._name_of, is_first_start=directory.incarnation == 1)
+        self._storage = StorageThread(directory.log, self._on_durable, fatal, on_full=self._on_full)
+        member = self._make_member()
+        self._upkeep = Upkeep(member)
+        self._own_membership = OwnMembership(member, directory, self._network.set_members)
+        self._measured = Measurements(member)
+        self.member: ServingMember = self._add_duties(member)
+        self._subscribe()
+        self._host = ServerHost(config.listen, parts.local, parts.faults, member.node, _services(self.member))
+
+    def _make_member(self) -> Member:
+        config, parts, members, clock = self._config, self._parts, self._members, SystemClock()
+        cluster_clock = ClusterClock(clock)
+        applier = Applier(self._machine, cluster_clock, self._initial.applied)
+        calls = PeerCalls(parts.caller, members.remote)
+        raw, view = load_core(config, self._directory, self._initial, self._on_transition)
+        node = Node(
+            raw=raw,
+            storage=self._storage,
+            view=view,
+            peers=SlowVotes(self._network, config.vote_delay_ms) if config.vote_delay_ms else self._network,
+            applier=applier,
+            clock=clock,
+            cluster_clock=cluster_clock,
+            tick_ms=config.tick_ms,
+            on_fatal=parts.halt,
+            leader_reads=calls,
+        )
+        peer_blobs = GrpcPeerBlobs(parts.caller, members.remote_named)
+        blob_directory = Directory(self._machine, members, node)
+        return Member(
+            config=config,
+            local=parts.local,
+            node=node,
+            applier=applier,
+            members=members,
+            calls=calls,
+            blobs=Blobs(parts.local.name, parts.blobs, peer_blobs, blob_directory, self._enter_blob),
+            clock=clock,
+            cluster_clock=cluster_clock,
+        )
+
+    def _add_duties(self, member: Member) -> ServingMember:
+        config, parts = self._config, self._parts
+        joined = read_member_file(config, member.local.cluster_id)
+        refresh = partial(member.node.read_barrier, timeout=ASK_TIMEOUT_S)
+        return ServingMember(
+            **vars(member),
+            executor=parts.executor("voter", MemberLeaderWatch(member), member.blobs),
+            caller=parts.caller,
+            faults=parts.faults,
+            started_at_ms=parts.started_at_ms,
+            directory=self._directory,
+            storage=self._storage,
+            registry=parts.registry,
+            network=self._network,
+            forwarder=Forwarder(member.node, member.members, parts.caller),
+            leadership=Leadership(member),
+            membership=Membership(member, self._upkeep),
+            comparison=Comparison(member),
+            snapshots=Snapshots(
+                self._directory.snapshots,
+                SnapshotSender(parts.caller, self._incarnation, member.members.remote),
+                member.applier,
+                member.node,
+                Policy(config.snapshot_entries, config.snapshot_log_bytes, config.kept_entries),
+            ),
+            backups=Backups(lambda: member.state, refresh, member.blobs.open_group, config.one_machine),
+            raft_events=self._raft_events,
+            history=History(),
+            awaited=AwaitedTasks(member.applier),
+            copies=CopyStore(config.data_dir / "copies"),
+            signing_keys=SigningKeys(config, joined, parts.caller, member.members.remotes),
+        )
+
+    def _subscribe(self) -> None:
+        """Let the network and the applier call the parts that were made after them."""
+        member = self.member
+        self._network.on_unreachable = member.node.unreachable
+        self._network.on_ended = self._on_peer_ended
+        self._network.on_refused = self._own_membership.refused
+        self._on_cuts()
+        member.faults.on_change(self._on_cuts)
+        member.applier.on_new_term(self._raft_events.on_new_term)
+        member.node.on_messages(self._raft_events.on_messages)
+        member.history.listen_to(member.applier)
+
+    # --- start and stop -----------------------------------------------------------------------------------------
+
+    async def start(self) -> None:
+        """Start all parts. If a part fails to start, stop the parts that already run."""
+        member, parts, network = self.member, self._parts, self._network
+        async with parts.starting() as started:
+            if self._trace is not None:
+                started.callback(self._trace.close)
+            started.push_async_callback(self._close_storage)
+            self._storage.start()
+            started.push_async_callback(parts.caller.close)
+            started.push_async_callback(network.close)
+            await network.set_members(one.remote for one in self._initial.members)
+            started.push_async_callback(member.node.stop)
+            started.push_async_callback(member.snapshots.close)
+            member.node.start(member.leadership, member.snapshots)
+            moved = [RemoteNode(*parse_member("peers", word)) for word in self._config.peers]
+            parts.keep_running(
+                self._own_membership.run(),
+                member.membership.run(),
+                self._upkeep.run(),
+                Cleanup(member, BlobsService(member).write_barrier).run(),
+                member.comparison.run(),
+                member.comparison.propose(),
+                network.find_moved(moved, lambda: not member.node.leader),
+                network.probe_peers_while(lambda: not member.node.leader),
+                member.signing_keys.run(),
+                keep_renewed(member.local.encryption, member.signing_keys.renew_own),
+                self._confirm_removal(),
+            )
+            member.copies.load()
+            await parts.serve(self._host, member.executor, member.members.all)
+            # The executor stops before the leadership is transferred, so that it can still report to this node.
+            started.push_async_callback(self._hand_over)
+            await parts.execute(member.executor)
+            if self._config.metrics:
+                from raftd.monitoring.metrics import MemberMetrics  # slow to import
+
+                metrics = MemberMetrics(member, self._storage, self._raft_events, self._measured)
+                parts.serve_metrics(member.executor, metrics.collect)
+
+    async def removed(self) -> None:
+        """Wait until this node was removed from the cluster and the other nodes know about the removal.
+
+        Raises:
+            StoreRemoved: this node was removed before it started, or while it did not receive the log.
+        """
+        await self._own_membership.removed(self._directory.recovered.hard_state.commit)
+
+    async def _confirm_removal(self) -> None:
+        await self._own_membership.removal_noticed()
+        await self._network.probe_peers_while(lambda: True, CONFIRM_REMOVAL_S)
+
+    async def stop(self, *, hand_over: bool = True) -> None:
+        """Stop all parts, report finished attempts, flush, and close the data directory. Every step has a time limit.
+
+        Args:
+            hand_over: if this node leads, transfer the leadership first.
+        """
+        self._handing_over = hand_over
+        await self._parts.stop()
+
+    async def _hand_over(self) -> None:
+        if self._handing_over:
+            await self.member.membership.hand_over(HAND_OVER_S)
+
+    async def _close_storage(self) -> None:
+        if await asyncio.to_thread(self._storage.close, STORAGE_CLOSE_S):
+            await self._parts.mark_stopped()
+
+    # --- callbacks for the parts that are made before `self.member` ---------------------------------------------
+
+    def _on_durable(self, number: int) -> None:
+        self.member.node.durable(number)
+
+    def _on_full(self, full: bool) -> None:
+        self.member.node.storage_full(full)
+
+    async def _enter_blob(self, ref: BlobRef, holders: Sequence[str], task_id: int) -> None:
+        await BlobsService(self.member).enter(ref, holders, task_id)
+
+    def _on_peer_ended(self, store_id: NodeId) -> None:
+        self._raft_events.on_peer_ended(store_id)
+        self.member.node.ended(store_id)
+
+    def _on_cuts(self) -> None:
+        self._raft_events.on_cuts(self._parts.local.name, self._parts.faults.cuts)
+
+    def _on_transition(self, transition: Transition) -> None:
+        self._raft_events.on_transition(transition)
+        if self._trace is not None:
+            self._trace.on_transition(transition)
+
+    def _incarnation(self) -> int:
+        return self._directory.incarnation
+
+    def _name_of(self, store_id: int) -> str:
+        """Return the name of a store. If this node has not applied the log yet, use the names in its data directory."""
+        known = {member.store_id: member.name for member in self._initial.members}
+        known[self._parts.local.store_id] = self._parts.local.name
+        return self._members.name_of(store_id) or known.get(store_id, "")
+
+
+def _services(member: ServingMember) -> Services:
+    scheduler, admin = SchedulerService(member), AdminService(member)
+    return Services(
+        scheduler=scheduler,
+        admin=admin,
+        consensus=ConsensusService(member),
+        blobs=BlobsService(member),
+        stores=member.members,
+        is_running=scheduler.is_running,
+        is_invited=admin.is_invited,
+    )

@@ -1,0 +1,158 @@
+"""The process of a node: logging, signals, and exit codes.
+
+If a node cannot continue, for example because a write to its disk failed, any thread can call ``end_process``. It ends
+the process at once, so that the node does not acknowledge anything that is not on its disk.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import gc
+import logging
+import logging.handlers
+import os
+import signal
+import sys
+import threading
+from typing import TYPE_CHECKING
+
+from raftd.app.founding import open_member, open_worker
+from raftd.app.parts import Fatal
+from raftd.base.config import Config
+from raftd.base.descriptors import raise_limit
+from raftd.errors import (
+    ConfigError,
+    NameTaken,
+    OldCopy,
+    RaftdError,
+    StorageError,
+    StoreRemoved,
+    StoreTwice,
+    UnknownFormat,
+)
+from raftd.monitoring.json_log import JsonFormatter
+from raftd.security.join_file import WORKER, JoinFile
+from raftd.slot.kernel import leave_out_sleep
+from raftd.storage.directory import DataDirectory, WorkerDirectory
+
+if TYPE_CHECKING:
+    from raftd.app.member_server import Server
+    from raftd.app.worker_server import WorkerServer
+
+log = logging.getLogger("raftd")
+
+FATAL_EXIT_CODE = 1
+STORAGE_EXIT_CODE = 3
+
+
+def serve(config: Config, joined: JoinFile, *, moved: bool = False) -> int:
+    """Run a node until its process is told to stop, and return the exit code.
+
+    After SIGTERM or SIGINT, a leader first transfers its leadership to another node. After SIGQUIT it does not.
+
+    Args:
+        joined: the join file of this node. The first start creates the data directory from it.
+        moved: whether to accept a data directory that was copied. The original must never be used again.
+
+    Raises:
+        RaftdError: the node cannot start.
+    """
+    formatter = _start_logging(config)
+    raise_limit()
+    if config.one_machine:
+        leave_out_sleep()
+    # Use one event loop for everything. gRPC may still have events for a loop that has been closed. In a second loop,
+    # it would log them as errors.
+    with asyncio.Runner() as runner:
+        open_directory = open_worker if joined.role == WORKER else open_member
+        directory = open_directory(config, joined, runner, moved=moved)
+        if isinstance(formatter, JsonFormatter):
+            formatter.node = directory.identity.name
+        gc.freeze()
+        try:
+            return runner.run(_serve(config, directory))
+        except RaftdError as error:
+            log.error("%s", error.message)
+            raise
+
+
+def build(config: Config, directory: DataDirectory | WorkerDirectory, fatal: Fatal) -> Server | WorkerServer:
+    """Build a member or a worker without starting it."""
+    # Import only what this node needs: the Raft core and the scheduler would slow down the start of a worker.
+    if isinstance(directory, WorkerDirectory):
+        from raftd.app.worker_server import WorkerServer
+
+        return WorkerServer(config, directory, fatal)
+    from raftd.app.member_server import Server
+
+    return Server(config, directory, fatal)
+
+
+async def _serve(config: Config, directory: DataDirectory | WorkerDirectory) -> int:
+    loop = asyncio.get_running_loop()
+    stop_requested: asyncio.Future[bool] = loop.create_future()
+
+    def stop(hand_over: bool) -> None:
+        if not stop_requested.done():
+            stop_requested.set_result(hand_over)
+
+    for number in (signal.SIGTERM, signal.SIGINT):
+        loop.add_signal_handler(number, stop, True)
+    # SIGQUIT means that all nodes stop. Then a leader does not transfer the leadership: the next leader stops as well.
+    loop.add_signal_handler(signal.SIGQUIT, stop, False)
+    server = build(config, directory, end_process)
+    await server.start()
+    removed = asyncio.ensure_future(server.removed())
+    await asyncio.wait((stop_requested, removed), return_when=asyncio.FIRST_COMPLETED)
+    log.info("stopping" if stop_requested.done() else "stopping: this node was removed from the cluster")
+    await server.stop(hand_over=not stop_requested.done() or stop_requested.result())
+    if removed.done():
+        # If the node was removed while it was down, `removed` contains the exception StoreRemoved. Raise it here, so
+        # that the process exits with an error.
+        await removed
+    removed.cancel()
+    return 0
+
+
+_ending = threading.Lock()
+
+
+def end_process(error: BaseException) -> None:
+    """Report ``error`` and end this process at once.
+
+    During a normal exit, other threads could still acknowledge something that is not on the disk.
+    """
+    if not _ending.acquire(blocking=False):
+        return  # another thread is already ending the process
+    expected = isinstance(error, RaftdError)
+    log.critical("the node cannot continue: %s", error, exc_info=None if expected else error)
+    message = error.message if isinstance(error, RaftdError) else f"{type(error).__name__}: {error}"
+    print(f"error: the node cannot continue: {message}", file=sys.stderr)
+    if isinstance(error, RaftdError) and error.try_:
+        log.critical("try: %s", error.try_)
+        print(f"try: {error.try_}", file=sys.stderr)
+    logging.shutdown()
+    sys.stderr.flush()
+    unusable = isinstance(
+        error, StorageError | UnknownFormat | OldCopy | StoreTwice | NameTaken | StoreRemoved
+    )
+    os._exit(STORAGE_EXIT_CODE if unusable else FATAL_EXIT_CODE)
+
+
+def _start_logging(config: Config) -> logging.Formatter:
+    """Write log messages as the settings say. Return what formats them."""
+    handler: logging.Handler = logging.StreamHandler()
+    if config.log_file is not None:
+        try:
+            handler = logging.handlers.RotatingFileHandler(
+                config.log_file, maxBytes=config.log_file_bytes, backupCount=1, encoding="utf-8"
+            )
+        except OSError as error:
+            raise ConfigError(f"cannot write the log file {config.log_file}: {error.strerror}") from None
+    formatter = logging.Formatter("%(asctime)s %(levelname)-7s %(name)s: %(message)s")
+    if config.log_format == "json":
+        formatter = JsonFormatter(config.name)
+    handler.setFormatter(formatter)
+    logging.basicConfig(level=config.log_level.upper(), handlers=[handler])
+    logging.captureWarnings(True)
+    return formatter

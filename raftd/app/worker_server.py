@@ -1,0 +1,124 @@
+"""Build, start and stop a worker: a node that executes tasks and holds no log.
+
+It has the parts of a member that do not need the log. It finds the leader by asking the members that it knows.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Sequence
+from contextlib import suppress
+
+from raftd.app.credentials import follow_signing_key, keep_renewed, renew_worker
+from raftd.app.parts import Fatal, Parts
+from raftd.base.config import Config
+from raftd.blobs.cluster import Blobs
+from raftd.errors import RaftdError
+from raftd.node.blob_directory import RemoteDirectory
+from raftd.security.certificates import validity_of
+from raftd.security.join_file import JoinFile, read
+from raftd.services.server import ServerHost, Services
+from raftd.services.tokens import AttemptId
+from raftd.services.worker_calls import ServingWorker, WorkerAdmin, WorkerBlobs, WorkerScheduler
+from raftd.storage.directory import WorkerDirectory
+from raftd.transport.discovery import Discovery
+from raftd.transport.member_calls import GrpcMemberReports
+from raftd.transport.peer_blobs import GrpcPeerBlobs
+
+
+class WorkerServer:
+    """A worker. Call ``start`` and then ``stop``, once each, on the same event loop.
+
+    Args:
+        directory: its open data directory. ``stop`` closes it.
+
+    Raises:
+        ConfigError: the certificate cannot be read, or the port is in use.
+        StorageError: a file in the data directory cannot be read.
+    """
+
+    def __init__(self, config: Config, directory: WorkerDirectory, fatal: Fatal) -> None:
+        self._config = config
+        self._directory = directory
+        self._parts = parts = Parts(config, directory, fatal)
+        self._joined = read(config.join_file)
+        self.members = Discovery(
+            GrpcMemberReports(parts.caller), self._addresses, directory.nodes(), directory.remember
+        )
+        peers = GrpcPeerBlobs(parts.caller, self.members.remote)
+        asked = RemoteDirectory(self.members, peers)
+        self.blobs = Blobs(parts.local.name, parts.blobs, peers, asked, asked.enter, is_worker=True)
+        self.executor = parts.executor("worker", self.members, self.blobs)
+        self._worker = worker = ServingWorker(
+            config=config,
+            local=parts.local,
+            executor=self.executor,
+            caller=parts.caller,
+            faults=parts.faults,
+            started_at_ms=parts.started_at_ms,
+            members=self.members,
+        )
+        services = Services(
+            scheduler=WorkerScheduler(worker),
+            admin=WorkerAdmin(worker),
+            blobs=WorkerBlobs(worker),
+            stores=self.members,
+            is_running=self._is_running,
+        )
+        self._host = ServerHost(config.listen, parts.local, parts.faults, self.members, services)
+
+    async def start(self) -> None:
+        """Serve, find the leader, and execute tasks. If a part fails to start, stop the parts that already run."""
+        parts = self._parts
+        async with parts.starting() as started:
+            started.push_async_callback(parts.mark_stopped)
+            started.push_async_callback(parts.caller.close)
+            parts.keep_running(self.members.run(), self._keep_certificate())
+            await parts.serve(self._host, self.executor, self.members.members)
+            await parts.execute(self.executor)
+            if self._config.metrics:
+                parts.serve_metrics(self.executor)
+
+    @property
+    def slots_ready(self) -> bool:
+        """Whether the executor is connected to a leader and all its slot processes are ready."""
+        return self._worker.slots_ready
+
+    async def removed(self) -> None:
+        """Wait forever. A worker needs no such check: the leader tells its executor, which then ends the process."""
+        await asyncio.Event().wait()
+
+    def _join_file(self) -> JoinFile:
+        """Read the join file again. If all members get new addresses at once, only a new file can tell this worker."""
+        with suppress(RaftdError):  # a worker that runs does not need its file any more
+            self._joined = read(self._config.join_file)
+        return self._joined
+
+    def _addresses(self) -> Sequence[str]:
+        return [address for _, address in self._join_file().addresses]
+
+    async def _keep_certificate(self) -> None:
+        encryption = self._parts.local.encryption
+        if validity_of(encryption.own).is_endless:
+            await follow_signing_key(
+                self._directory.path, encryption, self._join_file, self._renew_certificate
+            )
+        else:
+            await keep_renewed(encryption, self._renew_certificate)
+
+    async def _renew_certificate(self) -> None:
+        await renew_worker(self._directory.path, self._parts.caller, self.members.members())
+
+    async def _is_running(self, attempt: AttemptId) -> bool:
+        if not self.executor.slots.is_running(attempt.token):
+            # The attempt may run on another node. Only members know that, so the error tells the client to ask one.
+            raise self._worker.no_member()
+        return True
+
+    async def stop(self, *, hand_over: bool = True) -> None:
+        """Stop all parts, within a bounded time, and report the outcome of stopped attempts if the leader answers.
+
+        Args:
+            hand_over: has no effect, because a worker is never the leader.
+        """
+        await self._parts.stop()

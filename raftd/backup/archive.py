@@ -1,0 +1,346 @@
+"""The format of backups: a tar archive that ends with a checksum of everything before it.
+
+::
+
+    about.json          what is in the backup (``About``)
+    state/N             the tasks, jobs and settings: a snapshot (``raftd.codec.snapshot``), cut into parts
+    one-machine         an empty member, if a local cluster has made the backup
+    surroundings/NAME   instead of that, in backups of version 0.2.0: environments (``raftd.backup.old_environments``)
+    blobs/DIGEST        the inputs and results of tasks
+    missing             the digests of the blobs that no node could send, one on each line
+    sha256              the SHA-256 of all bytes before this member, in hex
+
+``tar --list`` shows the members. A backup can be written and read in one pass, so its size is not limited by memory.
+"""
+
+from __future__ import annotations
+
+import errno
+import hashlib
+import json
+import os
+import tarfile
+from collections.abc import Generator, Iterator
+from contextlib import closing, contextmanager, suppress
+from dataclasses import asdict, dataclass
+from pathlib import Path
+from typing import BinaryIO
+
+from raftd.base.replacing import replacing
+from raftd.errors import ConfigError, Rejected, StorageError, UnknownFormat
+
+FORMAT = 1
+
+ABOUT = "about.json"
+STATE = "state"
+ONE_MACHINE = "one-machine"
+SURROUNDINGS = "surroundings"
+BLOBS = "blobs"
+MISSING = "missing"
+CHECKSUM = "sha256"
+
+PIECE_BYTES = 256 * 1024
+
+_BLOCK_BYTES = tarfile.BLOCKSIZE
+_END = bytes(2 * _BLOCK_BYTES)
+"""Every tar archive ends with two empty blocks."""
+
+
+@dataclass(frozen=True, slots=True)
+class About:
+    """What is in a backup.
+
+    Attributes:
+        cluster_id: the cluster that made the backup, as 16 hex digits.
+        epoch: the epoch of its fencing tokens.
+        index: the last log entry whose effect is in the backup.
+        made_at_ms: the time on the clock of the node that made it, in Unix milliseconds.
+        version: the version of raftd that made it.
+        pending, running, succeeded, failed, cancelled: the number of tasks in each state.
+        without_results: whether the results of ended tasks were left out.
+    """
+
+    cluster_id: str
+    epoch: int
+    index: int
+    made_at_ms: int
+    version: str
+    pending: int
+    running: int
+    succeeded: int
+    failed: int
+    cancelled: int
+    without_results: bool = False
+
+
+@dataclass(frozen=True, slots=True)
+class Checked:
+    """A backup that was read completely and is not damaged.
+
+    Attributes:
+        blob_count: how many inputs and results it contains.
+        missing_count: how many inputs and results no node could send when the backup was made.
+        one_machine: whether a local cluster has made it. Then its programs need the directories of that machine.
+        checksum: the checksum in the file. Two files with the same checksum contain the same.
+    """
+
+    about: About
+    size_bytes: int
+    blob_count: int
+    missing_count: int
+    one_machine: bool
+    checksum: str
+
+
+def encode_header(name: str, size_bytes: int) -> bytes:
+    """Return what comes before the data of a member."""
+    member = tarfile.TarInfo(name)
+    member.size = size_bytes
+    member.mode = 0o600
+    return member.tobuf(tarfile.GNU_FORMAT)
+
+
+def padding(size_bytes: int) -> bytes:
+    """Return what comes after the data of a member."""
+    return bytes(-size_bytes % _BLOCK_BYTES)
+
+
+def encode_member(name: str, data: bytes) -> bytes:
+    """Return a whole member."""
+    return encode_header(name, len(data)) + data + padding(len(data))
+
+
+def encode_about(about: About) -> bytes:
+    """Return the first member of a backup."""
+    return encode_member(ABOUT, json.dumps({"format": FORMAT, **asdict(about)}).encode())
+
+
+def encode_end(checksum: str) -> bytes:
+    """Return the end of a backup. ``checksum`` is the SHA-256 of everything before it, in hex."""
+    return encode_member(CHECKSUM, checksum.encode()) + _END
+
+
+class Part:
+    """A member of a backup that is being read. Its data can be read once, and only before the next member.
+
+    Attributes:
+        folder: ``blobs`` for the member ``blobs/DIGEST``; for other members, the whole name.
+        name: ``DIGEST`` for that member; for other members, empty.
+    """
+
+    def __init__(self, reader: _Reader, name: str, size_bytes: int) -> None:
+        self.folder, _, self.name = name.partition("/")
+        self.size_bytes = size_bytes
+        self._reader = reader
+        self._left_bytes = size_bytes
+
+    def pieces(self) -> Iterator[bytes]:
+        """Yield the data that was not read yet, in small pieces. Raises ``StorageError``."""
+        while self._left_bytes:
+            piece = self._reader.read(min(self._left_bytes, PIECE_BYTES))
+            self._left_bytes -= len(piece)
+            yield piece
+
+    def data(self) -> bytes:
+        """Return all data. Raises ``StorageError``."""
+        return b"".join(self.pieces())
+
+
+class _Reader:
+    def __init__(self, path: Path, file: BinaryIO) -> None:
+        self._path = path
+        self._file = file
+        self._hash = hashlib.sha256()
+
+    def parts(self) -> Iterator[Part]:
+        while True:
+            checksum = self._hash.hexdigest()
+            part = self._next()
+            if part.folder == CHECKSUM:
+                found = part.data().decode(errors="replace")
+                end = padding(part.size_bytes) + _END
+                if found != checksum or self._file.read(len(end) + 1) != end:
+                    raise damaged(self._path, "its checksum is wrong")
+                return
+            yield part
+            for _ in part.pieces():  # skip what the caller did not read, but include it in the checksum
+                pass
+            self.read(len(padding(part.size_bytes)))
+
+    def _next(self) -> Part:
+        try:
+            member = tarfile.TarInfo.frombuf(self.read(_BLOCK_BYTES), "utf-8", "surrogateescape")
+        except tarfile.HeaderError as error:
+            raise damaged(self._path, str(error)) from None
+        return Part(self, member.name, member.size)
+
+    def read(self, size_bytes: int) -> bytes:
+        """Return exactly this many bytes."""
+        data = self._file.read(size_bytes)
+        if len(data) < size_bytes:
+            raise damaged(self._path, "its end is missing")
+        self._hash.update(data)
+        return data
+
+
+def read_backup(path: Path) -> Generator[Part, None, None]:
+    """Yield the members of a backup, without the checksum.
+
+    The backup is intact only if the iteration ends without an error. So do not use anything from it before that.
+
+    Raises:
+        StorageError: the file is not a backup, or is damaged.
+        UnknownFormat: a newer version has written it.
+        OSError: the file cannot be read.
+    """
+    with path.open("rb") as file:
+        parts = _Reader(path, file).parts()
+        about = next(parts, None)
+        if about is None or about.folder != ABOUT:
+            raise damaged(path, f"it does not begin with {ABOUT}")
+        yield about
+        yield from parts
+
+
+def decode_about(path: Path, part: Part) -> About:
+    """Return what is in a backup. ``part`` is its first member.
+
+    Raises:
+        StorageError: the file is damaged.
+        UnknownFormat: a newer version has written it.
+    """
+    try:
+        found = json.loads(part.data())
+        version, made_by = found.pop("format"), found.get("version")
+        if version == FORMAT:
+            return About(**found)
+    except (ValueError, KeyError, TypeError, AttributeError) as error:
+        raise damaged(path, f"{ABOUT} cannot be read: {error}") from None
+    raise UnknownFormat(
+        f"{path} has format {version} and was made by version {made_by}; this version only knows format {FORMAT}",
+        try_=f"use version {made_by}",
+    )
+
+
+def check_backup(path: Path) -> Checked:
+    """Read a whole backup, and return what is in it. Raises the errors of ``read_backup``."""
+    parts = read_backup(path)
+    about = decode_about(path, next(parts))
+    blob_count = missing_count = 0
+    one_machine = False
+    for part in parts:
+        if part.folder == BLOBS:
+            blob_count += 1
+        elif part.folder == MISSING:
+            missing_count = part.data().count(b"\n")
+        elif part.folder in (ONE_MACHINE, SURROUNDINGS):
+            one_machine = True
+    size_bytes = path.stat().st_size
+    return Checked(about, size_bytes, blob_count, missing_count, one_machine, checksum_of(path))
+
+
+def check_replaceable(path: Path, cluster_id: str, try_: str) -> None:
+    """Raise ``Rejected`` with this advice if the path exists, unless it is a backup of this cluster.
+
+    Args:
+        cluster_id: 16 hex digits.
+    """
+    if not os.path.lexists(path):
+        return
+    what = "is not a backup"
+    if path.is_file():  # reading a pipe would block
+        with suppress(StorageError, UnknownFormat), closing(read_backup(path)) as parts:
+            if decode_about(path, next(parts)).cluster_id == cluster_id:
+                return
+            what = "is a backup of another cluster"
+    raise Rejected(f"{path} exists already, and {what}", try_=try_)
+
+
+@contextmanager
+def create_backup(path: Path) -> Iterator[BinaryIO]:
+    """Open a new file that gets this name at the end of the ``with`` block. After an error it is deleted.
+
+    Only its owner can read the file, because it may contain passwords. Call ``complete`` at the end.
+
+    Raises ``OSError``.
+    """
+    if path.exists() and not path.is_file():  # the rename at the end would fail, or would replace /dev/null
+        raise OSError(errno.EISDIR if path.is_dir() else errno.EINVAL, "not a regular file", str(path))
+    with replacing(path, private=True, durable=True) as file:
+        yield file
+
+
+def complete(file: BinaryIO) -> Checked:
+    """Check what was written to a new backup. Raises the errors of ``read_backup``."""
+    file.flush()
+    return check_backup(Path(file.name))
+
+
+def checksum_of(path: Path) -> str:
+    """Return the checksum at the end of a backup, without checking it. Raises ``OSError``."""
+    length = len(encode_end("0" * 64))
+    with path.open("rb") as file:
+        file.seek(max(file.seek(0, 2) - length + _BLOCK_BYTES, 0))
+        return file.read(64).decode(errors="replace")
+
+
+def damaged(path: Path, how: str) -> StorageError:
+    """Return the error for a file that cannot be used."""
+    return StorageError(
+        f"{path} is not a complete backup: {how}", try_="copy the file again, or use another backup"
+    )
+
+
+@dataclass(frozen=True, slots=True)
+class Restoration:
+    """The backup from which a cluster is made. It must be the same for all founding members.
+
+    Attributes:
+        epoch: when the new cluster was planned, in Unix milliseconds. Fencing tokens begin with it, so those of two
+            clusters that were made from one file differ.
+        checksum: the checksum of the backup, in hex.
+        path: the backup.
+    """
+
+    epoch: int
+    checksum: str
+    path: Path
+
+    @classmethod
+    def parse(cls, word: str, directory: Path) -> Restoration:
+        """Parse ``EPOCH:CHECKSUM:FILE``.
+
+        Args:
+            directory: the directory of the join file that contains the word, and of the backup.
+
+        Raises:
+            ConfigError: the word has another form.
+        """
+        epoch, _, rest = word.partition(":")
+        checksum, _, path = rest.partition(":")
+        if not epoch.isdecimal() or not path:
+            raise ConfigError(f"the backup must be EPOCH:CHECKSUM:FILE, not {word}")
+        return cls(int(epoch), checksum, directory / path)
+
+    def __str__(self) -> str:
+        return f"{self.epoch}:{self.checksum}:{self.path}"
+
+    def parts(self) -> Iterator[Part]:
+        """Yield the members of the backup, as ``read_backup`` does.
+
+        Raises:
+            StorageError: the file is missing or damaged, or is another backup.
+            UnknownFormat: a newer version has written it.
+        """
+        again = (
+            f"copy the backup with which the cluster was prepared to {self.path}; or, if this node has run before, it "
+            "has lost its data: raftctl node replace NODE"
+        )
+        try:
+            if checksum_of(self.path) != self.checksum:
+                raise StorageError(
+                    f"{self.path} is not the backup from which this cluster is made", try_=again
+                )
+            yield from read_backup(self.path)
+        except OSError as error:
+            raise StorageError(f"cannot read the backup {self.path}: {error.strerror}", try_=again) from None

@@ -1,0 +1,391 @@
+"""Make a backup from what is left of a cluster after a majority of its disks is lost. Nothing on the disks is changed.
+
+``raftd.backup.choice`` puts the logs together. The result is applied to the newest intact snapshot, and becomes a
+backup like that of a running cluster (``raftd.backup.make``). A new cluster can be made from it.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import secrets
+from collections.abc import Container, Mapping, Sequence
+from contextlib import ExitStack, aclosing, suppress
+from dataclasses import asdict, dataclass
+from datetime import UTC, datetime
+from itertools import permutations
+from pathlib import Path
+from typing import Any
+
+from raftd.backup.archive import Checked, check_replaceable, complete, create_backup
+from raftd.backup.choice import ChosenLog, choose_log
+from raftd.backup.make import Backups
+from raftd.backup.old_environments import as_blobs, files_beside
+from raftd.backup.remains import StoreRemains, read_store
+from raftd.backup.salvage import START
+from raftd.base.filesystem import DamagedFileSystem
+from raftd.blobs.disk import open_left
+from raftd.blobs.local import Frames
+from raftd.blobs.packs import Packs
+from raftd.codec.snapshot import decode_snapshot
+from raftd.errors import ConfigError, StorageError, WrongIdentity
+from raftd.node.snapshotting import InitialState, committed_state
+from raftd.raft.quorum import has_quorum
+from raftd.raft.types import Configuration
+from raftd.scheduler import queries
+from raftd.scheduler.indexes import blob_key, blobs_of
+from raftd.scheduler.model import BlobRecord, BlobRef
+from raftd.scheduler.state import State
+from raftd.storage.directory import BLOBS_DIRECTORY, LOCK_FILE, check_initialised, take_lock
+from raftd.storage.identity import Identity, read_identity
+from raftd.storage.snapshot_files import MAX_BLOCK_BYTES, open_snapshot
+
+SHOWN = 20
+"""How many tasks or blobs to name. ``-o json`` has all of them."""
+
+
+@dataclass(frozen=True, slots=True)
+class Recovery:
+    """What was recovered, and what is missing.
+
+    Attributes:
+        index: the last entry that was recovered.
+        last_date_ms: when it was written, by the clock of the leader, in Unix milliseconds.
+        commit_index: the entries up to this one are known to be committed.
+        end_index: the last entry that any of the logs is known to have had.
+        lost_nodes: the members whose directories were not given.
+        unusable: the members that cannot start from the given directories, and why. If a directory is a copy, its node
+            may still start from the original.
+        other_logs: the members whose logs end with other entries, which may be the right ones; and the tasks that each
+            of these directories alone gives.
+        tasks_without_files: the ids of tasks whose inputs or results are missing.
+        missing_names: the names of missing blobs, for those that users have named.
+        backup: what is in the backup; None after a dry run.
+    """
+
+    index: int
+    last_date_ms: int
+    commit_index: int
+    end_index: int
+    lost_nodes: tuple[str, ...]
+    unusable: dict[str, str]
+    other_logs: dict[str, queries.Counts]
+    tasks_without_files: tuple[str, ...]
+    missing_names: tuple[str, ...]
+    counts: queries.Counts
+    backup: Checked | None
+
+    def to_json(self) -> dict[str, Any]:
+        """Return the output of ``raftd recover -o json``."""
+        found = asdict(self)
+        del found["backup"], found["counts"]
+        return {**found, **asdict(self.counts), "text": self.text()}
+
+    def text(self) -> str:
+        """Say what is certain and what is not."""
+        at = datetime.fromtimestamp(self.last_date_ms / 1000, UTC).astimezone()
+        certain = f"All entries up to {self.index:,} are here; the last is from {at:%Y-%m-%d %H:%M:%S}."
+        lines = [
+            f"{certain} Tasks that were accepted later may be missing.",
+            f"{_describe(self.counts)}.",
+        ]
+        if self.end_index > self.index:
+            lines.append(f"warning: entries {self.index + 1:,} to {self.end_index:,} are lost.")
+        if self.commit_index < self.index:
+            lines.append(
+                f"The entries after {self.commit_index:,} are included, but perhaps no client was told that they were "
+                "accepted."
+            )
+        lines += [
+            f"warning: {name} cannot start from this directory: {why}" for name, why in self.unusable.items()
+        ]
+        lines += [
+            f"warning: the log of {name} ends with other entries, and these disks do not prove which are right. "
+            f"The directory of {name} alone gives {_describe(counts)}."
+            for name, counts in self.other_logs.items()
+        ]
+        if self.tasks_without_files:
+            lines.append(
+                f"warning: inputs or results of tasks are missing: {_some(self.tasks_without_files)}"
+            )
+        if self.missing_names:
+            lines.append(f"warning: blobs are missing: {_some([*map(repr, self.missing_names)])}")
+        if self.lost_nodes:
+            lines.append(
+                f"Never start {', '.join(self.lost_nodes)} again: they cannot join the new cluster, but they could run "
+                "the same tasks again."
+            )
+        return "\n".join(lines)
+
+
+def _describe(counts: queries.Counts) -> str:
+    ended = counts.succeeded + counts.failed + counts.cancelled
+    return f"{counts.pending} pending, {counts.running} running and {ended} ended tasks"
+
+
+def _some(names: Sequence[str]) -> str:
+    more = f" and {len(names) - SHOWN} more" if len(names) > SHOWN else ""
+    return ", ".join(names[:SHOWN]) + more
+
+
+def recover(
+    directories: Sequence[Path], into: Path | None, *, accept_loss: bool = False, force: bool = False
+) -> Recovery:
+    """Write a backup with the latest state that the data directories of a cluster still contain.
+
+    Args:
+        directories: the data directories that are left, of members and workers. Their nodes must be stopped.
+        into: the backup; None to write nothing.
+        accept_loss: whether to go on if an entry is damaged or missing in all logs. Then all later entries are lost.
+        force: whether to go on if the directories seem to be enough for a normal start.
+
+    Raises:
+        ConfigError, WrongIdentity: the directories do not fit together.
+        StorageError: a normal start is enough, something is lost, or a directory cannot be read.
+        UnknownFormat: a newer version has written the directories.
+    """
+    try:
+        return _recover(DamagedFileSystem(), directories, into, accept_loss, force)
+    except OSError as error:
+        raise StorageError(
+            f"{error.filename or 'a data directory'} cannot be read: {error.strerror}"
+        ) from error
+
+
+def _recover(
+    fs: DamagedFileSystem, directories: Sequence[Path], into: Path | None, accept_loss: bool, force: bool
+) -> Recovery:
+    with ExitStack() as locks:
+        identities: dict[str, Identity] = {}
+        for directory in map(str, directories):
+            check_initialised(fs, directory)
+            if fs.exists(f"{directory}/{LOCK_FILE}"):
+                locks.callback(take_lock(fs, directory).release)
+            identities[directory] = read_identity(fs, directory)
+        _check_identities(identities)
+        stores = [read_store(fs, path, one) for path, one in identities.items() if not one.worker]
+        if not stores:
+            raise ConfigError("none of the directories belongs to a member: workers have no log")
+        chosen = _choose(stores, accept_loss)
+        if chosen.last == START:
+            raise StorageError("nothing can be recovered: the beginning of the log is damaged or missing")
+        commit_index = max(chosen.base.index, *(store.log.commit_index for store in stores))
+        committed = _apply(fs, stores, chosen, commit_index)
+        unusable = _unusable(stores, committed)
+        if not force:
+            _check_majority(stores, unusable, committed.configuration)
+        if not accept_loss:
+            _check_loss(stores, chosen)
+        other_logs = _other_logs(fs, stores, chosen, commit_index)
+        state = committed_state(committed, chosen.entries, chosen.last.index).state
+        state, converted = as_blobs(state, files_beside(directories), secrets.token_bytes())
+        blobs = _Blobs(fs, directories, converted)
+        backup = asyncio.run(_write(state, blobs, into))
+    given = {store.identity.store_id for store in stores}
+    lost = [one.name for one in committed.members if one.store_id not in given]
+    lost += [one.name for one in state.members if one.store_id not in given and one.name not in lost]
+    return Recovery(
+        index=chosen.last.index,
+        last_date_ms=state.dates.date_ms(state.cluster_time_ms),
+        commit_index=commit_index,
+        end_index=chosen.end_index,
+        lost_nodes=tuple(lost),
+        unusable=unusable,
+        other_logs=other_logs,
+        tasks_without_files=_tasks_without_files(state, blobs.missing),
+        missing_names=tuple(
+            one.name
+            for one in state.blob_names.values()
+            if not one.removed and blob_key(one.digest) in blobs.missing
+        ),
+        counts=queries.counts(state),
+        backup=backup,
+    )
+
+
+def _check_identities(identities: Mapping[str, Identity]) -> None:
+    """Refuse directories of different clusters, and copies of the same one."""
+    known: dict[int, str] = {}
+    first, *_ = identities.items()
+    for path, identity in identities.items():
+        if identity.cluster_id != first[1].cluster_id:
+            raise WrongIdentity(
+                f"{first[0]} and {path} belong to different clusters, {first[1].cluster_id:016x} and "
+                f"{identity.cluster_id:016x}",
+                try_="name only directories of one cluster",
+            )
+        if identity.store_id in known:
+            raise WrongIdentity(
+                f"{known[identity.store_id]} and {path} are copies of the same directory, that of {identity.name}",
+                try_="name only the newer one",
+            )
+        known[identity.store_id] = path
+
+
+def _choose(stores: list[StoreRemains], accept_loss: bool) -> ChosenLog:
+    """Return what to apply. Use snapshots of a node whose state was wrong only if nothing else is left."""
+    logs = [store.log for store in stores]
+    chosen = choose_log(
+        logs, [one for store in stores if not store.has_wrong_state for one in store.snapshots]
+    )
+    wrong = [store for store in stores if store.has_wrong_state and store.snapshots]
+    if chosen.last != START or not wrong:
+        return chosen
+    if not accept_loss:
+        raise StorageError(
+            f"only {wrong[0].identity.name} has a snapshot, and this node has ended because its state was wrong",
+            try_="find another copy of a data directory; or add --accept-loss to use this snapshot",
+        )
+    return choose_log(logs, [one for store in stores for one in store.snapshots])
+
+
+def _other_logs(
+    fs: DamagedFileSystem, stores: Sequence[StoreRemains], chosen: ChosenLog, commit_index: int
+) -> dict[str, queries.Counts]:
+    """Return ``Recovery.other_logs``."""
+    found = {}
+    for store in stores:
+        alone = choose_log([store.log], store.snapshots)
+        shared = max((one.index for one in alone.ids() & chosen.ids()), default=alone.last.index)
+        # Entries that differ from committed ones are wrong, unless this log has committed them, too. That can happen
+        # after an old copy of a directory has voted.
+        if shared < alone.last.index and not store.log.commit_index <= shared < commit_index:
+            found[store.identity.name] = queries.counts(_apply(fs, [store], alone, alone.last.index).state)
+    return found
+
+
+def _unusable(stores: Sequence[StoreRemains], committed: InitialState) -> dict[str, str]:
+    """Return the members that cannot start from these directories, and why."""
+    found = {store.identity.name: store.why_unusable for store in stores if store.why_unusable}
+    for store, other in permutations(stores, 2):
+        if store.starts and other.starts and store.starts.lacks(other.starts.latest(store.identity.store_id)):
+            found[store.identity.name] = (
+                f"it is an old copy: it lacks a start that {other.identity.name} knows"
+            )
+    usable = {store.identity.store_id for store in stores if store.identity.name not in found}
+    if silent := ", ".join(one.name for one in committed.members if one.store_id not in usable):
+        why = f"it is a copy, and --moved needs the answers of all members, also of {silent}"
+        found = {store.identity.name: why for store in stores if store.is_moved} | found
+    return found
+
+
+def _check_majority(
+    stores: Sequence[StoreRemains], unusable: Container[str], configuration: Configuration
+) -> None:
+    """Refuse a recovery if the nodes can elect a leader: they know more than any backup."""
+    identities = [store.identity for store in stores]
+    usable = {one.store_id: one.name for one in identities if one.name not in unusable}
+    if has_quorum(configuration, usable):
+        raise StorageError(
+            f"nothing has to be recovered: {', '.join(sorted(usable.values()))} are intact, and a majority",
+            try_="start these nodes, then replace the others: raftctl node replace NODE. If they do not start: add "
+            "--force",
+        )
+
+
+def _check_loss(stores: Sequence[StoreRemains], chosen: ChosenLog) -> None:
+    """Stop if something is lost that these disks had."""
+    try_ = "find another copy of a data directory; or add --accept-loss"
+    if chosen.lost_index:
+        raise StorageError(
+            f"it is not certain which entry {chosen.lost_index:,} is valid, because these disks are damaged. So "
+            f"entries {chosen.last.index + 1:,} to {chosen.end_index:,} are lost",
+            try_=try_,
+        )
+    for store in stores:
+        if store.log.has_lost_end:
+            raise StorageError(
+                f"the end of the log of {store.identity.name} is damaged or missing. Entries after "
+                f"{store.log.last.index:,} may be lost if no other of these logs has them. Everything up to "
+                f"{chosen.last.index:,} can be recovered",
+                try_=try_,
+            )
+
+
+def _apply(
+    fs: DamagedFileSystem, stores: Sequence[StoreRemains], chosen: ChosenLog, index: int
+) -> InitialState:
+    """Return the state and the members after the entry with this index."""
+    state, configuration = State(), Configuration(())
+    trusted_first = sorted(stores, key=lambda store: store.has_wrong_state)
+    path = next(
+        (store.snapshots[chosen.base] for store in trusted_first if chosen.base in store.snapshots), None
+    )
+    if path is not None:
+        reader = open_snapshot(fs, path, stores[0].identity.cluster_id)
+        try:
+            configuration = reader.snapshot.configuration
+            state = decode_snapshot(iter(lambda: reader.read(MAX_BLOCK_BYTES), b""))
+        finally:
+            reader.close()
+    base = InitialState(state, (chosen.base.index, chosen.base.term), configuration, None, ())
+    return committed_state(base, chosen.entries, index)
+
+
+class _Blobs:
+    """Reads inputs and results from the data directories.
+
+    Args:
+        converted: further blobs by digest (``raftd.backup.old_environments``).
+
+    Attributes:
+        missing: the keys of the blobs that none of the directories has.
+    """
+
+    def __init__(
+        self, fs: DamagedFileSystem, directories: Sequence[Path], converted: Mapping[str, bytes]
+    ) -> None:
+        self._converted = converted
+        self._directories = [directory / BLOBS_DIRECTORY for directory in directories]
+        self._packs: list[Packs] = []
+        for directory in self._directories:
+            with suppress(StorageError):  # the tasks are more important than blobs that cannot be read
+                self._packs.append(Packs(fs, f"{directory}/packs", read_only=True))
+        self.missing: set[int] = set()
+
+    async def open_group(self, group: Sequence[BlobRecord]) -> list[Frames]:
+        """See ``raftd.backup.make.OpenGroup``."""
+        return [frames for record in group if (frames := self._open(record.ref)) is not None]
+
+    def _open(self, ref: BlobRef) -> Frames | None:
+        if (data := self._converted.get(ref.digest)) is not None:
+            return Frames(ref, data)
+        for packs in self._packs:
+            for data in packs.read([ref.digest]).values():
+                return Frames(ref, data)
+        # A copy that a node has fetched for its own use is a file, even if it is small.
+        for directory in self._directories:
+            if (download := open_left(directory, ref.digest)) is not None:
+                return Frames(ref, download.read(), download)
+        self.missing.add(blob_key(ref.digest))
+        return None
+
+
+async def _write(state: State, blobs: _Blobs, into: Path | None) -> Checked | None:
+    """Write the backup and return what is in it; or only read everything for it, to find what is missing."""
+    backups = Backups(lambda: state, _nothing, blobs.open_group, one_machine=False)
+    async with aclosing(backups.make(allow_missing=True)) as pieces:
+        if into is None:
+            async for _ in pieces:
+                pass
+            return None
+        try:
+            check_replaceable(into, f"{state.cluster_id:016x}", "name another file with --into")
+            with create_backup(into) as file:
+                async for piece in pieces:
+                    file.write(piece)
+                return complete(file)
+        except OSError as error:
+            raise StorageError(
+                f"{into} cannot be written: {error.strerror}", try_="name another file with --into"
+            ) from error
+
+
+async def _nothing() -> None:
+    """Do not wait: the state does not change any more."""
+
+
+def _tasks_without_files(state: State, missing: set[int]) -> tuple[str, ...]:
+    """Return the ids of the tasks that need any of these blobs."""
+    if not missing:
+        return ()
+    return tuple(f"t{task.id}" for task in state.tasks.values() if not missing.isdisjoint(blobs_of(task)))

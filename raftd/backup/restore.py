@@ -1,0 +1,124 @@
+"""Create the store of a founding node from a backup.
+
+All members of the new cluster read the same file, and compute the same first state from it. Each writes this state as a
+snapshot, before its store is complete. So no member can vote without the backup: otherwise, two empty members could
+elect a leader, and the tasks in the backup would be lost.
+"""
+
+from __future__ import annotations
+
+import shutil
+from collections.abc import Iterable
+from contextlib import suppress
+from itertools import chain, groupby
+from pathlib import Path
+
+from raftd.backup import archive
+from raftd.backup.archive import Restoration
+from raftd.backup.old_environments import as_blobs
+from raftd.base.filesystem import FileSystem
+from raftd.blobs.disk import DiskBlobs
+from raftd.blobs.local import GROUP_BYTES
+from raftd.blobs.packs import SMALL_BYTES, Packs
+from raftd.blobs.ref import check_content, ref_of
+from raftd.codec.snapshot import decode_snapshot, encode_snapshot
+from raftd.raft.types import Configuration
+from raftd.scheduler.machine import StateMachine
+from raftd.scheduler.members import Genesis
+from raftd.scheduler.state import FrozenState, State
+from raftd.storage.directory import BLOBS_DIRECTORY, SNAPSHOT_DIRECTORY
+from raftd.storage.snapshot_files import open_snapshots
+
+
+def fill_from_backup(
+    fs: FileSystem, data_dir: Path, source: Restoration, genesis: Genesis, term: int
+) -> None:
+    """Write the blobs and the first snapshot of a founding member. All of it is durable on return.
+
+    Args:
+        fs: the file system.
+        data_dir: the data directory, which has no identity yet.
+        source: the backup.
+        genesis: the id and the members of the new cluster.
+        term: the term of the snapshot.
+
+    Raises:
+        StorageError: the backup is missing or damaged, is not the expected one, or the disk has failed.
+        UnknownFormat: a newer version has made the backup.
+        OSError: a file cannot be written.
+    """
+    # Delete what an interrupted creation has left. Otherwise, each further try would need more space on the disk.
+    for name in (BLOBS_DIRECTORY, SNAPSHOT_DIRECTORY):
+        with suppress(FileNotFoundError):
+            shutil.rmtree(data_dir / name)
+    parts = source.parts()
+    about = archive.decode_about(source.path, next(parts))
+    state: State | None = None
+    old_files: list[bytes] = []
+    stored: set[str] = set()
+    for folder, members in groupby(parts, lambda part: part.folder):
+        if folder == archive.STATE:
+            state = decode_snapshot(chain.from_iterable(part.pieces() for part in members))
+        elif folder == archive.SURROUNDINGS:
+            old_files = [part.data() for part in members]
+        elif folder == archive.BLOBS:
+            blobs = ((part.name, part.size_bytes, part.pieces()) for part in members)
+            stored = _store_blobs(fs, data_dir, blobs)
+    if state is None:
+        raise archive.damaged(source.path, "the tasks are missing")
+    # Only those who have the backup or the join file of a member know the checksum, and they can read everything.
+    state, converted = as_blobs(state, old_files, source.checksum.encode())
+    stored |= _store_blobs(fs, data_dir, ((digest, len(data), [data]) for digest, data in converted.items()))
+    epoch = max(source.epoch, about.epoch + 1)
+    new = Genesis(genesis.cluster_id, epoch, genesis.members)
+    StateMachine(state).apply_restoration(state.applied_index + 1, new, stored)
+    _write_snapshot(fs, data_dir, state.freeze(), new, term)
+
+
+def _store_blobs(
+    fs: FileSystem, data_dir: Path, blobs: Iterable[tuple[str, int, Iterable[bytes]]]
+) -> set[str]:
+    """Store blobs on this node, each given by its digest, its size and its pieces. Return their digests."""
+    directory = data_dir / BLOBS_DIRECTORY
+    disk, packs = DiskBlobs(directory), Packs(fs, str(directory / "packs"))
+    stored: set[str] = set()
+    group: dict[str, bytes] = {}
+    group_bytes = 0
+    for digest, size_bytes, pieces in blobs:
+        stored.add(digest)
+        if size_bytes > SMALL_BYTES:
+            upload = disk.begin(digest=digest, size_bytes=size_bytes)
+            try:
+                for piece in pieces:
+                    upload.write(piece)
+                upload.commit(pinned=True)
+            finally:
+                upload.abort()
+            continue
+        data = b"".join(pieces)
+        check_content(ref_of(data), digest, size_bytes)
+        group[digest] = data
+        group_bytes += len(data)
+        if group_bytes >= GROUP_BYTES:
+            packs.put(group)
+            group, group_bytes = {}, 0
+    packs.put(group)
+    packs.close()
+    return stored
+
+
+def _write_snapshot(fs: FileSystem, data_dir: Path, state: FrozenState, genesis: Genesis, term: int) -> None:
+    """Write the state as if another node had sent it.
+
+    The log is empty. When the node starts, it sees that the log ends before the snapshot, and continues after it.
+    """
+    voters = tuple(member.store_id for member in genesis.members if member.voter)
+    snapshots = open_snapshots(fs, str(data_dir / SNAPSHOT_DIRECTORY), genesis.cluster_id)
+    writer = snapshots.begin(state.head.applied_index, term, Configuration(voters), received=True)
+    try:
+        for piece in encode_snapshot(state):
+            writer.write(piece)
+        writer.finish()
+        writer.publish()
+    finally:
+        writer.abort()

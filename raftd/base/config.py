@@ -1,0 +1,454 @@
+"""The settings of one node, from options, environment variables and a TOML file.
+
+An option overrides an environment variable, which overrides the file, which overrides the default. All values are
+checked here, once. Settings of the whole cluster (limits, retention, leases) are replicated instead, because all nodes
+must use the same values: see ``raftd.scheduler.model.Settings``.
+"""
+
+import difflib
+import ipaddress
+import re
+import sys
+import tomllib
+from collections.abc import Mapping
+from pathlib import Path
+from typing import Annotated, Any, Literal, get_args, get_origin
+
+import msgspec
+from msgspec import Meta
+
+from raftd.base.addresses import DEFAULT_PORT, MAX_PORT, MAX_TEXT_CHARS, node_port, split_address
+from raftd.errors import ConfigError
+
+ENVIRONMENT_PREFIX = "RAFTD_"
+
+MAX_LABELS = 64
+"""The limit in ``raftd.scheduler.nodes``. It is checked here for the same reason as ``MAX_TEXT_CHARS``."""
+
+LINUX_ONLY = ("task_cpu_ms", "task_memory_bytes", "task_processes")
+
+ALLOW_ALL = "all"
+"""In ``allow``: all kinds of tasks that this machine offers."""
+
+NAME = r"[A-Za-z0-9][A-Za-z0-9._-]{0,63}"
+"""Pattern of a node's name."""
+
+_MEMBER = re.compile(rf"(?P<name>{NAME})=(?P<store>[0-9a-fA-F]{{1,16}})@(?P<address>\S+)")
+
+_KIB, _MIB, _GIB = 1 << 10, 1 << 20, 1 << 30
+
+_BOOLEANS = {"yes": True, "on": True, "no": False, "off": False}
+"""Words that are accepted beside true, false, 1 and 0."""
+
+
+class Config(msgspec.Struct, frozen=True):
+    """All settings of ``raftd run``.
+
+    Each field with a ``Meta`` is a setting. The field ``tick_ms`` is the option ``--tick-ms``, the variable
+    ``RAFTD_TICK_MS`` and the key ``tick_ms`` of the file; its description is the help text. ``raftd run --help`` shows
+    the first ten, so keep those that people change most often at the top.
+
+    ``join_file`` is not a setting. That file says who the node is, and gives some settings other default values.
+    """
+
+    data_dir: Annotated[Path, Meta(description="The directory for the node's log, blobs and output.")]
+    name: Annotated[str, Meta(description="The name of a worker, if it is not that of its machine.")] = ""
+    listen: Annotated[str, Meta(description="HOST:PORT for clients. Other nodes call the next port.")] = (
+        f"127.0.0.1:{DEFAULT_PORT}"
+    )
+    advertise: Annotated[str, Meta(description="HOST:PORT that others call, if it is not --listen.")] = ""
+    slots: Annotated[int, Meta(ge=1, le=1024, description="How many tasks run at the same time.")] = 1
+    allow: Annotated[
+        tuple[str, ...],
+        Meta(description="Allow a kind of task that is off by default: shell, python or all."),
+    ] = ()
+    labels: Annotated[
+        Mapping[str, str], Meta(description="A label that tasks can require, as KEY=VALUE.", title="label")
+    ] = {}
+    log_file: Annotated[Path | None, Meta(description="Log to this file, not to stderr.")] = None
+    log_level: Annotated[
+        Literal["debug", "info", "warning", "error"], Meta(description="The lowest level that is logged.")
+    ] = "info"
+    metrics: Annotated[
+        str,
+        Meta(description="Serve metrics for Prometheus at HOST:PORT, to everyone: without a token."),
+    ] = ""
+
+    # The node in its cluster.
+    join_file: Path = Path()
+    peers: Annotated[
+        tuple[str, ...],
+        Meta(
+            description="NAME=STORE_ID@HOST:PORT of a member whose address changed while this node was down.",
+            title="peer",
+        ),
+    ] = ()
+    certificate_s: Annotated[
+        int,
+        Meta(
+            ge=0,
+            le=1 << 40,
+            description="Sign certificates for this many seconds; 0: a year for members, a day for workers.",
+        ),
+    ] = 0
+    one_machine: Annotated[
+        bool, Meta(description="All nodes run on this machine, so its sleep does not count for leases.")
+    ] = False
+    cuts_file: Annotated[
+        Path | None,
+        Meta(
+            description="Simulate the network failures in this file, which commands such as `partition` write."
+        ),
+    ] = None
+
+    # Raft. Each election timeout is drawn from election_ticks to 2 x election_ticks - 1 (Raft paper, section 5.2).
+    tick_ms: Annotated[int, Meta(ge=1, le=10_000, description="Length of a tick of Raft's clock.")] = 50
+    heartbeat_ticks: Annotated[int, Meta(ge=1, le=1_000, description="Ticks between two heartbeats.")] = 9
+    election_ticks: Annotated[
+        int, Meta(ge=2, le=10_000, description="Shortest election timeout, in ticks.")
+    ] = 20
+    vote_delay_ms: Annotated[
+        int, Meta(ge=0, le=60_000, description="Delay each message of an election, so that people can watch.")
+    ] = 0
+    trace: Annotated[Path | None, Meta(description="Write each step of Raft to this file, as JSON.")] = None
+
+    # The log and the state.
+    segment_bytes: Annotated[
+        int, Meta(ge=64 * _KIB, le=_GIB, description="Size of each file of the Raft log.")
+    ] = 16 * _MIB
+    snapshot_entries: Annotated[
+        int, Meta(ge=1, le=1 << 40, description="Take a snapshot after this many log entries.")
+    ] = 20_000
+    snapshot_log_bytes: Annotated[
+        int,
+        Meta(ge=4 * _KIB, le=1 << 40, description="Take a snapshot after this many bytes of log entries."),
+    ] = 64 * _MIB
+    kept_entries: Annotated[
+        int, Meta(ge=0, le=1 << 40, description="Keep this many entries of a snapshot, for slow followers.")
+    ] = 5_000
+    comparison_s: Annotated[
+        int, Meta(ge=0, le=1 << 40, description="Compare the states of all nodes this often; 0: never.")
+    ] = 600
+
+    # Tasks. The limits are for one attempt, and 0 means no limit (docs/writing-tasks.md).
+    slot_nice: Annotated[
+        int, Meta(ge=0, le=19, description="Niceness of tasks; 19 is the lowest priority.")
+    ] = 5
+    stop_grace_ms: Annotated[
+        int, Meta(ge=0, le=3_600_000, description="Time between SIGTERM and SIGKILL of a task.")
+    ] = 5_000
+    output_limit_bytes: Annotated[
+        int,
+        Meta(ge=_KIB, le=_GIB, description="Keep this much of each stdout and stderr: its start and end."),
+    ] = _MIB
+    unread_output_bytes: Annotated[
+        int,
+        Meta(ge=_KIB, le=1 << 40, description="A program waits if this much output waits for `raftctl run`."),
+    ] = 256 * _MIB
+    task_cpu_ms: Annotated[
+        int, Meta(ge=0, le=1 << 40, description="Stop a task that uses more CPU time.")
+    ] = 0
+    task_memory_bytes: Annotated[
+        int, Meta(ge=0, le=1 << 50, description="Stop a task that uses more memory.")
+    ] = 0
+    task_file_bytes: Annotated[
+        int, Meta(ge=0, le=1 << 50, description="Stop a task that writes a larger file.")
+    ] = 0
+    task_output_bytes: Annotated[int, Meta(ge=0, le=1 << 40, description="Stop a task that prints more.")] = 0
+    task_processes: Annotated[int, Meta(ge=0, le=1 << 20, description="Stop a task with more processes.")] = 0
+
+    # Log messages.
+    log_file_bytes: Annotated[
+        int,
+        Meta(ge=4 * _KIB, le=1 << 40, description="Rotate --log-file at this size; one old file is kept."),
+    ] = 16 * _MIB
+    log_format: Annotated[
+        Literal["text", "json"], Meta(description="With json, each log message is one JSON object.")
+    ] = "text"
+
+    @property
+    def address(self) -> str:
+        """The ``host:port`` under which other nodes reach this node."""
+        return self.advertise or self.listen
+
+
+class Setting:
+    """One field of ``Config``: what users call it, and how their values are read.
+
+    Attributes:
+        type: the type of the field, without its ``Meta``.
+        option: its option of ``raftd run``. If the option has another name than the field, that is the ``title``.
+        repeatable: whether the option can be given several times.
+    """
+
+    def __init__(self, field: msgspec.structs.FieldInfo) -> None:
+        self._field = field
+        self.type, self._meta = get_args(field.type)
+        self.name = field.name
+        self.option = "--" + (self._meta.title or field.name).replace("_", "-")
+        self.repeatable = get_origin(self.type) in (tuple, Mapping)
+
+    @property
+    def help(self) -> str:
+        """The description, with the default value."""
+        default = self._field.default
+        if self.repeatable:
+            return f"{self._meta.description} Repeatable."
+        if default is msgspec.NODEFAULT or not default:
+            return f"{self._meta.description}"
+        return f"{self._meta.description} [default: {default}]"
+
+    @property
+    def forms(self) -> tuple[str, str]:
+        """What a value looks like: a placeholder for the help, and words for an error."""
+        if get_origin(self.type) is Literal:
+            *others, last = get_args(self.type)
+            return "|".join((*others, last)), f"{', '.join(others)} or {last}"
+        return {
+            int: ("N", f"a whole number from {self._meta.ge} to {self._meta.le}"),
+            bool: ("", "true or false"),
+            Path: ("PATH", "a path"),
+            Path | None: ("PATH", "a path"),
+            tuple[str, ...]: ("TEXT", "a list of words"),
+            Mapping[str, str]: ("TEXT", "a list of KEY=VALUE"),
+        }.get(self.type, ("TEXT", "text"))
+
+    def parse(self, source: str, value: object) -> object:
+        """Convert and check a value. ``source`` names the option, variable or file that it came from, for the error."""
+        try:
+            return msgspec.convert(self._split(value), self._field.type, strict=False, dec_hook=_to_path)
+        except msgspec.ValidationError:
+            shown = " ".join(value) if isinstance(value, tuple) else value  # the words of a repeated option
+            raise ConfigError(f"{source} = {shown!r} must be {self.forms[1]}") from None
+
+    def _split(self, value: object) -> object:
+        """Translate the spellings that msgspec does not know: ``yes``, ``a,b`` and ``key=value``."""
+        if self.type is bool and isinstance(value, str):
+            return _BOOLEANS.get(value.lower(), value)
+        if not self.repeatable or isinstance(value, Mapping):
+            return value
+        words = _split_words(value) if isinstance(value, str) else msgspec.convert(value, list[str])
+        if get_origin(self.type) is tuple:
+            return _split_words(" ".join(words))
+        pairs = [word.partition("=") for word in words if word]
+        valid = all(key and equals for key, equals, _ in pairs)
+        return {key: text for key, _, text in pairs} if valid else value
+
+
+def _split_words(text: str) -> list[str]:
+    return text.replace(",", " ").split()
+
+
+def _to_path(_: type, value: object) -> Path:
+    if not isinstance(value, str | Path) or not value:
+        raise ValueError("not a path")  # msgspec turns it into a ValidationError
+    return Path(value).expanduser()
+
+
+SETTINGS = {
+    field.name: Setting(field)
+    for field in msgspec.structs.fields(Config)
+    if get_origin(field.type) is Annotated
+}
+
+REMOVED = frozenset({"fault_injection", "lease_reads"})
+"""Settings of earlier versions. They have no effect, but files that contain them must still load."""
+
+IN_JOIN_FILE = frozenset(
+    {"cluster_id", "insecure", "join", "member", "restore", "role", "store_id", "token_file"}
+)
+"""Settings and options of 0.2.0 that said who a node is. To ignore one could start another node than the user means."""
+
+HOW_TO_JOIN = (
+    "raftd run --join-file FILE. To write the file, for a new cluster: raftctl cluster prepare NAME HOST:PORT...; "
+    "for a new member: raftctl node add NAME; for workers: raftctl cluster invite NAME --role worker. "
+    "To keep the tasks of a cluster of 0.2.0: "
+    "docs/operations.md#upgrade-from-020"
+)
+
+
+def replaced_by_join_file(what: str) -> ConfigError:
+    """Return the error for a command, an option or a setting that the join file has replaced."""
+    return ConfigError(f"{what} does not exist any more: the join file says who a node is", try_=HOW_TO_JOIN)
+
+
+def hex_id(source: str, value: object) -> int:
+    """Parse the id of a cluster or a store. ``source`` is the name of the flag or setting, for the error.
+
+    Raises:
+        ConfigError: the value is not 1 to 16 hex digits, or it is 0.
+    """
+    if not isinstance(value, str) or not re.fullmatch(r"[0-9a-fA-F]{1,16}", value) or not int(value, 16):
+        raise ConfigError(f"{source} {value!r:.{MAX_TEXT_CHARS}} must be 1 to 16 hex digits, and not 0")
+    return int(value, 16)
+
+
+def check_name(source: str, name: str) -> str:
+    """Return ``name`` if a node can have it.
+
+    Raises:
+        ConfigError: the name does not match ``NAME``.
+    """
+    if not re.fullmatch(NAME, name):
+        raise ConfigError(
+            f"{source} {name[:MAX_TEXT_CHARS]!r} is not a valid name: use at most 64 letters, digits, dots, dashes and "
+            "underscores, and begin with a letter or digit"
+        )
+    return name
+
+
+def split_reachable_address(source: str, address: str) -> tuple[str, int]:
+    """Split the ``host:port`` at which other nodes reach a node. Port 0 (any free port) is not allowed.
+
+    Raises:
+        ConfigError: the port is 0, or too high for ``node_port``, or the address has another form or is too long.
+    """
+    host, port = split_address(address)
+    if len(address) > MAX_TEXT_CHARS:
+        raise ConfigError(f"{source}: an address can have at most {MAX_TEXT_CHARS} characters")
+    if not port or node_port(port) > MAX_PORT:
+        raise ConfigError(
+            f"{source} = {address}: a node needs a fixed port, and also the next one",
+            try_=f"use a port from 1 to {MAX_PORT - node_port(0)}",
+        )
+    return host, port
+
+
+def parse_member(source: str, text: str) -> tuple[str, int, str]:
+    """Parse ``NAME=STORE_ID@HOST:PORT`` into a name, a store id and an address.
+
+    Raises:
+        ConfigError: the text has another form, or the port is 0.
+    """
+    match = _MEMBER.fullmatch(text)
+    if match is None:
+        raise ConfigError(f"{source} {text!r} is not of the form NAME=STORE_ID@HOST:PORT")
+    host, _ = split_reachable_address(f"{source} {match['name']}", match["address"])
+    if _is_any_address(host):
+        raise ConfigError(
+            f"{source} {text} does not tell other nodes which address to call",
+            try_=f"replace {host} by the name or an address of the machine of {match['name']}",
+        )
+    return match["name"], hex_id("store id", match["store"]), match["address"]
+
+
+def is_loopback(host: str) -> bool:
+    """Return whether only this machine can reach ``host``."""
+    if host == "localhost":
+        return True
+    try:
+        return ipaddress.ip_address(host).is_loopback
+    except ValueError:
+        return False
+
+
+def _is_any_address(host: str) -> bool:
+    """Return whether ``host`` stands for all addresses of a machine. Programs can listen on it, but not call it."""
+    try:
+        return ipaddress.ip_address(host).is_unspecified
+    except ValueError:
+        return False
+
+
+def load(
+    flags: Mapping[str, Any],
+    environment: Mapping[str, str],
+    file: Path | None,
+    joined: Mapping[str, Any],
+    nodes_dir: Path,
+) -> Config:
+    """Combine and check all settings of a node.
+
+    Args:
+        flags: values from the command line; None or () means that an option was not given.
+        environment: environment variables; ``RAFTD_SLOTS`` sets ``slots``, and so on.
+        file: a TOML file, or None.
+        joined: settings from a join file. Each of the others overrides them.
+        nodes_dir: if no data directory is given, the node uses a directory with its own name in this one.
+
+    Raises:
+        ConfigError: a value is wrong, a key is unknown, or two values contradict each other.
+    """
+    values: dict[str, Any] = {}
+    sources = {key: f"the default of {key}" for key in SETTINGS}
+
+    def take(key: str, value: object, source: str) -> None:
+        values[key] = SETTINGS[key].parse(source, value) if key in SETTINGS else value
+        sources[key] = source
+
+    for key, value in joined.items():
+        take(key, value, f"{key} in the join file")
+    if file is not None:
+        for key, value in _read_file(file).items():
+            if key in SETTINGS:
+                take(key, value, f"{file}: {key}")
+            elif key in IN_JOIN_FILE:
+                raise replaced_by_join_file(f"{file}: {key}")
+            elif key not in REMOVED:
+                raise ConfigError(f"{file}: unknown setting {key!r}", try_=_suggest(key))
+    for key in SETTINGS:
+        variable = ENVIRONMENT_PREFIX + key.upper()
+        if variable in environment:
+            take(key, environment[variable], variable)
+    for key, value in flags.items():
+        if value not in (None, ()):
+            take(key, value, SETTINGS[key].option)
+    values.setdefault("data_dir", nodes_dir / check_name(sources["name"], values["name"]))
+    config = Config(**values)
+    _check(config, sources)
+    return config
+
+
+def _suggest(key: str) -> str:
+    """Return a hint for an unknown setting: the most similar name, if there is one."""
+    close = difflib.get_close_matches(key.lower().replace("-", "_"), SETTINGS, n=1, cutoff=0.75)
+    return f"did you mean {close[0]}?" if close else "raftd run --help-all lists the settings"
+
+
+def _read_file(file: Path) -> dict[str, Any]:
+    try:
+        return tomllib.loads(file.read_text(encoding="utf-8"))
+    except OSError as error:
+        raise ConfigError(f"cannot read the settings file {file}: {error.strerror}") from None
+    except (tomllib.TOMLDecodeError, UnicodeDecodeError) as error:
+        raise ConfigError(f"{file} is not valid TOML: {error}") from None
+
+
+def _check_addresses(config: Config, sources: Mapping[str, str]) -> None:
+    """Raise ConfigError if others could not reach this node."""
+    for key in ("listen", "advertise"):
+        if address := getattr(config, key):
+            split_reachable_address(sources[key], address)
+    host, port = split_address(config.address)
+    if _is_any_address(host):
+        raise ConfigError(
+            f"{sources['advertise' if config.advertise else 'listen']} = {config.address} does not tell other nodes "
+            "which address to call",
+            try_=f"add --advertise HOST:{port}, with the name or an address of this machine",
+        )
+
+
+def _check(config: Config, sources: Mapping[str, str]) -> None:
+    _check_addresses(config, sources)
+    for peer in config.peers:
+        parse_member(sources["peers"], peer)
+    if config.election_ticks <= 2 * config.heartbeat_ticks:
+        raise ConfigError(
+            f"{sources['election_ticks']} = {config.election_ticks} must be more than twice "
+            f"{sources['heartbeat_ticks']} = {config.heartbeat_ticks}; otherwise one lost heartbeat starts an election"
+        )
+    if 4 * config.vote_delay_ms >= config.election_ticks * config.tick_ms:
+        raise ConfigError(
+            f"{sources['vote_delay_ms']} = {config.vote_delay_ms} must be less than a quarter of the election timeout "
+            f"({config.election_ticks} ticks of {config.tick_ms} ms); otherwise no election could succeed"
+        )
+    texts = (*config.labels.keys(), *config.labels.values())
+    if len(config.labels) > MAX_LABELS or any(len(text) > MAX_TEXT_CHARS for text in texts):
+        raise ConfigError(
+            f"{sources['labels']}: at most {MAX_LABELS} labels, of at most {MAX_TEXT_CHARS} characters each"
+        )
+    if config.metrics and not split_address(config.metrics)[1]:
+        raise ConfigError(f"{sources['metrics']} = {config.metrics} needs a fixed port")
+    for key in LINUX_ONLY:
+        if getattr(config, key) and not sys.platform.startswith("linux"):
+            raise ConfigError(f"{sources[key]}: this limit works only on Linux", try_="remove this setting")

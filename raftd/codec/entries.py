@@ -1,0 +1,180 @@
+"""Encoding and decoding of log entries: commands, the genesis entry and membership changes.
+
+The encoding follows from the fields of the records (``raftd.scheduler.model.Record``); docs/formats.md has the rules
+for changes. If a node does not know the format of an entry, it must stop: if it skipped the entry, its state would
+differ from that of the other nodes for ever.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from typing import Any, TypeVar
+
+import msgspec
+
+from raftd import __version__
+from raftd.base.formats import FORMAT, check_format, release_name
+from raftd.codec.released import check_known
+from raftd.errors import UnknownFormat
+from raftd.raft.membership import ChangeKind, ConfChange, MemberChange
+from raftd.scheduler.commands import (
+    Batch,
+    Header,
+    MembershipChange,
+    RegisterNode,
+)
+from raftd.scheduler.members import Genesis
+from raftd.scheduler.model import Record, encode
+
+GENESIS_FORMAT = 2
+"""The format of entry 1. Each founding member writes this entry itself, and all must write the same bytes even if their
+versions differ. So this is not the newest format."""
+
+T = TypeVar("T")
+
+
+class _Genesis(Record):
+    format: int
+    genesis: Genesis
+
+
+class _Changes(Record):
+    format: int
+    changes: tuple[MembershipChange, ...]
+
+
+class _BatchHeader(msgspec.Struct, array_like=True):
+    """A batch of which only the header is decoded."""
+
+    header: Header
+
+
+_BATCH = msgspec.msgpack.Decoder(Batch)
+_BATCH_HEADER = msgspec.msgpack.Decoder(_BatchHeader)
+_GENESIS = msgspec.msgpack.Decoder(_Genesis)
+_CHANGES = msgspec.msgpack.Decoder(_Changes)
+
+
+def encode_batch(batch: Batch) -> bytes:
+    """Return the data of an entry with commands.
+
+    Raises:
+        ValueError: a number needs more than 64 bits, or a command uses something that the format of the entry does not
+            have (``Header.format``).
+    """
+    check_known(batch.commands, batch.header.format)
+    try:
+        return encode(batch)
+    except OverflowError as error:
+        raise ValueError(str(error)) from None
+
+
+def decode_batch(data: bytes) -> Batch:
+    """Return the commands in the data of an entry.
+
+    Raises:
+        UnknownFormat: a newer version of raftd wrote the entry, or the data is damaged.
+    """
+    try:
+        batch = _BATCH.decode(data)
+    except msgspec.DecodeError:
+        _check_format(_decode(_BATCH_HEADER, data, "the data of this entry").header)
+        raise unknown("a command in this entry") from None
+    _check_format(batch.header)
+    return batch
+
+
+def _check_format(header: Header) -> None:
+    check_format("an entry of the log", header.format, release_name(header.release))
+
+
+def registrations(data: bytes) -> Iterator[tuple[int, int]]:
+    """Yield the store id and the incarnation of each node that registers in an entry.
+
+    Raises:
+        UnknownFormat: as for ``decode_batch``.
+    """
+    for command in decode_batch(data).commands:
+        if isinstance(command, RegisterNode):
+            yield command.store_id, command.incarnation
+
+
+def encode_genesis(genesis: Genesis) -> bytes:
+    """Return the data of entry 1. It is the same on every founding member."""
+    return encode(_Genesis(GENESIS_FORMAT, genesis))
+
+
+def decode_genesis(data: bytes) -> Genesis:
+    """Return the genesis record from the data of entry 1.
+
+    Raises:
+        UnknownFormat: a newer version of raftd wrote the entry, or the data is damaged.
+    """
+    found: _Genesis = _decode(_GENESIS, data, "the data of entry 1")
+    check_format("the first entry of the log", found.format, "")
+    return found.genesis
+
+
+def encode_conf_change(changes: Sequence[MembershipChange], number: int = FORMAT) -> bytes:
+    """Return the data of an entry with membership changes.
+
+    Args:
+        number: the format that the cluster uses.
+
+    Raises:
+        ValueError: the changes cannot be made in one entry, a number needs more than 64 bits, or a change uses
+            something that the format does not have.
+    """
+    _check_changes(changes)
+    check_known(changes, number)
+    try:
+        return encode(_Changes(number, tuple(changes)))
+    except OverflowError as error:
+        raise ValueError(str(error)) from None
+
+
+def decode_conf_change(data: bytes) -> tuple[MembershipChange, ...]:
+    """Return the changes in the data of an entry.
+
+    Do not call this function for an entry without data: such an entry ends a joint configuration.
+
+    Raises:
+        UnknownFormat: a newer version of raftd wrote the entry, or the data is damaged.
+    """
+    found: _Changes = _decode(_CHANGES, data, "the data of a membership change")
+    check_format("a change of the membership", found.format, "")
+    try:
+        _check_changes(found.changes)
+    except ValueError:
+        raise unknown("the data of a membership change") from None
+    return found.changes
+
+
+def to_core(changes: Sequence[MembershipChange]) -> ConfChange:
+    """Return the changes as the consensus core represents them, with store ids only.
+
+    Raises:
+        ValueError: a store is changed twice or has no id.
+    """
+    return ConfChange(tuple(MemberChange(ChangeKind(change.kind), change.store_id) for change in changes))
+
+
+def _check_changes(changes: Sequence[MembershipChange]) -> None:
+    # The Raft core treats an entry without changes as the end of a joint configuration.
+    if not to_core(changes).changes:
+        raise ValueError("a membership change must change at least one member")
+
+
+def _decode(decoder: msgspec.msgpack.Decoder[Any], data: bytes, what: str) -> Any:
+    try:
+        return decoder.decode(data)
+    except msgspec.DecodeError:
+        raise unknown(what) from None
+
+
+def unknown(what: str) -> UnknownFormat:
+    """Return the error for stored data that this version cannot read although it knows the format."""
+    return UnknownFormat(
+        f"raftd {__version__} cannot read {what}",
+        try_="upgrade this node to the version that the rest of the cluster runs",
+    )

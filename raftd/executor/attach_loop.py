@@ -1,0 +1,563 @@
+"""The Attach loop: the stream to the leader, the lease that heartbeats renew, and which attempts to start or kill.
+
+docs/attach.md describes the messages. ``SlotCore`` has the attempts. The supervisor kills them when their lease ends,
+so it gets every new deadline before anything relies on that deadline. This module does nothing when the lease has
+ended: it keeps looking for a leader, which says what happens to the attempts.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import os
+import random
+from collections import OrderedDict
+from collections.abc import Callable, Collection, Coroutine, Sequence
+from dataclasses import dataclass
+from typing import Any
+
+from raftd.base.pauses import GrowingPause, until_next_multiple_s
+from raftd.errors import (
+    DiskFull,
+    IncarnationLost,
+    NameTaken,
+    OldCopy,
+    RaftdError,
+    StoreRemoved,
+    StoreTwice,
+    Unavailable,
+    VersionTooOld,
+)
+from raftd.executor.executor_config import (
+    AttachStream,
+    AttachTransport,
+    Clock,
+    ExecutorConfig,
+    Leader,
+    LeaderWatch,
+    NextIncarnation,
+)
+from raftd.executor.slot_core import SlotCore
+from raftd.scheduler.attach import (
+    Assignment,
+    AttachDown,
+    AttachUp,
+    AttemptEnded,
+    AttemptProgress,
+    Heartbeat,
+    Hello,
+    Waiting,
+    Welcome,
+)
+from raftd.scheduler.model import FencingToken, StopReason
+
+log = logging.getLogger(__name__)
+
+MAX_ENDED_PER_MESSAGE = 256
+_MESSAGE_BYTES = 1024 * 1024
+"""When the results in a message have reached this size, further ended attempts are reported in the next message. So a
+heartbeat need not wait long."""
+_FIRST_PAUSE_MS = 20
+_MIN_SILENCE_MS = 1_000
+_SENT_LATE_MS = 20  # regular heartbeats are sent up to this long after the moment at which they are due
+_SEND_AGAIN_MS = 5_000
+_REMEMBERED_COUNT = 64
+_COLLECT_S = 0.01
+"""If the report of an ended attempt can wait, collect reports for this long and send them together."""
+
+
+class AttachLoop:
+    """Keeps one stream to the leader open, and carries out the leader's requests.
+
+    Args:
+        config: the executor's settings.
+        incarnation: the node's current incarnation.
+        next_incarnation: raises the incarnation and makes it durable.
+        leaders: knows the current leader.
+        transport: opens streams to leaders.
+        attempts: starts and stops attempts in the slots of this node.
+        clock: measures the lease.
+        set_lease: passes a deadline to the supervisor, in milliseconds since the machine was booted.
+        out_of_memory: returns whether the kernel has just killed processes on this machine for lack of memory.
+
+    Attributes:
+        attached_to: the name of the leader that has accepted this executor; empty if there is none.
+        last_error: why this node could not attach to the leader the last time; None after a success.
+    """
+
+    def __init__(
+        self,
+        config: ExecutorConfig,
+        incarnation: int,
+        next_incarnation: NextIncarnation,
+        leaders: LeaderWatch,
+        transport: AttachTransport,
+        attempts: SlotCore,
+        clock: Clock,
+        set_lease: Callable[[int], None],
+        out_of_memory: Callable[[], bool] = lambda: False,
+    ) -> None:
+        self.incarnation = incarnation
+        self.attached_to: str = ""
+        self.last_error: RaftdError | None = None
+        self._config = config
+        self._next_incarnation = next_incarnation
+        self._leaders = leaders
+        self._transport = transport
+        self._attempts = attempts
+        self._clock = clock
+        self._set_lease = set_lease
+        self._out_of_memory = out_of_memory
+        self._lease = Lease(clock, config.lease_ms)
+        self._heartbeat_ms = config.heartbeat_ms
+        self._unrecorded: dict[FencingToken, AttemptEnded] = {}
+        self._sent_at_ms: dict[FencingToken, int] = {}  # when each AttemptEnded was last sent on this stream
+        self._report_due = False  # whether the next message must report ended attempts
+        self._report_timer: asyncio.TimerHandle | None = None
+        self._progressed = False
+        self._wake = asyncio.Event()
+        self._changed = asyncio.Event()  # set when an attempt has ended, or the leader has recorded its end
+
+    @property
+    def lease_valid(self) -> bool:
+        """Whether this node holds a lease, so that attempts may run."""
+        return self._lease.valid
+
+    # --- called by the slots and the executor -----------------------------------------------------------------------
+
+    def on_ended(self, ended: AttemptEnded | None, can_wait: bool = False) -> None:
+        """Report the end of an attempt to the leader, again and again until it is recorded.
+
+        Args:
+            ended: None if the attempt was discarded, so that there is nothing to report.
+            can_wait: whether the slot has enough other work. If so, the ends of several attempts are collected for a
+                few milliseconds and sent together: a log entry for each of them would cost all nodes much more.
+        """
+        self._changed.set()
+        if ended is None:
+            return
+        self._unrecorded[ended.token] = ended
+        if not can_wait:
+            self._report()
+        elif self._report_timer is None and not self._report_due:
+            self._report_timer = asyncio.get_running_loop().call_later(_COLLECT_S, self._report)
+
+    def _report(self) -> None:
+        if self._report_timer is not None:
+            self._report_timer.cancel()
+            self._report_timer = None
+        self._report_due = True
+        self._wake.set()
+
+    def on_progress(self) -> None:
+        """Send the next heartbeat early, with the progress of all attempts."""
+        if not self._progressed:
+            self._progressed = True
+            self._wake.set()
+
+    def on_waiting(self) -> None:
+        """Tell the leader which attempts wait for other tasks. Called when an attempt begins or stops waiting."""
+        self._wake.set()
+
+    async def leave(self, grace_ms: int) -> None:
+        """Stop all attempts because this node shuts down, and wait until the leader has recorded their ends.
+
+        Every leader learns that this node takes no more tasks before it gets one of these ends. Otherwise it would
+        assign the stopped tasks to this node again.
+
+        Args:
+            grace_ms: the time between SIGTERM and SIGKILL.
+        """
+        self._attempts.shut_down(f"node {self._config.name} is shutting down", grace_ms)
+        self._wake.set()
+        await self._wait_until(lambda: self._attempts.is_empty and not self._unrecorded)
+
+    async def _wait_until(self, condition: Callable[[], bool]) -> None:
+        while not condition():
+            self._changed.clear()
+            await self._changed.wait()
+
+    # --- the loop ---------------------------------------------------------------------------------------------------
+
+    async def run(self) -> None:
+        """Run until cancelled.
+
+        Raises:
+            OldCopy, StoreTwice: this data directory is an old copy, or there is a copy of it elsewhere.
+            VersionTooOld: the cluster does not work with this version of raftd any more.
+            NameTaken, StoreRemoved: this worker needs another name, or it was removed. Only workers raise these errors.
+                A member retries: the cluster has already accepted its name, and the name becomes free when the lease of
+                the previous owner ends. If the member was removed, it learns that from the log.
+            RaftdError: the new incarnation cannot be written to the disk, so no attempt may run on this node any more.
+                If the disk is only full, this method retries instead.
+        """
+        while True:
+            try:
+                await self._attach()
+            except (NameTaken, StoreRemoved, VersionTooOld):
+                raise
+            except (OldCopy, StoreTwice):
+                # There are two copies of this data directory. Do not register again: that needs a new incarnation, with
+                # which the cluster could no longer detect the copy.
+                raise
+            except IncarnationLost as error:
+                await self._replace_incarnation(error.message)
+
+    async def _replace_incarnation(self, why: str) -> None:
+        """Kill all attempts, then raise the incarnation.
+
+        The order matters: when the cluster sees the new incarnation, it may start the same tasks on other nodes.
+        """
+        log.warning(
+            "node %s kills its attempts and registers again (incarnation %d has ended): %s",
+            self._config.name,
+            self.incarnation,
+            why,
+        )
+        self._lease.drop()
+        self._attempts.set_deadline(0, {})
+        self._attempts.discard(self._attempts.tokens())
+        await self._wait_until(lambda: not self._attempts.has_discarded)
+        self.incarnation = await self._raise_incarnation()
+
+    async def _raise_incarnation(self) -> int:
+        """Raise the incarnation; while the disk is full, retry. No attempt may run before the new number is on disk."""
+        logged = False
+        while True:
+            try:
+                return await self._next_incarnation()
+            except DiskFull as full:
+                if not logged:
+                    log.error(
+                        "node %s runs no tasks until its disk has space: %s", self._config.name, full.message
+                    )
+                logged = True
+                await asyncio.sleep(self._config.reconnect_max_ms / 1000)
+
+    async def _attach(self) -> None:
+        """Keep a stream to the current leader open; raise only errors that every leader would return."""
+        pause = GrowingPause(_FIRST_PAUSE_MS, self._config.reconnect_max_ms)
+        while True:
+            leader = self._leaders.leader() or await self._leaders.changed(None)
+            if leader is None:
+                continue
+            began_ms = self._clock()
+            try:
+                await _until_first_ends(self._session(leader), self._leaders.changed(leader))
+                self.last_error = None
+            except (IncarnationLost, StoreTwice, VersionTooOld):
+                raise
+            except RaftdError as error:
+                if self._config.role == "worker" and isinstance(error, NameTaken | StoreRemoved):
+                    raise
+                self._log_failure(leader, error)
+                self._leaders.failed(leader)
+            except Exception:  # after a bug in one session, log it and open the next session
+                log.exception("the stream to %s has failed", leader[0])
+            if self._leaders.leader() != leader:
+                pause.reset()
+                continue
+            if self._clock() - began_ms > 10 * self._config.reconnect_max_ms:
+                pause.reset()
+            jittered_ms = pause.take() * random.uniform(0.5, 1.0)
+            await _until_first_ends(asyncio.sleep(jittered_ms / 1000), self._leaders.changed(leader))
+
+    def _log_failure(self, leader: Leader, error: RaftdError) -> None:
+        before, self.last_error = self.last_error, error
+        if before is None or before.message != error.message:
+            level = logging.INFO if isinstance(error, Unavailable) else logging.ERROR
+            log.log(level, "cannot attach to %s at %s: %s", leader[0], leader[1], error.message)
+
+    # --- one session ------------------------------------------------------------------------------------------------
+
+    @property
+    def _answer_timeout_ms(self) -> int:
+        """After this time without an answer, the stream is closed and opened again."""
+        return max(_MIN_SILENCE_MS, self._heartbeat_ms)
+
+    async def _session(self, leader: Leader) -> None:
+        try:
+            async with asyncio.timeout(self._answer_timeout_ms / 1000):
+                stream = await self._transport.connect(*leader)
+        except TimeoutError:
+            raise Unavailable(f"{leader[0]} at {leader[1]} cannot be reached") from None
+        try:
+            await self._say_hello(stream, leader)
+            self.attached_to = leader[0]
+            await _until_first_ends(
+                self._receive(stream, leader), self._send(stream), self._check_answers(leader)
+            )
+        finally:
+            self.attached_to = ""
+            self._lease.forget_sent()
+            self._sent_at_ms.clear()
+            await stream.close()
+
+    async def _say_hello(self, stream: AttachStream, leader: Leader) -> None:
+        """Send the Hello (this node's first message), and wait for the Welcome (the leader's answer).
+
+        The leader registers this node only when another message follows: that proves that both directions work.
+        """
+        config = self._config
+        hello = Hello(
+            store_id=config.store_id,
+            name=config.name,
+            incarnation=self.incarnation,
+            role=config.role,
+            slots=config.node.slots,
+            labels=dict(config.node.labels),
+            kinds=config.kinds,
+            address=config.node.address,
+            running=tuple(sorted(self._attempts.tokens())),
+            pid=os.getpid(),
+            start=config.start,
+        )
+        try:
+            async with asyncio.timeout(self._answer_timeout_ms / 1000):
+                await stream.send(AttachUp(hello=hello))
+                answer = await stream.receive()
+        except TimeoutError:
+            raise Unavailable(f"{leader[0]} at {leader[1]} does not answer") from None
+        if answer.welcome is None:
+            raise Unavailable(f"{leader[0]} did not begin with a Welcome")
+        self._on_message(answer)
+
+    async def _receive(self, stream: AttachStream, leader: Leader) -> None:
+        while True:
+            message = await stream.receive()
+            self._on_message(message)
+            if message.renewal is not None:
+                self._leaders.worked(leader)
+
+    async def _send(self, stream: AttachStream) -> None:
+        """Report each ended attempt immediately, and send heartbeats at regular intervals."""
+        loop = asyncio.get_running_loop()
+        beat_at = last_beat = loop.time() - self._config.progress_ms / 1000
+        leaving_sent = False
+        waiting_sent: tuple[FencingToken, ...] | None = None  # None: not sent on this stream yet
+        self._report_due = True
+        while True:
+            self._wake.clear()
+            now = loop.time()
+            if self._progressed:
+                beat_at = min(beat_at, last_beat + self._config.progress_ms / 1000)
+            heartbeat = None
+            if now >= beat_at:
+                heartbeat = Heartbeat(self._lease.next_heartbeat(), self._progress(), self._out_of_memory())
+                last_beat, beat_at = now, now + until_next_multiple_s(self._heartbeat_ms / 1000)
+            ended = self._unsent() if self._report_due or heartbeat is not None else ()
+            leaving, waits = self._attempts.is_closed, self._attempts.waiting()
+            if heartbeat is not None or ended or leaving != leaving_sent or waits != waiting_sent:
+                clock_ms = self._clock() if ended else 0
+                waiting = Waiting(waits) if waits != waiting_sent else None
+                await stream.send(AttachUp(None, heartbeat, ended, leaving, clock_ms, waiting))
+                leaving_sent, waiting_sent = leaving, waits
+                continue
+            try:
+                async with asyncio.timeout(max(beat_at - loop.time(), 0)):
+                    await self._wake.wait()
+            except TimeoutError:
+                continue
+
+    def _progress(self) -> tuple[AttemptProgress, ...]:
+        self._progressed = False
+        return tuple(
+            AttemptProgress(attempt.token, attempt.fraction, attempt.message)
+            for attempt in self._attempts.running()
+            if attempt.fraction >= 0 or attempt.message
+        )
+
+    def _unsent(self) -> tuple[AttemptEnded, ...]:
+        """Return the ended attempts to report now: new ones, and those that the leader has not recorded after 5 s.
+
+        Set ``_report_due`` if there are more of them than fit into one message.
+        """
+        self._report_due = False
+        if not self._unrecorded:
+            return ()
+        now_ms = self._clock()
+        ended = []
+        size_bytes = 0
+        for token, end in self._unrecorded.items():
+            sent_ms = self._sent_at_ms.get(token)
+            if sent_ms is None or now_ms - sent_ms > _SEND_AGAIN_MS:
+                self._sent_at_ms[token] = now_ms
+                ended.append(end)
+                size_bytes += len(end.result) if isinstance(end.result, bytes) else 0
+                if len(ended) == MAX_ENDED_PER_MESSAGE or size_bytes >= _MESSAGE_BYTES:
+                    self._report_due = True
+                    break
+        return tuple(ended)
+
+    async def _check_answers(self, leader: Leader) -> None:
+        """Raise if a heartbeat gets no answer: a network partition can drop messages without closing the stream."""
+        while True:
+            pause_s = until_next_multiple_s(self._answer_timeout_ms / 1000)
+            oldest_ms = self._lease.oldest_unanswered_ms()
+            if oldest_ms is not None:
+                waited_ms = self._clock() - oldest_ms
+                left_ms = self._answer_timeout_ms - waited_ms
+                if left_ms <= _SENT_LATE_MS:
+                    raise Unavailable(f"{leader[0]} at {leader[1]} has not answered for {waited_ms} ms")
+                pause_s = min(pause_s, left_ms / 1000)
+            await asyncio.sleep(pause_s)
+
+    # --- messages from the leader -----------------------------------------------------------------------------------
+
+    def _on_message(self, message: AttachDown) -> None:
+        """Handle the parts of a message in the order of their fields."""
+        if message.welcome is not None:
+            self._on_welcome(message.welcome)
+        if message.renewal is not None:
+            sent_ms = self._lease.renew(message.renewal.sequence)
+            if sent_ms is not None:
+                # Tell the supervisor first: an attempt may start only after the supervisor knows when to kill it.
+                self._set_lease(self._lease.deadline_ms)
+                attempts = {one.token: sent_ms + one.lease_ms for one in message.renewal.attempts}
+                self._attempts.set_deadline(self._lease.deadline_ms, attempts)
+        for assignment in message.start:
+            self._attempts.assign(assignment)
+        for stop in message.stop:
+            self._attempts.stop(stop.token, stop.reason)
+        for token in message.recorded:
+            self._unrecorded.pop(token, None)
+            self._sent_at_ms.pop(token, None)
+            self._changed.set()
+
+    def _on_welcome(self, welcome: Welcome) -> None:
+        self._lease.lease_ms = welcome.lease_ms
+        self._heartbeat_ms = welcome.heartbeat_ms
+        plan = reconcile(
+            welcome.desired, self._attempts.tokens(), self._unrecorded.keys(), self._attempts.is_stale
+        )
+        for token in plan.kill:
+            log.info("killing attempt %s: the leader does not list it for this node", token)
+        self._attempts.discard(plan.kill)
+        for token, reason in plan.stop:
+            self._attempts.stop(token, reason)
+        for assignment in plan.start:
+            self._attempts.assign(assignment)
+
+
+async def _until_first_ends(*works: Coroutine[Any, Any, Any]) -> None:
+    """Run all coroutines until the first one ends, and cancel the others. If the first one failed, raise its error."""
+    tasks = [asyncio.ensure_future(work) for work in works]
+    try:
+        done, _ = await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
+    finally:
+        for task in tasks:
+            task.cancel()
+        await asyncio.gather(*tasks, return_exceptions=True)
+    for task in tasks:
+        if task in done:
+            task.result()
+
+
+class Lease:
+    """The lease of this executor: the time until which it may run attempts.
+
+    The lease counts from the moment at which this node **sent** the heartbeat that renewed it. The leader counts from
+    the moment at which it received that heartbeat, and adds a margin. So the lease always expires here first.
+
+    Attributes:
+        lease_ms: how long a renewal is valid.
+        deadline_ms: when the lease expires (``kernel.boottime_ms``); 0 without a lease.
+    """
+
+    def __init__(self, clock: Clock, lease_ms: int) -> None:
+        self._clock = clock
+        self.lease_ms = lease_ms
+        self.deadline_ms = 0
+        self._sequence = 0
+        self._sent: OrderedDict[int, int] = OrderedDict()
+
+    @property
+    def valid(self) -> bool:
+        """Whether attempts may run now."""
+        return self._clock() < self.deadline_ms
+
+    def next_heartbeat(self) -> int:
+        """Record that a heartbeat is sent now; return its sequence number."""
+        self._sequence += 1
+        self._sent[self._sequence] = self._clock()
+        while len(self._sent) > _REMEMBERED_COUNT:
+            self._sent.popitem(last=False)
+        return self._sequence
+
+    def renew(self, sequence: int) -> int | None:
+        """Extend the lease, because the leader has answered this heartbeat.
+
+        The lease may have expired before. The leader sends no renewal if it has given attempts of this node to others,
+        until it has told this node which ones it still has.
+
+        Returns:
+            When the heartbeat was sent (``kernel.boottime_ms``); None if the lease stays the same.
+        """
+        sent_ms = self._sent.get(sequence)
+        if sent_ms is None:
+            return None
+        for older in [number for number in self._sent if number <= sequence]:
+            del self._sent[older]
+        deadline_ms = sent_ms + self.lease_ms
+        if deadline_ms <= max(self.deadline_ms, self._clock()):
+            return None
+        self.deadline_ms = deadline_ms
+        return sent_ms
+
+    def oldest_unanswered_ms(self) -> int | None:
+        """Return when the oldest unanswered heartbeat was sent (``kernel.boottime_ms``); None if all are answered."""
+        return next(iter(self._sent.values()), None)
+
+    def forget_sent(self) -> None:
+        """Forget the heartbeats of a closed stream, because the leader will not answer them."""
+        self._sent.clear()
+
+    def drop(self) -> None:
+        """Forget the lease, and the heartbeats that could renew it."""
+        self.deadline_ms = 0
+        self._sent.clear()
+
+
+@dataclass(frozen=True, slots=True)
+class Plan:
+    """What the executor does after a Welcome (the leader's first message on a stream), in this order.
+
+    Attributes:
+        kill: attempts that run here although the leader does not list them.
+        stop: running attempts that the leader wants to stop.
+        start: attempts to start, in the order of their tokens, because a slot runs them in that order.
+    """
+
+    kill: tuple[FencingToken, ...]
+    stop: tuple[tuple[FencingToken, StopReason], ...]
+    start: tuple[Assignment, ...]
+
+
+def reconcile(
+    desired: Sequence[Assignment],
+    running: Collection[FencingToken],
+    unrecorded: Collection[FencingToken],
+    is_stale: Callable[[Assignment], bool],
+) -> Plan:
+    """Compare the attempts that should run with those that do; the table in docs/attach.md shows all cases.
+
+    Args:
+        desired: all attempts that the leader lists for this node.
+        running: attempts that run here or wait for their slot.
+        unrecorded: attempts that have ended here, and whose end the leader has not recorded yet.
+        is_stale: returns whether the assignment's slot has already accepted its token or a higher one. Such an
+            assignment is out of date, and is never started.
+    """
+    wanted = {assignment.token: assignment for assignment in desired}
+    kill = tuple(sorted(token for token in running if token not in wanted))
+    stop = tuple(
+        (token, assignment.stop)
+        for token, assignment in sorted(wanted.items())
+        if assignment.stop is not None and token in running
+    )
+    start = tuple(
+        assignment
+        for token, assignment in sorted(wanted.items())
+        if token not in running and token not in unrecorded and not is_stale(assignment)
+    )
+    return Plan(kill, stop, start)

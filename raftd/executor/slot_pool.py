@@ -1,0 +1,358 @@
+"""The slot pool: it connects ``slot_core.SlotCore``, which decides, to the processes of the slots.
+
+The pool tells the core what has happened in these processes, and it is the port through which the core acts.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import os
+from collections.abc import Callable, Collection
+from pathlib import Path
+from typing import Protocol
+
+from raftd.executor.attach_loop import AttachLoop
+from raftd.executor.executor_config import Clock, ExecutorConfig
+from raftd.executor.memory import OomMonitor
+from raftd.executor.slot_core import SlotCore, SlotPort
+from raftd.executor.slot_link import Results, SlotLink
+from raftd.executor.slot_states import Attempt
+from raftd.executor.stalls import StallWatch
+from raftd.executor.supervisor import Cause
+from raftd.executor.supervisor_client import SlotPipes
+from raftd.output.streams import STDERR, STDOUT, AttemptOutput, LogStore, last_line, last_lines
+from raftd.scheduler.attach import AttemptEnded
+from raftd.scheduler.file_names import SURROUNDINGS
+from raftd.scheduler.model import AttemptOutcome
+from raftd.slot.frames import (
+    Continue,
+    EndReport,
+    FetchBlob,
+    FetchRequest,
+    Frame,
+    OutputPipes,
+    ProcessEnded,
+    Progress,
+    Ready,
+    RunRequest,
+    SignalRequest,
+    StopRequest,
+    StoreBlob,
+)
+from raftd.slot.shared_memory import remove_left
+from raftd.slot.usage import describe_status, limit_error
+from raftd.slot.work_dirs import remove_slot_files
+
+log = logging.getLogger(__name__)
+
+BECAME_DAEMON = "the task ended its process: it called os._exit(0), or it turned itself into a daemon"
+"""Tells the user why an attempt has failed whose process exited with status 0 and without a report."""
+
+_SHOWN_OUTPUT_BYTES = 1024
+"""How much of the output of a failed function its caller gets. It becomes a part of the task's record."""
+_MANY_SENT = 16
+"""If a slot still has this many attempts, raftd waits for a moment and handles several of its reports together."""
+
+
+class SlotControl(Protocol):
+    """Controls the processes of the slots; ``supervisor_client.SupervisorClient`` implements it."""
+
+    def term(self, serial: int) -> None:
+        """Send SIGTERM to a slot process."""
+
+    def kill(self, serial: int) -> None:
+        """Kill a slot's process tree, and start a new process for the slot."""
+
+    def set_slot_lease(self, serial: int, deadline_ms: int) -> None:
+        """Let a slot's process run until this time, even if the lease of the node ends before."""
+
+    def set_added(self, index: int, wanted: bool) -> None:
+        """Keep a process running for an added slot, or end that process."""
+
+
+class SlotPool(SlotPort):
+    """Runs attempts on the slots of this node.
+
+    Attributes:
+        core: knows the attempts, and decides what happens to them.
+        control: the supervisor; must be set before the first attempt.
+        attach: the connection to the leader; must be set before the first attempt.
+        stalls: finds stalled attempts while its ``run`` is active.
+    """
+
+    def __init__(
+        self, config: ExecutorConfig, clock: Clock, results: Results, logs: LogStore, memory: OomMonitor
+    ) -> None:
+        self._config = config
+        self._clock = clock
+        self._results = results
+        self._logs = logs
+        self._memory = memory
+        self._links: dict[int, SlotLink] = {}  # the connection to the process of each slot that has one
+        self._outputs: dict[Attempt, AttemptOutput] = {}
+        self._storing: dict[Attempt, asyncio.Task[None]] = {}
+        self._work_dir = config.node.data_dir.absolute() / "work"
+        self.core = SlotCore(self, config.name, config.node.slots, config.kinds, config.node.stop_grace_ms)
+        self.control: SlotControl
+        self.attach: AttachLoop
+        self.stalls = StallWatch(config.stall_timeouts_ms, self._stall_candidates, self._stop_stalled)
+
+    # --- called by the supervisor's client (SlotListener) -----------------------------------------------------------
+
+    def on_ready(self) -> None:
+        """Handle the start of a new supervisor: all processes of the previous one are gone."""
+        self._disconnect_all("the supervisor died")
+
+    def on_spawned(self, pipes: SlotPipes) -> None:
+        """Connect to a new slot process; it sends ``Ready`` when it accepts attempts."""
+        self._links[pipes.slot] = SlotLink(pipes, self)
+
+    def on_exited(self, slot: int, serial: int, status: int, cause: Cause) -> None:
+        """Handle the end of a slot's process tree."""
+        link = self._links.get(slot)
+        if link is None or link.serial != serial:
+            return
+        link.read_rest()
+        if cause is Cause.EXPIRED:
+            if (attempt := self.core.current(slot)) is not None:
+                log.warning("killed t%d: the lease expired", attempt.assignment.task_id)
+            self._disconnect(link, AttemptOutcome.LOST, "the lease expired")
+        else:
+            self._disconnect(link, *self._explain_end(link, "its slot's process", status))
+
+    def close(self) -> None:
+        """Close the connections to the slots. The supervisor must have ended."""
+        self._disconnect_all("the executor stopped")
+
+    def _disconnect_all(self, why: str) -> None:
+        for link in list(self._links.values()):
+            link.read_rest()
+            self._disconnect(link, AttemptOutcome.CRASHED, why)
+
+    def _disconnect(self, link: SlotLink, outcome: AttemptOutcome, reason: str) -> None:
+        """End the attempt that ran in a slot process, after the process and everything below it has ended."""
+        crashed = self.core.current(link.slot)
+        self.core.on_slot_ended(link.slot, outcome, reason)
+        del self._links[link.slot]
+        link.close()
+        self._results.cancel_transfers(link)
+        if link.run_dir is None:
+            return
+        if self.core.is_closed:  # the next start removes the files
+            remove_left(link.run_dir.glob("python-*"))
+        else:
+            token = "" if crashed is None else crashed.token_text
+            asyncio.get_running_loop().run_in_executor(None, remove_slot_files, link.run_dir, token)
+
+    def _explain_end(self, link: SlotLink, process: str, status: int | None) -> tuple[AttemptOutcome, str]:
+        """Return how an attempt ends whose process has ended with this wait status; None means unknown."""
+        words = "unknown status" if status is None else describe_status(status, self._config.limits)
+        if not words:
+            return AttemptOutcome.FAILED, BECAME_DAEMON
+        reason = self._with_last_line(link, f"{process} ended: {words}")
+        return AttemptOutcome.CRASHED, self._memory.explain(reason)
+
+    # --- called by the connections to the slots (slot_link.LinkOwner) -----------------------------------------------
+
+    def output_of(self, link: SlotLink, pipes: OutputPipes | None = None) -> AttemptOutput | None:
+        """See ``LinkOwner.output_of``."""
+        attempt = self.core.current(link.slot)
+        if attempt is None:
+            return None
+        is_own = pipes is None or pipes == OutputPipes(attempt.assignment.kind, attempt.assignment.program)
+        return self._outputs.get(attempt) if is_own else None
+
+    def on_frames(self, link: SlotLink, frames: list[Frame]) -> bool:
+        """See ``LinkOwner.on_frames``."""
+        ended_count = 0
+        for frame in frames:
+            if isinstance(frame, EndReport):
+                ended_count += 1
+                self._complete(link, frame)
+                if not self.core.on_report(link.slot, frame):
+                    log.error("slot %d reports the end of %s, which it does not run", link.slot, frame.token)
+            else:
+                self._on_frame(link, frame)
+        return ended_count > 1 and self.core.sent_count(link.slot) >= _MANY_SENT
+
+    def _on_frame(self, link: SlotLink, frame: Frame) -> None:
+        if isinstance(frame, Progress):
+            self.core.on_progress(link.slot, frame.token, frame.fraction, frame.message)
+            self.attach.on_progress()
+        elif isinstance(frame, FetchRequest):
+            attempt = self.core.current(link.slot)
+            if attempt is not None:
+                link.send(self._request_for(attempt, self.core.deadline_ms))
+        elif isinstance(frame, FetchBlob):
+            self._results.fetch_blob(link, frame.question, frame.digest)
+        elif isinstance(frame, StoreBlob):
+            attempt = self.core.current(link.slot)
+            task_id = 0 if attempt is None else attempt.assignment.task_id
+            self._results.store_blob(link, frame.question, frame.path, task_id)
+        elif isinstance(frame, OutputPipes):
+            link.add_pipes(frame)
+        elif isinstance(frame, ProcessEnded):
+            self._results.cancel_transfers(link)
+            link.drain_output()
+            self.core.on_crash(link.slot, *self._explain_end(link, "its process", frame.status))
+        elif isinstance(frame, Ready):
+            run_dir = Path(os.fsdecode(frame.run_dir))
+            # raftd removes this directory when the process has ended. A task can write to the socket, too. So use only
+            # the first frame, which the slot has sent before it ran a task, and only a directory for slots.
+            if link.run_dir is None and run_dir.parent == self._work_dir:
+                link.run_dir = run_dir
+            self.core.on_slot_ready(link.slot)
+
+    def _complete(self, link: SlotLink, report: EndReport) -> None:
+        """Read the rest of an attempt's output, and add to the report what only raftd knows."""
+        self._results.cancel_transfers(link)
+        if report.has_output:
+            link.drain_output()
+        if report.result == "stdout":
+            output = self.output_of(link)
+            tail = b"" if output is None else output.tail(STDOUT)
+            report.result, report.data = "inline", tail[-self._config.inline_result_bytes :]
+        if report.traceback_bytes is not None and report.result == "inline":
+            output = self.output_of(link)
+            room = min(_SHOWN_OUTPUT_BYTES, self._config.inline_result_bytes - len(report.data))
+            if output is not None and room > 0:
+                stderr = output.tail(STDERR)
+                own = stderr[: max(len(stderr) - report.traceback_bytes, 0)]
+                report.data += last_lines(output.tail(STDOUT), own, room)
+        if report.only_status:
+            report.reason = self._with_last_line(link, report.reason)
+        if report.outcome == "failed":
+            report.reason = self._memory.explain(report.reason)
+        # Do this last: the reason must contain the program's own last line, and not this one.
+        if report.killed and (output := self.output_of(link)) is not None:
+            output.write(STDERR, f"raftd: {report.killed}\n".encode())
+
+    def _with_last_line(self, link: SlotLink, reason: str) -> str:
+        """Append the last line of the attempt's stderr to the reason, because it usually explains a failure."""
+        output = self.output_of(link)
+        line = "" if output is None else last_line(output.tail(STDERR))
+        return f"{reason}: {line}" if line else reason
+
+    # --- stalled attempts -------------------------------------------------------------------------------------------
+
+    def _stall_candidates(self) -> dict[Attempt, int]:
+        """Return the attempts that run, each with the process id of its slot.
+
+        Attempts that wait for this node are left out: for a blob, or until the client has read their output.
+        """
+        found = {}
+        for link in self._links.values():
+            attempt = self.core.current(link.slot)
+            if attempt is None or self._results.is_waiting(link):
+                continue
+            if (output := self._outputs.get(attempt)) is None or not output.is_full:
+                found[attempt] = link.pid
+        return found
+
+    def _stop_stalled(self, attempt: Attempt) -> None:
+        timeout_s = self._config.stall_timeouts_ms[attempt.assignment.kind] / 1000
+        why = f"stopped because it used no CPU time for {timeout_s:g} s"
+        if self.core.fail(attempt, why):
+            self._outputs[attempt].write(STDERR, f"raftd: {why}\n".encode())
+
+    # --- called by the core (slot_core.SlotPort, which describes these methods) -------------------------------------
+
+    def now_ms(self) -> int:
+        return self._clock()
+
+    def call_later(self, delay_ms: int, callback: Callable[[], None]) -> Callable[[], None]:
+        return asyncio.get_running_loop().call_later(delay_ms / 1000, callback).cancel
+
+    def send(self, attempt: Attempt, deadline_ms: int) -> bool:
+        return self._links[attempt.assignment.slot].queue.put(self._request_for(attempt, deadline_ms))
+
+    def take_back(self, slot: int) -> Collection[str]:
+        return self._links[slot].queue.take_back()
+
+    def stop(self, attempt: Attempt) -> None:
+        link = self._links[attempt.assignment.slot]
+        link.send(StopRequest(attempt.token_text))
+        self.control.term(link.serial)
+
+    def signal(self, attempt: Attempt, number: int) -> None:
+        self._links[attempt.assignment.slot].send(SignalRequest(attempt.token_text, number))
+
+    def kill(self, slot: int) -> None:
+        self.control.kill(self._links[slot].serial)
+
+    def set_slot_lease(self, slot: int, deadline_ms: int) -> None:
+        self.control.set_slot_lease(self._links[slot].serial, deadline_ms)
+
+    def continue_slot(self, slot: int) -> None:
+        self._links[slot].send(Continue())
+
+    def set_added(self, slot: int, wanted: bool) -> None:
+        self.control.set_added(slot, wanted)
+
+    def begin_output(self, attempt: Attempt) -> None:
+        if attempt in self._outputs:
+            return
+        assignment = attempt.assignment
+        output = self._logs.begin(assignment.task_id, assignment.attempt, complete=assignment.complete_output)
+        self._outputs[attempt] = output
+        if limit_bytes := self._config.node.task_output_bytes:
+            why = limit_error(limit_bytes, "bytes of output", "task_output_bytes")
+            output.call_when_over(limit_bytes, lambda: self.core.fail(attempt, why))
+
+    def store_result(self, attempt: Attempt, path: bytes) -> None:
+        self._outputs.pop(attempt).end()
+        self._storing[attempt] = asyncio.create_task(self._store(attempt, path))
+
+    def remove_result(self, path: bytes) -> None:
+        self._results.remove_file(path)
+
+    def end_attempt(self, attempt: Attempt, ended: AttemptEnded | None, can_wait: bool) -> None:
+        if attempt in self._outputs:
+            self._outputs.pop(attempt).end()
+        if attempt in self._storing:
+            self._storing.pop(attempt).cancel()
+        self.attach.on_ended(ended, can_wait)
+
+    def report_waiting(self) -> None:
+        self.attach.on_waiting()
+
+    async def _store(self, attempt: Attempt, path: bytes) -> None:
+        stored = await self._results.store(path, attempt.assignment.task_id)
+        del self._storing[attempt]
+        self.core.on_stored(attempt, stored)
+
+    def _request_for(self, attempt: Attempt, deadline_ms: int) -> RunRequest:
+        """Return the message that starts an attempt on its slot."""
+        assignment, config = attempt.assignment, self._config
+        return RunRequest(
+            task_id=assignment.task_id,
+            attempt=assignment.attempt,
+            token=attempt.token_text,
+            kind=assignment.kind,
+            args=assignment.args,
+            payload=assignment.payload,
+            env=dict(assignment.env),
+            array_index=assignment.array_index,
+            deadline_ms=deadline_ms,
+            inline_bytes=config.inline_result_bytes,
+            reported_bytes=config.reported_result_bytes,
+            result_limit_bytes=config.result_limit_bytes,
+            limits=config.limits,
+            credentials={
+                "RAFTCTL_ADDRESS": config.node.address,
+                "RAFTCTL_TOKEN": config.attempt_token(assignment.task_id, assignment.token),
+                "RAFTD_NODE": config.name,
+                "RAFTD_PRIORITY": str(assignment.priority),
+                "RAFTD_SLOT": str(assignment.slot),
+                **config.client_variables,
+            },
+            files=dict(assignment.files),
+            outputs=assignment.outputs,
+            surroundings=assignment.files.get(SURROUNDINGS, ""),
+            program=assignment.program,
+            slots=attempt.slot_count,
+            leftover_wait_ms=config.leftover_wait_ms,
+            is_last=assignment.is_last,
+            limits_output=config.node.task_output_bytes > 0,
+        )

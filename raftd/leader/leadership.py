@@ -1,0 +1,204 @@
+"""What a leader does beside Raft: it plans which node runs which task, and gives up nodes whose lease has ended."""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
+
+from msgspec.structs import replace
+
+from raftd.base.formats import FORMAT
+from raftd.errors import NoLeader, RaftdError
+from raftd.leader.leases import ClientLeases, NodeLeases
+from raftd.leader.sessions import Sessions
+from raftd.node.member import Member
+from raftd.scheduler.commands import Command, NodeLost, Occupy
+from raftd.scheduler.model import TaskState
+from raftd.scheduler.planner import (
+    InFlight,
+    Observations,
+    PlanningView,
+    next_wakeup_ms,
+    place_new_tasks,
+    plan,
+)
+from raftd.scheduler.replies import Effect
+from raftd.scheduler.reservations import ReservableSlots, withdrawals
+from raftd.scheduler.state import reserved_on
+
+log = logging.getLogger(__name__)
+
+LEASE_CHECK_MS = 200
+"""While there are unfinished tasks, look for expired leases at least this often."""
+
+IDLE_LEASE_CHECK_MS = 1_000
+"""While there are no unfinished tasks, look for expired leases this often. The check waits for the next turn of the
+loop, usually for a heartbeat, but at most for this time again. It is not urgent, because a lost node has no tasks."""
+
+WITHDRAW_CHECK_MS = 50
+"""How often to check whether tasks that wait for a busy slot (reserved tasks) should move to another node."""
+
+
+class Leadership:
+    """The duties of a leader (``raftd.node.protocols.LeaderDuties``).
+
+    The attributes are valid only while the node leads. Everything that the next leader needs is in the log.
+
+    Attributes:
+        leases: the leases of the nodes.
+        sessions: the streams of the executors.
+    """
+
+    def __init__(self, member: Member) -> None:
+        self._member = member
+        self.leases = NodeLeases(member)
+        self.sessions = Sessions(member, self.leases, self._plan_soon)
+        self._clients = ClientLeases()
+        self._in_flight = InFlight()
+        self._reservable = ReservableSlots()
+        self._pause_count = 0  # how many callers are within `placing_nothing`
+        self.next_plan_ms = 0
+        self.wake_ms = 0
+        self._full_plan_ms = 0
+        """When to plan everything again. In between, ``plan`` only looks for tasks to withdraw from busy slots."""
+        self._can_be_late = False
+        """Whether the next plan need not wake the loop: there are no unfinished tasks, only leases to check."""
+        self._next_withdrawals_ms = 0
+        member.applier.on_effects(self._on_effects)
+
+    def begin(self, term: int) -> None:
+        """Start to lead."""
+        self.leases.begin()
+        self._clients = ClientLeases()
+        self._in_flight = InFlight()
+        self._reservable = ReservableSlots(self._member.state.nodes)
+        self._plan_soon()
+        log.info("this node leads in term %d", term)
+
+    def end(self) -> None:
+        """Stop leading, and end the sessions, so that executors look for the next leader."""
+        self.leases.end()
+        self._in_flight = InFlight()
+        self.sessions.end_all(NoLeader("this node no longer leads"))
+        log.info("this node no longer leads")
+
+    def plan(self, now_ms: int) -> Sequence[Command]:
+        """Return commands to propose now; see ``LeaderDuties.plan``."""
+        if not self.leases.active:
+            return ()
+        cluster_ms = self._member.cluster_clock.now_ms()
+        withdrawn = self._withdrawals(now_ms, cluster_ms)
+        planned = self._plan(now_ms, cluster_ms) if now_ms >= self._full_plan_ms else ()
+        is_reserving = bool(self._member.state.indexes.reserving)
+        self.next_plan_ms = (
+            min(self._full_plan_ms, self._next_withdrawals_ms) if is_reserving else self._full_plan_ms
+        )
+        self.wake_ms = self.next_plan_ms + (IDLE_LEASE_CHECK_MS if self._can_be_late else 0)
+        return (*withdrawn, *planned)
+
+    def _plan(self, now_ms: int, cluster_ms: int) -> Sequence[Command]:
+        state = self._member.state
+        indexes = state.indexes
+        departed = self._clients.expired(indexes.clients, now_ms, state.settings.client_timeout_ms)
+        expired = self.leases.expired(now_ms)
+        newest = 0 if state.format == FORMAT else self.sessions.newest_format()
+        excluded = frozenset(state.nodes) if self._pause_count else self._silent()
+        observations = Observations(expired, excluded, departed, newest)
+        view = PlanningView(state, self._in_flight, self._reservable)
+        commands = tuple(map(self._with_heard, plan(view, observations, cluster_ms)))
+        is_idle = not indexes.pending_count and not indexes.count(TaskState.RUNNING)
+        self._full_plan_ms = now_ms + (IDLE_LEASE_CHECK_MS if is_idle else LEASE_CHECK_MS)
+        wakeup_ms = next_wakeup_ms(state, cluster_ms)
+        self._can_be_late = is_idle and wakeup_ms is None
+        if wakeup_ms is not None:
+            self._full_plan_ms = min(self._full_plan_ms, now_ms + wakeup_ms - cluster_ms)
+        self._in_flight.proposed(commands)
+        for command in commands:
+            if isinstance(command, NodeLost):
+                self.leases.give_up(command)
+        return commands
+
+    def _with_heard(self, command: Command) -> Command:
+        """Add to the loss of a node when it was last heard. Its attempts end at that time."""
+        if not isinstance(command, NodeLost):
+            return command
+        node = self._member.state.nodes[command.name]
+        return replace(command, heard_ms=self.sessions.heard_ms(node))
+
+    def _plan_soon(self) -> None:
+        """Let the loop call ``plan`` in its next turn, because something has changed."""
+        self._full_plan_ms = self.next_plan_ms = self.wake_ms = 0
+
+    def extra_commands(self, batch: Sequence[Command]) -> Sequence[Command]:
+        """Return commands that start tasks in the same entry that creates them (``planner.place_new_tasks``)."""
+        if not self.leases.active:
+            return ()
+        view = PlanningView(self._member.state, self._in_flight)
+        extra = place_new_tasks(view, Observations(silent=self._silent()), batch)
+        self._in_flight.proposed(extra)
+        return extra
+
+    def can_wait(self, commands: Sequence[Command]) -> bool:
+        """See ``LeaderDuties.can_wait``.
+
+        Reserving a busy slot for a task is not urgent if another task already waits for that slot and will start first.
+        """
+        nodes = self._member.state.nodes
+        return all(
+            isinstance(command, Occupy) and command.reserve and reserved_on(nodes[command.node], command.slot)
+            for command in commands
+        )
+
+    def planned(self, commands: Sequence[Command], error: RaftdError | None) -> None:
+        """See ``LeaderDuties.planned``."""
+        self._in_flight.settled(commands)
+        for command in commands:
+            if isinstance(command, Occupy):
+                self._reservable.touch(command.node)
+        if error is None:
+            self._plan_soon()
+        else:
+            # Do not plan again at once. The commands would fail again in every turn of the loop, for example as long as
+            # there is too much uncommitted data.
+            log.debug("%d planned commands were not applied: %s", len(commands), error)
+
+    def stalled(self, stall_ms: int) -> None:
+        """See ``LeaderDuties.stalled``."""
+        self.leases.stalled(stall_ms)
+        self._clients.stalled(stall_ms)
+
+    def renew_client(self, client: str) -> int:
+        """Record that a client has reported. Return within how many milliseconds it must report again."""
+        self._clients.renew(client, self._member.clock.monotonic_ms())
+        return self._member.state.settings.client_timeout_ms
+
+    @contextmanager
+    def placing_nothing(self) -> Iterator[None]:
+        """Assign no task to any node during the ``with`` block."""
+        self._pause_count += 1
+        try:
+            yield
+        finally:
+            self._pause_count -= 1
+            self._plan_soon()
+
+    def _silent(self) -> frozenset[str]:
+        return frozenset(name for name in self._member.state.nodes if name not in self.sessions.attached)
+
+    def _withdrawals(self, now_ms: int, cluster_ms: int) -> Sequence[Command]:
+        state = self._member.state
+        if now_ms < self._next_withdrawals_ms or not state.indexes.reserving:
+            return ()
+        self._next_withdrawals_ms = now_ms + WITHDRAW_CHECK_MS
+        commands = withdrawals(
+            state, self._reservable.run_times, self._in_flight.stopping, self._silent(), cluster_ms
+        )
+        self._in_flight.proposed(commands)
+        return commands
+
+    def _on_effects(self, index: int, effects: Sequence[Effect]) -> None:
+        if self.leases.active:
+            self._plan_soon()
+            self._reservable.learn(effects)
+            self.sessions.on_effects(index, effects)

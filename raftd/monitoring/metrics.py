@@ -1,0 +1,233 @@
+"""The metrics of a node: their names and values.
+
+The metrics of the scheduler describe the whole cluster. Only the leader has them, so that sums are right.
+docs/monitoring.md explains how to use the metrics.
+"""
+
+from __future__ import annotations
+
+import shutil
+from collections import Counter
+from collections.abc import Iterable, Iterator, Mapping
+from dataclasses import dataclass
+from itertools import islice
+from pathlib import Path
+
+from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, Metric
+
+from raftd import __version__
+from raftd.blobs.local import LocalBlobs
+from raftd.executor.executor import Executor
+from raftd.monitoring.measurements import Measurements
+from raftd.monitoring.metrics_port import counter, gauge, gauges, histograms
+from raftd.monitoring.raft_events import RaftEventKind, RaftEvents
+from raftd.node.member import Member
+from raftd.raft.types import Role
+from raftd.scheduler import queries
+from raftd.scheduler.model import Health, TaskState
+from raftd.scheduler.state import State
+from raftd.security.certificates import validity_of
+from raftd.storage.thread import StorageThread
+
+KINDS_SHOWN = 50
+"""Metrics name this many kinds of tasks. All others count as ``OTHER``."""
+
+OTHER = "other"
+
+
+def shown_kinds(known: Iterable[str], counts: Mapping[str, int]) -> dict[str, int]:
+    """Return numbers of tasks by kind, with at most ``KINDS_SHOWN`` kinds and ``OTHER``.
+
+    Args:
+        known: all kinds, always in the same order, such as ``State.kinds``. The first ones are shown.
+        counts: the numbers by kind. Kinds without a number get 0.
+    """
+    shown = dict.fromkeys(islice(known, KINDS_SHOWN), 0)
+    for kind, count in counts.items():
+        name = kind if kind in shown else OTHER
+        shown[name] = shown.get(name, 0) + count
+    return shown
+
+
+def executor_metrics(executor: Executor) -> Iterator[Metric]:
+    """Yield the metrics of the tasks on this node, and its name."""
+    info = GaugeMetricFamily(
+        "raftd_node_info", "Always 1. The labels describe the node.", labels=("node", "role", "version")
+    )
+    config = executor.config
+    info.add_metric((config.name, "worker" if config.role == "worker" else "member", __version__), 1)
+    yield info
+    yield gauge("raftd_slots", "How many tasks this node can run at the same time.", config.node.slots)
+    yield gauge(
+        "raftd_slots_ready", "How many of these slots have a running process.", executor.slots.slots_ready
+    )
+    yield gauge(
+        "raftd_executor_attached",
+        "1 if the leader can give tasks to this node.",
+        bool(executor.attach.attached_to),
+    )
+    running = Counter(one.kind for one in executor.slots.running() if one.started_at_ms)
+    shown = shown_kinds(config.kinds, running)
+    yield gauges("raftd_running_tasks", "Tasks that run on this node, by kind.", "kind", shown)
+
+
+def machine_metrics(data_dir: Path, blobs: LocalBlobs, certificate: bytes) -> Iterator[Metric]:
+    """Yield the metrics of the disk and the certificate. Reading them can block."""
+    disk = shutil.disk_usage(data_dir)
+    yield gauge("raftd_disk_size_bytes", "Size of the disk that has the data directory.", disk.total)
+    yield gauge("raftd_disk_free_bytes", "Free space on the disk that has the data directory.", disk.free)
+    count, size_bytes = blobs.total()
+    yield gauge("raftd_blobs", "Blobs on this node: inputs, results and files.", count)
+    yield gauge("raftd_blob_bytes", "Size of all blobs on this node.", size_bytes)
+    yield from certificate_metrics(certificate)
+
+
+def certificate_metrics(certificate: bytes) -> Iterator[Metric]:
+    """Yield when a certificate begins and ends."""
+    validity = validity_of(certificate)
+    issued, ends = validity.issued.timestamp(), validity.ends.timestamp()
+    yield gauge(
+        "raftd_certificate_start_timestamp_seconds", "When the certificate of this node was issued.", issued
+    )
+    yield gauge("raftd_certificate_end_timestamp_seconds", "When the certificate of this node ends.", ends)
+
+
+@dataclass(frozen=True, slots=True)
+class MemberMetrics:
+    """The metrics that only members have: Raft, the log, and the scheduler."""
+
+    member: Member
+    storage: StorageThread
+    raft_events: RaftEvents
+    measured: Measurements
+
+    def collect(self) -> Iterator[Metric]:
+        """Yield all metrics. Only the event loop may call this."""
+        yield from self._raft()
+        yield from self._followers()
+        yield from self._log()
+        yield from self._tasks()
+
+    def _raft(self) -> Iterator[Metric]:
+        status, counts = self.member.node.status(), self.raft_events.counts
+        leaders = counts[RaftEventKind.LEADS] + counts[RaftEventKind.FOLLOWS]
+        yield gauge("raftd_raft_term", "Raft's current term.", status.term)
+        yield gauge("raftd_raft_is_leader", "1 if this node leads.", status.role is Role.LEADER)
+        yield gauge("raftd_raft_has_leader", "1 if this node knows a leader.", self.member.node.leader_known)
+        yield counter(
+            "raftd_raft_elections",
+            "Elections that this node has started.",
+            counts[RaftEventKind.ASKS_FOR_VOTES],
+        )
+        yield counter(
+            "raftd_raft_leader_changes", "How often this node has learned of a new leader.", leaders
+        )
+        yield counter(
+            "raftd_raft_committed_entries",
+            "Committed log entries since the cluster was created, as far as this node knows.",
+            status.commit,
+        )
+        yield counter(
+            "raftd_raft_applied_entries",
+            "Log entries since the cluster was created that this node has applied.",
+            status.applied,
+        )
+
+    def _followers(self) -> Iterator[Metric]:
+        """Yield what a leader knows about its followers; no values on other nodes."""
+        status = self.member.node.status()
+        lags, silences_s = {}, {}
+        for progress in status.progress:
+            if progress.node == status.id:
+                continue
+            name = self.member.members.name_of(progress.node) or f"{progress.node:016x}"
+            lags[name] = status.last_index - progress.match_index
+            if (silence_ms := self.member.node.silence_ms(progress.node)) is not None:
+                silences_s[name] = silence_ms / 1000
+        yield gauges(
+            "raftd_raft_follower_lag_entries",
+            "Entries of the leader's log that the follower does not have on its disk.",
+            "follower",
+            lags,
+        )
+        yield gauges(
+            "raftd_raft_follower_silence_seconds",
+            "Time since the leader has received a message from the follower.",
+            "follower",
+            silences_s,
+        )
+        measured = {
+            name: times
+            for node, times in self.measured.round_trips_s.items()
+            if (name := self.member.members.name_of(node))
+        }
+        yield histograms(
+            "raftd_raft_round_trip_seconds",
+            "Time from a heartbeat of this node until the follower has answered.",
+            "follower",
+            measured,
+        )
+
+    def _log(self) -> Iterator[Metric]:
+        yield histograms(
+            "raftd_log_fsync_seconds",
+            "Time to write to the log, with fsync.",
+            "",
+            {"": self.storage.fsyncs_s},
+        )
+        yield counter(
+            "raftd_log_written_bytes",
+            "Bytes written to the log.",
+            self.storage.metrics().bytes_written,
+        )
+        yield gauge(
+            "raftd_disk_full",
+            "1 if this node refuses tasks because its disk is full.",
+            self.member.node.disk_full,
+        )
+        yield gauge(
+            "raftd_event_loop_delay_seconds",
+            "Longest delay of the event loop in the last 10 to 20 seconds.",
+            self.member.node.late_ms / 1000,
+        )
+
+    def _tasks(self) -> Iterator[Metric]:
+        """Yield the metrics of the scheduler. Gauges have values only on the leader."""
+        state, leads = self.member.state, self.member.node.leads
+        tasks, queued, nodes = {}, {}, {}
+        if leads:
+            counts = queries.counts(state)
+            tasks = {"pending": counts.pending, "running": counts.running}
+            ready: Counter[str] = Counter()
+            for (kind, _, _), keys in state.indexes.queue.items():
+                ready[kind] += len(keys)
+            queued = shown_kinds(state.kinds, ready)
+            found = Counter(node.health for node in state.nodes.values())
+            nodes = {health.name.lower(): found[health] for health in Health}
+        yield gauges("raftd_tasks", "Tasks of the cluster that have not ended, by state.", "state", tasks)
+        yield gauges(
+            "raftd_queued_tasks",
+            "Pending tasks that need only a free slot, by kind. Other pending tasks wait for a time, for other tasks, "
+            "or already have a place on a node.",
+            "kind",
+            queued,
+        )
+        yield gauges("raftd_nodes", "Nodes of the cluster that run tasks, by health.", "health", nodes)
+        yield self._ended(state)
+        yield histograms(
+            "raftd_task_start_delay_seconds",
+            "Time from the submission of a task, or from the end of its delay, to its first start. Counted by the "
+            "leader.",
+            "",
+            {"": self.measured.start_delays_s},
+        )
+
+    def _ended(self, state: State) -> Metric:
+        metric = CounterMetricFamily(
+            "raftd_tasks_ended", "Tasks that have ended. Counted by the leader.", labels=("state", "kind")
+        )
+        for end in (TaskState.SUCCEEDED, TaskState.FAILED, TaskState.CANCELLED):
+            counts = {kind: count for (kind, found), count in self.measured.ended.items() if found is end}
+            for kind, count in shown_kinds(state.kinds, counts).items():
+                metric.add_metric((end.name.lower(), kind), count)
+        return metric

@@ -1,0 +1,146 @@
+"""Serves the metrics of a node to Prometheus.
+
+Each request reads what the node knows at that moment. The event loop only collects the numbers; another thread writes
+the text. The server of ``prometheus_client`` is not used, because it starts a thread for each connection.
+
+This module imports ``prometheus_client``, which is slow. So a node imports it only if it has ``--metrics``.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import os
+import socket
+from collections.abc import Callable, Iterable, Mapping
+from dataclasses import dataclass
+from itertools import accumulate
+from typing import TypeAlias
+
+from prometheus_client import ProcessCollector, generate_latest
+from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, HistogramMetricFamily, Metric
+from prometheus_client.registry import Collector
+
+from raftd.base.addresses import split_address
+from raftd.base.histogram import Histogram
+from raftd.errors import ConfigError
+
+log = logging.getLogger(__name__)
+
+REQUEST_S = 5.0
+"""How long a client may take to send its request, and then to receive the answer."""
+
+CONTENT_TYPE = "text/plain; version=0.0.4; charset=utf-8"
+
+REQUEST_BYTES = 64 * 1024
+
+FAILURE_PAUSE_S = 0.1
+"""How long to wait after a failure. If too many files are open, every attempt to accept a connection fails."""
+
+Metrics: TypeAlias = Iterable[Metric]
+
+
+def gauge(name: str, text: str, value: float) -> Metric:
+    """Return a metric whose value can rise and fall. ``text`` explains it."""
+    return GaugeMetricFamily(name, text, value=value)
+
+
+def gauges(name: str, text: str, label: str, values: Mapping[str, float]) -> Metric:
+    """Return a gauge with one value for each value of a label."""
+    metric = GaugeMetricFamily(name, text, labels=(label,))
+    for key, value in values.items():
+        metric.add_metric((key,), value)
+    return metric
+
+
+def counter(name: str, text: str, value: float) -> Metric:
+    """Return a metric whose value only rises. Prometheus adds ``_total`` to the name."""
+    return CounterMetricFamily(name, text, value=value)
+
+
+def histograms(name: str, text: str, label: str, values: Mapping[str, Histogram]) -> Metric:
+    """Return a histogram for each value of a label. With the empty label, ``values`` has one histogram."""
+    metric = HistogramMetricFamily(name, text, labels=(label,) if label else ())
+    for key, measured in values.items():
+        limits = (*map(str, measured.limits), "+Inf")
+        buckets = list(zip(limits, accumulate(measured.counts), strict=True))
+        metric.add_metric((key,) if label else (), buckets, measured.total)
+    return metric
+
+
+@dataclass(frozen=True)
+class _Collected(Collector):
+    metrics: Metrics
+
+    def collect(self) -> Metrics:
+        """See ``Collector``."""
+        return self.metrics
+
+
+class MetricsServer:
+    """The HTTP port for Prometheus. It answers every request with the metrics.
+
+    It answers one request after the other, so that strangers cannot use up the threads or files of the node.
+
+    Args:
+        listen: ``host:port``.
+        on_loop: returns the metrics that only the event loop may read.
+        in_thread: returns the metrics whose collection can block, for example because a disk does not answer.
+
+    Raises:
+        ConfigError: the port is in use, or the address does not belong to this machine.
+    """
+
+    def __init__(self, listen: str, on_loop: Callable[[], Metrics], in_thread: Callable[[], Metrics]) -> None:
+        self._on_loop = on_loop
+        self._in_thread = in_thread
+        self._process = ProcessCollector(registry=None)
+        host, port = split_address(listen)
+        try:
+            self._socket = socket.create_server(
+                (host, port), family=socket.AF_INET6 if ":" in host else socket.AF_INET
+            )
+        except OSError as error:
+            reason = os.strerror(error.errno) if error.errno and error.errno > 0 else str(error)
+            raise ConfigError(
+                f"cannot serve metrics on {listen}: {reason}", try_="choose another address for --metrics"
+            ) from None
+        self._socket.setblocking(False)
+
+    def close(self) -> None:
+        """Release the port. Cancel ``run`` first."""
+        self._socket.close()
+
+    async def run(self) -> None:
+        """Answer requests, until cancelled."""
+        while True:
+            try:
+                connection, _ = await asyncio.get_running_loop().sock_accept(self._socket)
+                with connection:
+                    await self._answer(connection)
+            except OSError as error:  # also TimeoutError
+                log.debug("a request for the metrics gets no answer: %r", error)
+                await asyncio.sleep(FAILURE_PAUSE_S)
+
+    async def _answer(self, connection: socket.socket) -> None:
+        loop, request = asyncio.get_running_loop(), b""
+        async with asyncio.timeout(REQUEST_S):
+            while b"\r\n\r\n" not in request:
+                received = await loop.sock_recv(connection, REQUEST_BYTES)
+                request += received
+                if not received or len(request) > REQUEST_BYTES:
+                    return
+        try:
+            status, body = "200 OK", await asyncio.to_thread(self._text, list(self._on_loop()))
+        except Exception:
+            log.exception("cannot collect the metrics")
+            status, body = (
+                "503 Service Unavailable",
+                b"this node cannot collect its metrics; its log has the details\n",
+            )
+        head = f"HTTP/1.0 {status}\r\nContent-Type: {CONTENT_TYPE}\r\nContent-Length: {len(body)}\r\n\r\n"
+        async with asyncio.timeout(REQUEST_S):
+            await loop.sock_sendall(connection, head.encode() + body)
+
+    def _text(self, from_loop: Metrics) -> bytes:
+        return generate_latest(_Collected([*self._process.collect(), *from_loop, *self._in_thread()]))

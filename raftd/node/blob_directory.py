@@ -1,0 +1,120 @@
+"""The blob directory, the replicated list of all blobs and their holders, as a member and a worker see it."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
+from typing import TypeVar
+
+from raftd.errors import BlobNotFound, PeerUnreachable, RaftdError
+from raftd.node.member_views import Members
+from raftd.node.node import Node
+from raftd.scheduler.blob_records import find_blob
+from raftd.scheduler.machine import StateMachine
+from raftd.scheduler.model import BlobRecord, BlobRef, Health
+from raftd.scheduler.state import State
+from raftd.transport.discovery import Discovery
+from raftd.transport.peer_blobs import GrpcPeerBlobs
+
+ASK_TIMEOUT_S = 5.0
+
+SELECTED_AT_ONCE = 500
+"""About how many blobs are copied or forgotten together."""
+
+T = TypeVar("T")
+
+
+async def select(state: State, is_wanted: Callable[[BlobRecord], bool]) -> AsyncIterator[list[BlobRecord]]:
+    """Yield the wanted ones of the present records in parts, and let the event loop do other work in between."""
+    part: list[BlobRecord] = []
+    for chunk in state.blobs.freeze():
+        part += filter(is_wanted, chunk.values())
+        if len(part) >= SELECTED_AT_ONCE:
+            yield part
+            part = []
+        await asyncio.sleep(0)
+    if part:
+        yield part
+
+
+class Directory:
+    """The blob directory of a member, read from the applied state (``raftd.blobs.cluster.BlobDirectory``)."""
+
+    def __init__(self, machine: StateMachine, members: Members, node: Node) -> None:
+        self._machine = machine
+        self._members = members
+        self._node = node
+
+    def record(self, digest: str) -> BlobRecord | None:
+        """Return the nodes that hold this blob, or None."""
+        return find_blob(self._machine.state, digest)
+
+    async def latest_record(self, digest: str) -> BlobRecord | None:
+        """Look up a blob after this node has applied everything that the leader has; None if there is no such blob.
+
+        Raises:
+            RaftdError: no leader answered, or this node did not catch up in time.
+        """
+        await self._node.read_barrier(timeout=ASK_TIMEOUT_S)
+        return self.record(digest)
+
+    def voters(self) -> Sequence[str]:
+        """Return the names of the voters, in the order of the membership."""
+        return [member.name for member in self._members.voters()]
+
+    def is_up(self, node: str) -> bool:
+        """Return whether the node is up, as far as the cluster knows. A node that has never registered counts as up."""
+        known = self._machine.state.nodes.get(node)
+        return known is None or known.health is Health.UP
+
+
+class RemoteDirectory:
+    """The blob directory for a worker, which has no log: every question goes to a member."""
+
+    def __init__(self, known: Discovery, calls: GrpcPeerBlobs) -> None:
+        self._members = known
+        self._calls = calls
+
+    def record(self, digest: str) -> BlobRecord | None:
+        """Return None: a worker has no local records. It caches none, because the holders of a blob may change."""
+        return None
+
+    async def latest_record(self, digest: str) -> BlobRecord | None:
+        """Ask the leader, or another voter, for the holders of a blob; None if there is no such blob.
+
+        Raises:
+            RaftdError: no member could answer.
+        """
+        try:
+            return await self._first_voter(lambda name: self._calls.record(name, digest, ASK_TIMEOUT_S))
+        except BlobNotFound:
+            return None
+
+    async def enter(self, ref: BlobRef, holders: Sequence[str], task_id: int) -> None:
+        """See ``raftd.blobs.cluster.Enter``."""
+        await self._first_voter(lambda name: self._calls.enter(name, ref, holders, task_id, ASK_TIMEOUT_S))
+
+    async def _first_voter(self, ask: Callable[[str], Awaitable[T]]) -> T:
+        """Ask the leader, then the other voters, until one answers."""
+        leader = self._members.leader_name
+        voters = [leader] if leader else []
+        voters += [name for name in self._members.voters() if name != leader]
+        failure: RaftdError = PeerUnreachable("no voter is known")
+        for name in voters:
+            try:
+                return await ask(name)
+            except BlobNotFound:
+                # Only the leader can say that a blob does not exist, and its state is up to date. Do not ask other
+                # voters.
+                raise
+            except RaftdError as error:
+                failure = error
+        raise failure
+
+    def voters(self) -> Sequence[str]:
+        """Return the names of the voters."""
+        return self._members.voters()
+
+    def is_up(self, node: str) -> bool:
+        """Return True. A worker does not know which nodes are up, so it tries all of them."""
+        return True

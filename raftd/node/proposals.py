@@ -1,0 +1,552 @@
+"""Requests that wait for consensus: proposals, changes of the membership, and linearizable reads.
+
+Proposals that arrive while the loop is busy share one entry. Their callers receive the replies when that entry is
+applied. There are two queues. Commands that keep the cluster running come first, for example those that record the end
+of a task. Commands of clients are appended in limited portions, so that many of them do not block the others.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import heapq
+import itertools
+import math
+from collections import deque
+from collections.abc import Callable, Iterable, Sequence
+from dataclasses import dataclass, field
+
+from raftd.codec.entries import encode_batch, encode_conf_change, to_core
+from raftd.errors import (
+    ChangePending,
+    DeadlinePassed,
+    InvalidChange,
+    InvalidRequest,
+    NoLeader,
+    NotLeader,
+    OutcomeUnknown,
+    PayloadTooLarge,
+    RaftdError,
+    TooManyUncommitted,
+    from_code,
+)
+from raftd.node.clock import STAMP_EVERY_MS, ClusterClock
+from raftd.raft import types as raft
+from raftd.raft.membership import InvalidConfChange
+from raftd.raft.raw_node import RawNode
+from raftd.raft.ready import ReadState
+from raftd.raft.types import ReadContext
+from raftd.scheduler.commands import (
+    Batch,
+    Command,
+    Expire,
+    Header,
+    MarkStopping,
+    MembershipChange,
+    NodeLost,
+    Occupy,
+    OccupyNew,
+    RecordBlob,
+    RegisterNode,
+    UseFormat,
+    Vacate,
+)
+from raftd.scheduler.machine import StateMachine
+from raftd.scheduler.member_rules import check_change
+from raftd.scheduler.replies import Reply
+
+MAX_BATCH_BYTES = 768 * 1024
+"""The maximum size of a batch, so that an entry fits into one message of 1 MiB. A single larger proposal is allowed."""
+
+MAX_BATCH_COMMANDS = 8192
+
+MAX_CLIENT_COMMANDS = 512
+"""The maximum number of client commands in one entry, because everything else waits while they are applied.
+
+A single call with more commands is allowed.
+"""
+
+SHARE_ENTRY_S = 0.01
+"""A proposal that can wait is appended after this time at the latest, or earlier together with others.
+
+Example: thousands of short tasks run. Then everything that starts and ends within 10 ms shares one entry, one write and
+one message to each node. So the number of entries does not grow with the number of tasks.
+"""
+
+MAX_QUEUED_BYTES = 64 * 1024 * 1024
+"""The maximum size of client proposals that are not appended yet."""
+
+UPKEEP = frozenset((Vacate, RegisterNode, Occupy, OccupyNew, MarkStopping, NodeLost, Expire, RecordBlob))
+"""Commands that keep the cluster running: they end or place tasks that were accepted already."""
+
+
+def is_upkeep(commands: Iterable[Command]) -> bool:
+    """Return whether these commands have priority over those of clients."""
+    return all(type(command) in UPKEEP for command in commands)
+
+
+@dataclass(slots=True, eq=False)
+class Proposal:
+    """The commands of one caller.
+
+    Attributes:
+        commands: applied in order, in one entry.
+        size_bytes: their approximate encoded size, by which batches are limited.
+        expires_at: the loop time after which the caller no longer waits. Nothing is appended for it then.
+        done: receives one reply per command, or a ``RaftdError``.
+        append_at: the loop time until which it can wait for other proposals, to share an entry with them.
+        appended: whether it is in the log. Then the next leader may commit it, even if this node loses the leadership.
+        upkeep: whether it was queued with priority.
+    """
+
+    commands: tuple[Command, ...]
+    size_bytes: int
+    expires_at: float
+    done: asyncio.Future[tuple[Reply, ...]]
+    append_at: float = 0.0
+    appended: bool = False
+    upkeep: bool = False
+
+
+@dataclass(slots=True, eq=False)
+class ProposedChange:
+    """A change of the membership.
+
+    Attributes:
+        changes: take effect together.
+        expires_at: the loop time after which the caller no longer waits. Nothing is appended for it then.
+        done: receives the index of the entry when it is applied, or a ``RaftdError``.
+        appended: whether it is in the log. Then the next leader may commit it, even if this node loses the leadership.
+    """
+
+    changes: tuple[MembershipChange, ...]
+    expires_at: float
+    done: asyncio.Future[int]
+    appended: bool = False
+
+
+@dataclass(slots=True)
+class _Appended:
+    term: int
+    proposals: list[Proposal] = field(default_factory=list)
+
+
+class Proposals:
+    """The proposals that are not applied yet: queued ones, and those that are already in the log."""
+
+    def __init__(self) -> None:
+        self._upkeep: deque[Proposal] = deque()
+        self._clients: deque[Proposal] = deque()
+        self._clients_bytes = 0
+        self._append_at = math.inf
+        self._appended: dict[int, _Appended] = {}
+
+    def __len__(self) -> int:
+        return len(self._upkeep) + len(self._clients)
+
+    def is_due(self, now: float) -> bool:
+        """Return whether a queued proposal cannot wait any longer."""
+        return self._append_at <= now
+
+    def add(self, proposal: Proposal) -> None:
+        """Queue a proposal.
+
+        Raises:
+            TooManyUncommitted: too many client proposals are queued.
+        """
+        if is_upkeep(proposal.commands):
+            proposal.upkeep = True
+            self._upkeep.append(proposal)
+            self._append_at = min(self._append_at, proposal.append_at)
+            return
+        if self._clients and self._clients_bytes + proposal.size_bytes > MAX_QUEUED_BYTES:
+            raise TooManyUncommitted(
+                f"{self._clients_bytes} bytes wait to be proposed; the limit is {MAX_QUEUED_BYTES}",
+                try_="try again in a moment",
+            )
+        self._clients_bytes += proposal.size_bytes
+        self._clients.append(proposal)
+        self._append_at = min(self._append_at, proposal.append_at)
+
+    def take(self, now: float) -> list[Proposal]:
+        """Return the proposals for the next entry; empty if none are queued. Expired proposals fail."""
+        batch: list[Proposal] = []
+        size = commands = 0
+        for queue, limit in ((self._upkeep, MAX_BATCH_COMMANDS), (self._clients, MAX_CLIENT_COMMANDS)):
+            while queue:
+                proposal = queue[0]
+                if batch and (
+                    size + proposal.size_bytes > MAX_BATCH_BYTES or commands + len(proposal.commands) > limit
+                ):
+                    return batch
+                queue.popleft()
+                if queue is self._clients:
+                    self._clients_bytes -= proposal.size_bytes
+                if proposal.done.done():
+                    continue
+                if proposal.expires_at <= now:
+                    proposal.done.set_exception(
+                        DeadlinePassed("the deadline passed before the command was proposed")
+                    )
+                    continue
+                batch.append(proposal)
+                size += proposal.size_bytes
+                commands += len(proposal.commands)
+        self._append_at = math.inf
+        return batch
+
+    def refuse_clients(self, error: RaftdError) -> None:
+        """Fail all queued proposals of clients."""
+        refused, self._clients = self._clients, deque()
+        self._clients_bytes = 0
+        fail(refused, error)
+
+    def appended(self, index: int, term: int, proposals: Sequence[Proposal]) -> None:
+        """Record that these proposals are in the entry (index, term)."""
+        self._appended[index] = _Appended(term, list(proposals))
+        for proposal in proposals:
+            proposal.appended = True
+
+    def applied(self, index: int, term: int, replies: Sequence[Reply]) -> None:
+        """Give the replies of the applied entry (index, term) to the callers.
+
+        The callers get an error if another leader has overwritten the entry that contained their proposals.
+        """
+        entry = self._appended.pop(index, None)
+        if entry is None:
+            return
+        if entry.term != term:
+            fail(
+                entry.proposals,
+                NotLeader("the command had no effect: an entry of another leader replaced it"),
+            )
+            return
+        start = 0
+        for proposal in entry.proposals:
+            stop = start + len(proposal.commands)
+            if not proposal.done.done():
+                proposal.done.set_result(tuple(replies[start:stop]))
+            start = stop
+
+    def fail_appended(self, error: RaftdError) -> None:
+        """Fail the proposals that are in the log. Their outcome is unknown: the next leader may still commit them."""
+        appended, self._appended = self._appended, {}
+        for entry in appended.values():
+            fail(entry.proposals, error)
+
+    def fail_queued(self, error: RaftdError) -> None:
+        """Fail the queued proposals. They were not appended, and never will be."""
+        queued, self._upkeep = self._upkeep, deque()
+        fail(queued, error)
+        self.refuse_clients(error)
+
+
+def fail(proposals: Sequence[Proposal] | deque[Proposal], error: RaftdError) -> None:
+    """Fail every proposal whose caller still waits."""
+    for proposal in proposals:
+        if not proposal.done.done():
+            proposal.done.set_exception(error)
+
+
+class Proposer:
+    """Creates entries for proposals and changes of the membership, and gives the results to the callers.
+
+    Args:
+        raw: the core.
+        machine: the applied state, against which a change of the membership is checked.
+        cluster_clock: the time for new entries.
+        random_u64: the random number for new entries.
+        not_leader: returns the error for callers while this node does not lead.
+        extra_commands: receives the commands of a new entry, and returns further commands for this entry, for example
+            to start its new tasks.
+    """
+
+    def __init__(
+        self,
+        raw: RawNode,
+        machine: StateMachine,
+        cluster_clock: ClusterClock,
+        random_u64: Callable[[], int],
+        not_leader: Callable[[], RaftdError],
+        extra_commands: Callable[[Sequence[Command]], Proposal | None] = lambda _: None,
+    ) -> None:
+        self._raw = raw
+        self._machine = machine
+        self._cluster_clock = cluster_clock
+        self._random_u64 = random_u64
+        self._not_leader = not_leader
+        self._extra_commands = extra_commands
+        self._proposals = Proposals()
+        self._stamped_ms = 0
+        self._changes: deque[ProposedChange] = deque()
+        self._appended_changes: dict[int, tuple[int, ProposedChange]] = {}
+
+    @property
+    def has_queued(self) -> bool:
+        """Whether a proposal or a change of the membership was not appended yet."""
+        return bool(self._proposals or self._changes)
+
+    def is_due(self, now: float) -> bool:
+        """Return whether a proposal must be appended now."""
+        return self._proposals.is_due(now)
+
+    def add(self, proposal: Proposal) -> None:
+        """Queue a proposal. Raises TooManyUncommitted."""
+        self._proposals.add(proposal)
+
+    def add_change(self, change: ProposedChange) -> None:
+        """Queue a change of the membership."""
+        self._changes.append(change)
+
+    def append_queued(self, now: float) -> None:
+        """Append all queued proposals with priority, and one batch of the clients' proposals."""
+        self._reserve_for_upkeep()
+        more = self._proposals.is_due(now)
+        while more and (batch := self._proposals.take(now)):
+            more = batch[-1].upkeep
+            # The extra commands start tasks that the batch creates. Add them at the end: an entry has one reply per
+            # command, in the same order, and the first replies must be those to the batch.
+            extra = self._extra_commands([command for proposal in batch for command in proposal.commands])
+            batch += [extra] if extra is not None else []
+            try:
+                data = self._encode(batch)
+            except ValueError:
+                # One proposal contains a value that cannot be encoded. Append each proposal separately, so that only
+                # this one fails. The extra commands are refused, too: they can only start tasks that are created in the
+                # same entry. This does no harm, because the leader starts the new tasks later.
+                for proposal in batch:
+                    self._append_alone(proposal)
+            else:
+                self._append(batch, data)
+        while self._changes:
+            change = self._changes.popleft()
+            if change.done.done():
+                continue
+            try:
+                self._append_change(change, now)
+            except RaftdError as error:
+                change.done.set_exception(error)
+
+    def stamp_if_idle(self) -> None:
+        """Append an entry without commands if no entry was appended for ``STAMP_EVERY_MS``.
+
+        It stores the cluster time. Example: a task has a delay of one day, and the cluster is idle. Without such
+        entries, the whole delay would start again if the cluster restarted after 23 hours.
+        """
+        stamped_ms = max(self._stamped_ms, self._machine.state.cluster_time_ms)
+        if stamped_ms and self._cluster_clock.now_ms() - stamped_ms >= STAMP_EVERY_MS:
+            self._append([], self._encode([]))
+
+    def _reserve_for_upkeep(self) -> None:
+        """Refuse proposals of clients if the uncommitted entries have reached three quarters of their maximum size.
+
+        The last quarter is for commands with priority, so that tasks can end even if the quorum is slow.
+        """
+        quota = self._raw.state.quota
+        if quota.bytes * 4 > quota.limit_bytes * 3:
+            self._proposals.refuse_clients(
+                TooManyUncommitted(
+                    f"{quota.bytes} bytes are proposed and not committed; for clients the limit is "
+                    f"{quota.limit_bytes * 3 // 4}",
+                    try_="try again in a moment",
+                )
+            )
+
+    def applied(self, entry: raft.Entry, replies: Sequence[Reply]) -> None:
+        """Give the result of an applied entry to the callers that wait for it."""
+        self._proposals.applied(entry.index, entry.term, replies)
+        term, change = self._appended_changes.pop(entry.index, (0, None))
+        if change is None or change.done.done():
+            return
+        if entry.term == term and entry.type is raft.EntryType.CONF_CHANGE:
+            change.done.set_result(entry.index)
+        else:
+            change.done.set_exception(_pending())
+
+    def leadership_lost(self) -> None:
+        """Fail all proposals. Those that are already in the log may still be committed by the next leader."""
+        self._fail_all(
+            self._not_leader(),
+            OutcomeUnknown(
+                "this node lost the leadership before the command was committed",
+                try_="retry under the same request id",
+            ),
+        )
+
+    def close(self, error: RaftdError) -> None:
+        """Give an error to all callers that still wait, because this node stops."""
+        self._fail_all(error, OutcomeUnknown("this node shut down before the command was applied"))
+
+    def _fail_all(self, queued: RaftdError, appended: RaftdError) -> None:
+        self._proposals.fail_queued(queued)
+        self._proposals.fail_appended(appended)
+        changes = [(change, queued) for change in self._changes]
+        changes += [(change, appended) for _, change in self._appended_changes.values()]
+        self._changes.clear()
+        self._appended_changes.clear()
+        for change, error in changes:
+            if not change.done.done():
+                change.done.set_exception(error)
+
+    def _append_change(self, change: ProposedChange, now: float) -> None:
+        if change.expires_at <= now:
+            raise DeadlinePassed("the deadline passed before the change was proposed")
+        if self._raw.state.configuration.outgoing:
+            raise _pending()
+        refusal = check_change(self._machine.state, change.changes)
+        if refusal is not None and refusal.retryable:
+            raise ChangePending(refusal.message, try_=refusal.try_)
+        if refusal is not None:
+            raise from_code(refusal.code, refusal.message, refusal.try_)
+        try:
+            place = self._raw.propose_conf_change(
+                to_core(change.changes), encode_conf_change(change.changes, self._machine.state.format)
+            )
+        except InvalidConfChange as error:
+            raise InvalidChange(error.message) from None
+        except ValueError as error:
+            raise InvalidChange(f"the change cannot be written to the log: {error}") from None
+        except (raft.NotLeader, raft.ProposalDropped) as error:
+            raise self._refusal(error) from None
+        # If another change is pending, the core has appended an empty entry of type NORMAL instead. Then ``applied``
+        # gives the caller an error.
+        self._appended_changes[place.index] = (place.term, change)
+        change.appended = True
+
+    def _append_alone(self, proposal: Proposal) -> None:
+        try:
+            data = self._encode([proposal])
+        except ValueError as error:
+            fail([proposal], InvalidRequest(f"the command cannot be written to the log: {error}"))
+        else:
+            self._append([proposal], data)
+
+    def _encode(self, batch: Sequence[Proposal]) -> bytes:
+        commands = tuple(command for proposal in batch for command in proposal.commands)
+        self._stamped_ms = self._cluster_clock.now_ms()
+        date_ms = max(0, self._cluster_clock.date_ms())
+        used = [command.format for command in commands if isinstance(command, UseFormat)]
+        number = max([self._machine.state.format, *used])
+        header = Header(self._stamped_ms, self._random_u64(), number, date_ms=date_ms)
+        return encode_batch(Batch(header, commands))
+
+    def _append(self, batch: Sequence[Proposal], data: bytes) -> None:
+        try:
+            place = self._raw.propose(data)
+        except raft.EntryTooLarge as error:
+            if len(batch) > 1:
+                # The estimated sizes were too low. Append each proposal separately, so that only the one that is too
+                # large fails.
+                for proposal in batch:
+                    self._append_alone(proposal)
+            else:
+                fail(batch, PayloadTooLarge(error.message))
+        except (raft.NotLeader, raft.ProposalDropped) as error:
+            fail(batch, self._refusal(error))
+        else:
+            self._proposals.appended(place.index, place.term, batch)
+
+    def _refusal(self, error: raft.NotLeader | raft.ProposalDropped) -> RaftdError:
+        """Return the error for the caller when nothing was appended."""
+        match error:
+            case raft.NotLeader():
+                return self._not_leader()
+            case raft.UncommittedLimit():
+                return TooManyUncommitted(error.message, try_="try again in a moment")
+            case raft.TransferUnderWay():
+                return NoLeader("the leadership is being transferred", try_="try again in a moment")
+        raise error
+
+
+def _pending() -> RaftdError:
+    return ChangePending(
+        "another change of the membership is in progress", try_="wait until it is complete, then try again"
+    )
+
+
+Waiter = asyncio.Future[None]
+"""A read waits for this future until the applied state is up to date."""
+
+
+class Reads:
+    """Linearizable reads that wait to be confirmed and applied (thesis §6.4).
+
+    All reads that were queued while the loop was busy are confirmed together, in one *round*: the leader asks a quorum
+    whether it still leads. Each round has its own number, the *context*. The answers of the quorum contain this number.
+    """
+
+    def __init__(self) -> None:
+        self._contexts = itertools.count(1)
+        self._queued: list[Waiter] = []
+        self.urgent = False
+        """Whether one of the queued reads must not wait for the next heartbeat."""
+        self._asked: dict[ReadContext, list[Waiter]] = {}
+        self._confirmed: list[tuple[int, int, list[Waiter]]] = []
+        self._order = itertools.count()
+
+    @property
+    def queued(self) -> bool:
+        """Whether there are reads that the leader has not begun to confirm."""
+        return bool(self._queued)
+
+    def add(self, waiter: Waiter, *, urgent: bool = True) -> None:
+        """Queue a read."""
+        self._queued.append(waiter)
+        self.urgent = self.urgent or urgent
+
+    def start_round(self) -> int:
+        """Start to confirm all queued reads together, in one round; return the number of the round."""
+        context = next(self._contexts)
+        self._asked[context] = self._queued
+        self._queued = []
+        self.urgent = False
+        return context
+
+    def confirmed(self, states: Iterable[ReadState]) -> None:
+        """Called when a quorum has confirmed these reads. They now wait until their index is applied."""
+        for state in states:
+            waiters = self._asked.pop(state.context, None)
+            if waiters is not None:
+                self._push(state.index, waiters)
+
+    def add_confirmed(self, index: int, waiter: Waiter) -> None:
+        """Add a read that the leader has confirmed. It waits until its index is applied."""
+        self._push(index, [waiter])
+
+    def applied(self, index: int) -> None:
+        """Finish the confirmed reads whose index is applied now."""
+        while self._confirmed and self._confirmed[0][0] <= index:
+            _, _, waiters = heapq.heappop(self._confirmed)
+            for waiter in waiters:
+                if not waiter.done():
+                    waiter.set_result(None)
+
+    def dropped(self, contexts: Iterable[ReadContext], error: RaftdError) -> None:
+        """Fail the reads of these rounds, because no quorum will confirm them.
+
+        Args:
+            contexts: the numbers of the rounds, as returned by ``start_round``.
+            error: the error for the callers.
+        """
+        for context in contexts:
+            _fail(self._asked.pop(context, []), error)
+
+    def fail_all(self, error: RaftdError) -> None:
+        """Fail all reads."""
+        self.fail_queued(error)
+        self.dropped(tuple(self._asked), error)
+        while self._confirmed:
+            _fail(self._confirmed.pop()[2], error)
+
+    def _push(self, index: int, waiters: list[Waiter]) -> None:
+        heapq.heappush(self._confirmed, (index, next(self._order), waiters))
+
+    def fail_queued(self, error: RaftdError) -> None:
+        """Fail the reads that the leader has not begun to confirm."""
+        queued, self._queued = self._queued, []
+        _fail(queued, error)
+
+
+def _fail(waiters: list[Waiter], error: RaftdError) -> None:
+    for waiter in waiters:
+        if not waiter.done():
+            waiter.set_exception(error)

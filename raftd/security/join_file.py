@@ -1,0 +1,373 @@
+"""Join files: all that a machine or a person needs to take part in a cluster, in one file.
+
+``raftctl cluster prepare`` writes one for each member of a new cluster, and ``raftctl cluster invite`` one for workers
+or for a person. ``raftctl cluster up`` writes those of a local cluster. A join file is TOML::
+
+    # Member m1 of cluster farm. This file contains secrets.
+    # To use it: raftd run --join-file m1.join
+    join_file = 1
+    role = "member"
+    name = "m1"
+    cluster = "farm"
+    cluster_id = "00000000000000c1"
+    members = ["m1=000000000000001a@m1:7411", "m2=000000000000002b@m2:7411", "m3=000000000000003c@m3:7411"]
+    token = "..."
+    allow = ["all"]
+    signing_certificates = '''...'''
+    signing_key = '''...'''
+
+Only its owner may read it. ``join_file`` is the version of the format: raise it if older versions of raftd would
+misunderstand a file.
+"""
+
+from __future__ import annotations
+
+import json
+import os
+import re
+import socket
+import tomllib
+from collections import Counter
+from collections.abc import Sequence
+from contextlib import suppress
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+import msgspec
+
+from raftd.base.addresses import DEFAULT_PORT, node_port
+from raftd.base.config import (
+    ALLOW_ALL,
+    check_name,
+    hex_id,
+    is_loopback,
+    parse_member,
+    split_reachable_address,
+)
+from raftd.base.replacing import replacing
+from raftd.errors import ConfigError, UnknownFormat
+
+if TYPE_CHECKING:
+    from raftd.security.certificates import Signer
+
+FORMAT = 1
+FORMAT_KEY = "join_file"
+
+MEMBER = "member"
+WORKER = "worker"
+INVITED_ROLES = (WORKER, "submitter", "viewer", "operator")
+"""The roles of invitations. All except the first are for persons. For now, these allow all the same."""
+
+_COPY_AGAIN = "copy the file to this machine again"
+
+
+class JoinFile(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True, omit_defaults=True):
+    """The contents of a join file.
+
+    Attributes:
+        role: ``MEMBER`` or one of ``INVITED_ROLES``.
+        name: the name of the member, or of the invitation.
+        cluster: the name of the cluster, for people.
+        cluster_id: 16 hex digits.
+        members: the members when the file was written, each as ``NAME=STORE_ID@HOST:PORT``.
+        token: the token of the cluster, or that of the invitation.
+        allow: the kinds of tasks to allow, as for ``raftd run --allow``.
+        signing_certificates: the certificates with which those of nodes are verified (``raftd.security.certificates``).
+        signing_key: the private key that signs certificates; only for members. While the key is being replaced, this
+            and ``signing_certificates`` contain the old one and the new one.
+        backup: the backup from which the cluster is made, as ``EPOCH:CHECKSUM:NAME`` (``raftd.backup.archive``). At its
+            first start, each member reads the file with this name in the directory of the join file. Empty if the
+            cluster begins without tasks.
+        address: the ``HOST:PORT`` of a member that joins a running cluster. It is not in ``members``, and chooses its
+            store id itself. So if its disk is lost, its next store is another one, which has no votes.
+    """
+
+    role: str
+    name: str
+    cluster: str
+    cluster_id: str
+    members: tuple[str, ...]
+    token: str
+    allow: tuple[str, ...] = ()
+    signing_certificates: str
+    signing_key: str = ""
+    backup: str = ""
+    address: str = ""
+
+    def __repr__(self) -> str:
+        return f"JoinFile({self.role} {self.name} of {self.cluster})"  # without the secrets
+
+    @property
+    def signer(self) -> Signer:
+        """The key that signs certificates. Only members have it."""
+        from raftd.security.certificates import Signer  # not at the top, because it is slow to import
+
+        return Signer(self.signing_key.encode(), self.signing_certificates.encode())
+
+    def node_settings(self, path: Path) -> dict[str, Any]:
+        """Return the settings of the node (``raftd.base.config.Config``).
+
+        Args:
+            path: this file.
+
+        Raises:
+            ConfigError: the file belongs to a person; or this machine cannot find any member.
+        """
+        common = {"join_file": path.absolute(), "allow": self.allow}
+        if self.role == MEMBER:
+            return {**common, **self._member_settings()}
+        if self.role == WORKER:
+            addresses = tuple(address for _, address in self.addresses)
+            name = re.sub(r"[^A-Za-z0-9-]", "-", socket.gethostname().partition(".")[0]).strip("-")
+            listen = f"{_own_host(addresses)}:{DEFAULT_PORT}"
+            return {**common, "name": name or "worker", "listen": listen}
+        raise ConfigError(
+            f"{path} is for a person, not for a node: its role is {self.role}",
+            try_=f"raftctl --join-file {path} status. For workers: raftctl cluster invite NAME --role worker",
+        )
+
+    def _member_settings(self) -> dict[str, Any]:
+        address = self.address or dict(self.addresses)[self.name]
+        host, port = split_reachable_address("members", address)
+        # The name of a machine often belongs to a loopback address on that machine itself (Debian's /etc/hosts). So
+        # listen on all addresses, unless the others are on this machine, too.
+        everywhere = "[::]" if ":" in host else "0.0.0.0"
+        return {
+            "name": self.name,
+            "listen": address if is_loopback(host) else f"{everywhere}:{port}",
+            "advertise": address,
+        }
+
+    def for_new_member(self, name: str, address: str, members: tuple[str, ...]) -> JoinFile:
+        """Return the file of a node that is going to be added to the cluster. This must be the file of a member.
+
+        Args:
+            members: the present members. This file may be old, and name members that were replaced.
+        """
+        return msgspec.structs.replace(self, name=name, address=address, members=members, backup="")
+
+    def for_invitation(
+        self, name: str, role: str, token: str, members: tuple[str, ...], allow: tuple[str, ...] = ()
+    ) -> JoinFile:
+        """Return the file of an invitation to the same cluster. It contains none of the secrets of this file."""
+        return JoinFile(
+            role=role,
+            name=name,
+            cluster=self.cluster,
+            cluster_id=self.cluster_id,
+            members=members,
+            token=token,
+            allow=allow,
+            signing_certificates=self.signing_certificates,
+        )
+
+    def command(self, path: str) -> str:
+        """Return the command that uses this file."""
+        if self.role in (MEMBER, WORKER):
+            return f"raftd run --join-file {path}"
+        return f"raftctl --join-file {path} status"
+
+    @property
+    def addresses(self) -> tuple[tuple[str, str], ...]:
+        """The name and the address of each member."""
+        return tuple((name, address) for name, _, address in map(_parsed, self.members))
+
+    @property
+    def store_id(self) -> int:
+        """The store id of a founding member."""
+        return next(store_id for name, store_id, _ in map(_parsed, self.members) if name == self.name)
+
+    @property
+    def nodes_dir(self) -> Path:
+        """The directory for the data of this cluster's nodes on this machine, unless ``--data-dir`` names another."""
+        home = os.environ.get("XDG_STATE_HOME") or Path("~/.local/state").expanduser()
+        # The name of a cluster is not enough: a cluster that is prepared again has the same name and new members.
+        return Path(home) / "raftd" / f"{self.cluster}-{self.cluster_id}"
+
+
+def _own_host(addresses: Sequence[str]) -> str:
+    """Return the IP address from which this machine reaches the members. They reach this machine there, too.
+
+    Raises:
+        ConfigError: there is no way to any of them.
+    """
+    for host, port in (split_reachable_address("members", address) for address in addresses):
+        with suppress(socket.gaierror):
+            for family, kind, protocol, _, found in socket.getaddrinfo(host, port, type=socket.SOCK_DGRAM):
+                with suppress(OSError), socket.socket(family, kind, protocol) as probe:
+                    probe.connect(found)  # this sends nothing: the kernel only chooses an address
+                    own: str = probe.getsockname()[0]
+                    return f"[{own}]" if ":" in own else own
+    raise ConfigError(
+        f"this machine has no way to {', '.join(addresses)}",
+        try_="check the names and the network of this machine",
+    )
+
+
+def prepare(
+    cluster: str, addresses: Sequence[str], allow: Sequence[str] | None = None, backup: str = ""
+) -> tuple[JoinFile, ...]:
+    """Return the join files of the members of a new cluster.
+
+    Args:
+        cluster: the name of the cluster.
+        addresses: ``HOST:PORT`` of each member.
+        allow: the kinds of tasks to allow; None allows all that a machine offers.
+        backup: see ``JoinFile``.
+
+    Raises:
+        ConfigError: an address is wrong, or there are none.
+    """
+    import secrets  # these two are slow to import, and each command of raftctl imports this module
+
+    from raftd.security.certificates import create_signer
+
+    if not addresses:
+        raise ConfigError("a cluster needs at least one member", try_="give HOST:PORT of each machine")
+    cluster_id = secrets.randbits(63) + 1
+    names = _member_names(addresses)
+    members = tuple(
+        f"{name}={secrets.randbits(63) + 1:016x}@{address}"
+        for name, address in zip(names, addresses, strict=True)
+    )
+    for member in members:
+        _parsed(member)  # this refuses addresses such as 0.0.0.0, which other nodes cannot call
+    signer = create_signer(cluster_id)
+    token = secrets.token_urlsafe(32)
+    return tuple(
+        JoinFile(
+            role=MEMBER,
+            name=name,
+            cluster=cluster,
+            cluster_id=f"{cluster_id:016x}",
+            members=members,
+            token=token,
+            allow=allowed(allow),
+            signing_certificates=signer.certificate.decode(),
+            signing_key=signer.key.decode(),
+            backup=backup,
+        )
+        for name in names
+    )
+
+
+def allowed(kinds: Sequence[str] | None) -> tuple[str, ...]:
+    """Return the value of ``JoinFile.allow`` for these kinds of tasks; None means all that a machine offers."""
+    return (ALLOW_ALL,) if kinds is None else tuple(kinds)
+
+
+def _member_names(addresses: Sequence[str]) -> tuple[str, ...]:
+    """Return a name for each member: the first part of its host name, or n1, n2, ... if these are not all different.
+
+    Raises:
+        ConfigError: an address is not valid, or two members would use the same port.
+    """
+    places = [split_reachable_address("member", address) for address in addresses]
+    used = Counter((host, one) for host, port in places for one in (port, node_port(port)))
+    if twice := [place for place, count in used.items() if count > 1]:
+        host, port = twice[0]
+        raise ConfigError(
+            f"two members would use port {port} of {host}: each needs its own port, and the next one",
+            try_="choose other ports",
+        )
+    names = [host.partition(".")[0] for host, _ in places]
+    if len(set(names)) == len(names) and all(re.fullmatch(r"[A-Za-z][A-Za-z0-9-]*", name) for name in names):
+        return tuple(names)
+    return tuple(f"n{number}" for number in range(1, len(addresses) + 1))
+
+
+def write(path: Path, content: JoinFile, *, replace: bool = False) -> None:
+    """Write a join file that only its owner can read.
+
+    Args:
+        replace: whether to replace an existing file. Without this, it is never changed.
+
+    Raises:
+        FileExistsError: the file exists.
+        OSError: it cannot be written.
+    """
+    data = _encode(path.name, content).encode("ascii")
+    if not replace:
+        path.touch(0o600, exist_ok=False)  # fails if another process creates the file at the same time
+    try:
+        with replacing(path, private=True, durable=True) as file:
+            file.write(data)
+    except BaseException:
+        if not replace:
+            path.unlink()
+        raise
+
+
+def read(path: Path) -> JoinFile:
+    """Read a join file.
+
+    Raises:
+        ConfigError: the file cannot be read, is damaged or is not a join file, or other users can read it.
+        UnknownFormat: a newer version wrote the file.
+    """
+    try:
+        with path.open("rb") as file:
+            mode, data = os.fstat(file.fileno()).st_mode, file.read()
+    except OSError as error:
+        raise ConfigError(f"cannot read the join file {path}: {error.strerror}") from None
+    if mode & 0o077:
+        raise ConfigError(f"other users can read {path}, which contains secrets", try_=f"chmod 600 {path}")
+    try:
+        document = tomllib.loads(data.decode())
+    except (tomllib.TOMLDecodeError, UnicodeDecodeError) as error:
+        raise ConfigError(f"{path} is damaged, or is not a join file: {error}", try_=_COPY_AGAIN) from None
+    if FORMAT_KEY not in document:
+        raise ConfigError(f"{path} is not a join file", try_="raftctl cluster prepare writes join files")
+    if (found := document.pop(FORMAT_KEY)) != FORMAT:
+        raise UnknownFormat(
+            f"the join file {path} has format {found}, and this version of raftd knows only format {FORMAT}",
+            try_="install the version of raftd with which the file was written",
+        )
+    try:
+        content = msgspec.convert(document, JoinFile)
+        _check(content)
+    except (msgspec.ValidationError, ConfigError) as error:
+        raise ConfigError(f"the join file {path} is damaged: {error}", try_=_COPY_AGAIN) from None
+    return content
+
+
+def _check(content: JoinFile) -> None:
+    """Raise ``ConfigError`` if a value is not valid."""
+    check_name("cluster", content.cluster)
+    hex_id("cluster_id", content.cluster_id)
+    check_name("name", content.name)
+    if content.role not in (MEMBER, *INVITED_ROLES):
+        raise ConfigError(f"there is no role {content.role!r}")
+    names = [name for name, _ in content.addresses]
+    if not names:
+        raise ConfigError("it names no members")
+    if content.address:
+        split_reachable_address("address", content.address)
+    if content.role == MEMBER and not (content.signing_key and (content.address or content.name in names)):
+        raise ConfigError("it does not contain the identity of a member")
+    if content.role == MEMBER and content.signing_key.count("BEGIN") != content.signing_certificates.count(
+        "BEGIN"
+    ):
+        raise ConfigError("signing_key and signing_certificates do not belong together")
+
+
+def _parsed(member: str) -> tuple[str, int, str]:
+    return parse_member("members", member)
+
+
+def _encode(file_name: str, content: JoinFile) -> str:
+    """Return the file as text."""
+    lines = [
+        f"# {content.role.capitalize()} {content.name} of cluster {content.cluster}. This file contains secrets.",
+        f"# To use it: {content.command(file_name)}",
+        f"{FORMAT_KEY} = {FORMAT}",
+    ]
+    if content.backup:
+        name = content.backup.split(":", 2)[-1]  # the name can contain colons
+        lines.insert(2, f"# The first start reads the backup {name}, which must be in the same directory.")
+    for key, value in msgspec.to_builtins(content).items():
+        if isinstance(value, str) and "\n" in value:
+            lines.append(f"{key} = '''\n{value}'''")
+        else:  # ASCII text and lists look the same in JSON and TOML
+            lines.append(f"{key} = {json.dumps(value)}")
+    return "\n".join(lines) + "\n"

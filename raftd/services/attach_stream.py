@@ -1,0 +1,39 @@
+"""Attach: the leader's end of the stream to one executor. ``raftd.leader.sessions`` handles the messages."""
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterator
+
+from raftd.codec.attach_messages import DOWN, decode_up
+from raftd.errors import PeerUnreachable
+from raftd.pb import scheduler_pb2 as pb
+from raftd.scheduler.attach import AttachDown, AttachUp
+from raftd.services.grpc_status import Context
+from raftd.services.proved_caller import proved_caller
+from raftd.services.serving_member import ServingMember
+from raftd.transport.stream import respond
+
+
+async def serve_executor(
+    member: ServingMember, requests: AsyncIterator[pb.AttachUp], context: Context
+) -> None:
+    """Serve one stream until it ends; see docs/attach.md.
+
+    Both ends rely on every message. So a simulated cut of the network never drops single ones: it ends the stream.
+    """
+    caller = proved_caller()
+    cut = f"the network between {caller.node} and the leader is cut"
+
+    async def incoming() -> AsyncIterator[AttachUp]:
+        async for request in requests:
+            if member.faults.drops_from(caller.node):
+                raise PeerUnreachable(cut)
+            yield decode_up(request, caller.node, caller.store_id)
+
+    async def write(message: AttachDown) -> None:
+        if member.faults.drops_to(caller.node):
+            raise PeerUnreachable(cut)
+        await respond(context, DOWN.to_message(message))
+
+    await context.send_initial_metadata(())
+    await member.leadership.sessions.serve(incoming(), write)

@@ -1,0 +1,92 @@
+"""Invitations on a member: make and withdraw them, check their tokens, and let new workers join."""
+
+from __future__ import annotations
+
+import hashlib
+
+from raftd.base.config import check_name
+from raftd.errors import InvalidRequest, NameTaken, StoreRemoved
+from raftd.pb import admin_pb2 as pb
+from raftd.scheduler.commands import Invite, Uninvite
+from raftd.scheduler.invitations import current_invitations
+from raftd.security.certificates import store_id_of
+from raftd.security.join_file import INVITED_ROLES
+from raftd.services.grpc_status import Context, own_call, served
+from raftd.services.serving_member import MemberService, on_leader
+from raftd.services.tokens import InvitationTokens, attempt_key
+from raftd.transport.channels import hex_id
+
+
+class InvitationCalls(MemberService):
+    """The calls of the Admin service that concern invitations."""
+
+    @served
+    @on_leader()
+    async def Invite(self, request: pb.InviteRequest, context: Context) -> pb.InviteResponse:
+        """Make a token for a person or for workers; see admin.proto."""
+        if request.role not in INVITED_ROLES:
+            raise InvalidRequest(f"{request.role!r} is not a role", try_=f"one of {', '.join(INVITED_ROLES)}")
+        token = InvitationTokens(self._member.local).make(request.role, check_name("the name", request.name))
+        await self._execute(Invite(request.name, request.role, _digest(token), request.duration_ms), context)
+        return pb.InviteResponse(token=token)
+
+    @served
+    @on_leader()
+    async def Uninvite(self, request: pb.UninviteRequest, context: Context) -> pb.UninviteResponse:
+        """Withdraw such a token; see admin.proto."""
+        await self._execute(Uninvite(request.name), context)
+        return pb.UninviteResponse()
+
+    @served
+    async def GetInvitations(
+        self, request: pb.GetInvitationsRequest, context: Context
+    ) -> pb.GetInvitationsResponse:
+        """Return the invitations that have not ended."""
+        await self._member.forwarder.until_current(context)
+        now_ms = self._member.cluster_clock.now_ms()
+        return pb.GetInvitationsResponse(
+            invitations=[
+                pb.Invitation(name=one.name, role=one.role, left_ms=one.ends_ms and one.ends_ms - now_ms)
+                for one in current_invitations(self._member.state, now_ms)
+            ]
+        )
+
+    @served
+    async def Join(self, request: pb.JoinRequest, context: Context) -> pb.JoinResponse:
+        """Return what a new worker needs for its calls to other nodes. Only here does it get any credentials.
+
+        The worker gets a certificate, and the key for the tokens of attempts. It never gets the token of the cluster,
+        so it cannot make the calls of an operator.
+        """
+        # The store id depends on the key, so a worker cannot choose it. Still never sign for the store of a member: the
+        # worker could then answer in its place.
+        store_id = store_id_of(request.public_key)
+        if member := self._member.members.name_of(store_id):
+            raise NameTaken(
+                f"store {hex_id(store_id)} belongs to the member {member}", try_="use a new data directory"
+            )
+        if self._member.members.is_removed(store_id):
+            raise StoreRemoved(
+                f"store {hex_id(store_id)} was removed from the cluster", try_="use a new data directory"
+            )
+        return pb.JoinResponse(
+            attempt_key=attempt_key(self._member.local.token),
+            certificate=self._member.signing_keys.sign_worker(request.public_key),
+            trusted=self._member.local.encryption.trusted,
+        )
+
+    async def is_invited(self, token: str) -> bool:
+        """Return whether the token of an invitation is valid; see ``raftd.services.client_port.InvitationCheck``."""
+        if not self._knows(token):
+            # This node may not have applied the invitation yet. Strangers cannot cause this wait, because only nodes
+            # can make such a token.
+            await self._member.forwarder.until_current(own_call())
+        return self._knows(token)
+
+    def _knows(self, token: str) -> bool:
+        digest, now_ms = _digest(token), self._member.cluster_clock.now_ms()
+        return any(one.token_digest == digest for one in current_invitations(self._member.state, now_ms))
+
+
+def _digest(token: str) -> bytes:
+    return hashlib.sha256(token.encode()).digest()

@@ -1,0 +1,408 @@
+"""The Scheduler service: serves clients, and the stream of each executor.
+
+A follower forwards calls that change something to the leader. It answers reads of tasks and jobs itself: it asks the
+leader for the latest index, and waits until its own state has applied this index. Every node answers Watch and stale
+reads from its own state at once.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator, Collection, Iterator, Mapping
+from dataclasses import replace
+
+from raftd.codec.api import (
+    decode_purge,
+    decode_states,
+    encode_change,
+    encode_job,
+    encode_page,
+    encode_purge_reply,
+    encode_refusal,
+    encode_task,
+)
+from raftd.codec.mirror import parse_id
+from raftd.errors import InvalidRequest, JobNotFound, OutcomeUnknown, RaftdError, TaskNotFound
+from raftd.node.history import (
+    EVERYTHING,
+    Follower,
+    Page,
+    Subject,
+    job_subject,
+    job_tasks_subject,
+    subjects_of,
+    task_subject,
+)
+from raftd.pb import scheduler_pb2 as pb
+from raftd.pb.scheduler_pb2_grpc import SchedulerServicer
+from raftd.scheduler import commands, job_progress, queries
+from raftd.scheduler.dates import Dates
+from raftd.scheduler.model import Job, Task
+from raftd.scheduler.replies import Affected, Refused, Reply
+from raftd.services.attach_stream import serve_executor
+from raftd.services.attempt_calls import AttemptCalls
+from raftd.services.attempt_list import list_attempts
+from raftd.services.cluster_view import ClusterView
+from raftd.services.grpc_status import Context, remaining_s, served
+from raftd.services.output_calls import LogsControl
+from raftd.services.proved_caller import proved_caller
+from raftd.services.run_stream import Runs
+from raftd.services.serving_member import ServingMember, on_leader
+from raftd.services.submissions import Submissions
+
+DEFAULT_PAGE = 100
+MAX_PAGE = 1000
+PAGE_BYTES = 2 * 1024 * 1024
+"""When a page has reached this size, further tasks go into the next one, so that each page fits into a message."""
+MAX_RECENT = 100
+WATCH_PAGE = 500
+MAX_IDS = 10_000
+"""The maximum number of tasks and jobs that one call may name."""
+
+
+def _is_stale(request: pb.StatusRequest | pb.ExplainRequest) -> bool:
+    return request.options.stale
+
+
+class SchedulerService(AttemptCalls, SchedulerServicer):
+    """Serves clients and executors on one member."""
+
+    def __init__(self, member: ServingMember) -> None:
+        super().__init__(member)
+        self._view = ClusterView(member)
+        self._logs = LogsControl(member)
+        self._submissions = Submissions(member)
+        self._runs = Runs(member, self._submissions)
+
+    # --- writes -------------------------------------------------------------------------------------------------
+
+    @served
+    async def Submit(self, request: pb.SubmitRequest, context: Context) -> pb.SubmitResponse:
+        """Accept a batch of submissions; see scheduler.proto."""
+        return await self._submissions.submit(request, context)
+
+    @served
+    async def Run(  # type: ignore[override]  # gRPC also takes a coroutine that writes, which the stubs omit
+        self, request_iterator: AsyncIterator[pb.RunRequest], context: Context
+    ) -> None:
+        """Accept tasks and send their results; see scheduler.proto."""
+        await self._runs.serve(request_iterator, context)
+
+    @served
+    async def SubmitGraph(self, request: pb.SubmitGraphRequest, context: Context) -> pb.SubmitGraphResponse:
+        """Accept a graph of tasks."""
+        return await self._submissions.submit_graph(request, context)
+
+    @served
+    async def Retry(self, request: pb.RetryRequest, context: Context) -> pb.RetryResponse:
+        """Submit ended tasks again, as new tasks."""
+        return await self._submissions.retry(request, context)
+
+    @served
+    @on_leader()
+    async def Purge(self, request: pb.PurgeRequest, context: Context) -> pb.PurgeResponse:
+        """Delete the records of ended tasks before their retention time is over."""
+        command = decode_purge(request, self._member.cluster_clock.now_ms())
+        (reply,) = await self._member.node.propose(
+            (command,), timeout=remaining_s(context), size_bytes=request.ByteSize() + 64
+        )
+        return encode_purge_reply(reply)
+
+    @served
+    @on_leader()
+    async def Cancel(self, request: pb.CancelRequest, context: Context) -> pb.CancelResponse:
+        """Cancel tasks and jobs; see scheduler.proto."""
+        by = proved_caller().user
+        wanted = {name: commands.Cancel(*found, by=by) for name, found in _named(request.ids).items()}
+        # The first entry can free a slot or end a dependency, and so start a task that a later entry cancels.
+        with self._member.leadership.placing_nothing():
+            replies = await self._affect(wanted, context)
+        return pb.CancelResponse(replies=[replies[name] for name in request.ids])
+
+    @served
+    @on_leader()
+    async def SetPriority(self, request: pb.SetPriorityRequest, context: Context) -> pb.SetPriorityResponse:
+        """Change the priority of tasks and jobs; see scheduler.proto."""
+        named = _named(request.ids)
+        wanted = {name: commands.SetPriority(request.priority, *found) for name, found in named.items()}
+        replies = await self._affect(wanted, context)
+        return pb.SetPriorityResponse(replies=[replies[name] for name in request.ids])
+
+    @served
+    @on_leader(repeatable=True)
+    async def KeepAlive(self, request: pb.KeepAliveRequest, context: Context) -> pb.KeepAliveResponse:
+        """Record that a client still runs; see scheduler.proto."""
+        return pb.KeepAliveResponse(timeout_ms=self._member.leadership.renew_client(request.client))
+
+    async def _affect(
+        self, wanted: Mapping[str, commands.Cancel | commands.SetPriority], context: Context
+    ) -> dict[str, pb.Affected]:
+        """Propose a command for each named task and job. Return the answers by name.
+
+        Each job gets its own entry: it can have thousands of tasks, and a node does nothing else while it applies an
+        entry.
+
+        Raises:
+            OutcomeUnknown: only the first commands took effect. The error must not say that nothing has happened:
+                otherwise the next leader would get the whole call again.
+        """
+        jobs = [[name] for name, command in wanted.items() if command.job_id is not None]
+        tasks = [name for name, command in wanted.items() if command.job_id is None]
+        answers: dict[str, pb.Affected] = {}
+        for names in filter(None, (tasks, *jobs)):
+            try:
+                replies = await self._member.node.propose(
+                    [wanted[name] for name in names], timeout=remaining_s(context), size_bytes=64 * len(names)
+                )
+            except RaftdError as error:
+                if not answers:
+                    raise
+                raise OutcomeUnknown(f"only {', '.join(answers)} changed: {error.message}") from None
+            answers.update((name, _affected(name, reply)) for name, reply in zip(names, replies, strict=True))
+        return answers
+
+    # --- reads --------------------------------------------------------------------------------------------------
+
+    @served
+    async def Get(self, request: pb.GetRequest, context: Context) -> pb.GetResponse:
+        """Return one task with its attempts."""
+        task_id = parse_id(request.task_id, "t")
+        await self._until_current(request.options, context)
+        return pb.GetResponse(
+            task=encode_task(self._task(task_id), self._member.state.dates),
+            read=self._view.read_info(request.options.stale),
+        )
+
+    @served
+    async def GetJob(self, request: pb.GetJobRequest, context: Context) -> pb.GetJobResponse:
+        """Return one job with its counts."""
+        job_id = parse_id(request.job_id, "j")
+        await self._until_current(request.options, context)
+        job = self._member.state.jobs.get(job_id)
+        if job is None:
+            raise JobNotFound(f"there is no job j{job_id}")
+        return pb.GetJobResponse(job=self._encode_job(job), read=self._view.read_info(request.options.stale))
+
+    def _encode_job(self, job: Job) -> pb.Job:
+        return encode_job(job, self._member.state.dates, job_progress.title(self._member.state, job))
+
+    @served
+    async def ListJobs(self, request: pb.ListJobsRequest, context: Context) -> pb.ListJobsResponse:
+        """Return a page of jobs, in the order of their ids."""
+        size = min(request.page_size or DEFAULT_PAGE, MAX_PAGE)
+        after = parse_id(request.page_token, "j") if request.page_token else 0
+        await self._until_current(request.options, context)
+        page = queries.job_page(
+            self._member.state,
+            after=after,
+            limit=size,
+            unfinished_only=request.unfinished,
+            newest_first=request.newest_first,
+        )
+        return pb.ListJobsResponse(
+            jobs=[self._encode_job(job) for job in page.jobs],
+            next_page_token=f"j{page.next_after}" if page.next_after else "",
+            read=self._view.read_info(request.options.stale),
+        )
+
+    @served
+    async def List(self, request: pb.ListRequest, context: Context) -> pb.ListResponse:
+        """Return a page of tasks, in the order of their ids. It may have fewer tasks than requested."""
+        size = min(request.page_size or DEFAULT_PAGE, MAX_PAGE)
+        after = parse_id(request.page_token, "t") if request.page_token else 0
+        job_id = parse_id(request.job_id, "j") if request.job_id else None
+        states = decode_states(request.states)
+        await self._until_current(request.options, context)
+        page = queries.task_page(
+            self._member.state,
+            after=after,
+            limit=size,
+            states=states,
+            job_id=job_id,
+            name=request.name,
+            newest_first=request.newest_first,
+        )
+        tasks, cut = encode_page(page.tasks, PAGE_BYTES, self._member.state.dates)
+        next_after = tasks[-1].task_id if cut else f"t{page.next_after}" if page.next_after else ""
+        return pb.ListResponse(
+            tasks=tasks, next_page_token=next_after, read=self._view.read_info(request.options.stale)
+        )
+
+    @served
+    async def ListAttempts(
+        self, request: pb.ListAttemptsRequest, context: Context
+    ) -> AsyncIterator[pb.ListAttemptsResponse]:
+        """Yield all attempts that are kept, from this node's own state."""
+        async for response in list_attempts(self._member.state):
+            yield response
+
+    @served
+    @on_leader(
+        repeatable=True, unless=_is_stale
+    )  # only the leader knows when each executor last sent something
+    async def Status(self, request: pb.StatusRequest, context: Context) -> pb.StatusResponse:
+        """Return the executing tasks, the free nodes, all nodes, and the counts of tasks."""
+        if not request.options.stale:
+            await self._member.node.read_barrier(timeout=remaining_s(context))
+        return self._view.response(request.options.stale, min(request.recent_count, MAX_RECENT))
+
+    @served
+    @on_leader(repeatable=True, unless=_is_stale)  # only the leader knows which nodes are not connected to it
+    async def Explain(self, request: pb.ExplainRequest, context: Context) -> pb.ExplainResponse:
+        """Return why a task is in its present state."""
+        task_id = parse_id(request.task_id, "t")
+        if not request.options.stale:
+            await self._member.node.read_barrier(timeout=remaining_s(context))
+        return self._view.explanation(self._task(task_id), request.options.stale)
+
+    async def _until_current(self, options: pb.ReadOptions, context: Context) -> None:
+        if not options.stale:
+            await self._member.forwarder.until_current(context)
+
+    def _task(self, task_id: int) -> Task:
+        state = self._member.state
+        task = state.tasks.get(task_id)
+        if task is not None:
+            return task
+        for job in (state.jobs[job_id] for job_id in state.arrays):
+            if task_id in job.task_ids[job.total - job.uncreated :] and not job.stopping:
+                raise TaskNotFound(
+                    f"t{task_id} is pending in j{job.id}; there is more to see when earlier tasks have ended",
+                    try_=f"raftctl job info j{job.id}",
+                )
+        raise TaskNotFound(f"there is no task t{task_id}")
+
+    # --- streams ------------------------------------------------------------------------------------------------
+
+    @served
+    async def Watch(self, request: pb.WatchRequest, context: Context) -> AsyncIterator[pb.WatchResponse]:
+        """Yield changes in log order, from this node's own state, and report when another node becomes the leader."""
+        watched = subjects_in(request)
+        last_index = request.to_index
+        if last_index > self._member.state.applied_index:
+            await self._member.node.read_barrier(timeout=remaining_s(context))
+        next_index = request.from_index or self._member.history.next_index
+        leader = self._leader_name()
+        yield pb.WatchResponse(changes=[self._leader_change(leader)], next_index=next_index)
+        with self._member.node.watched(), self._member.history.follow(watched) as follower:
+            waking = asyncio.create_task(self._wake_when_leader_changes(follower))
+            try:
+                while True:
+                    while leader != (leader := self._leader_name()):
+                        yield pb.WatchResponse(changes=[self._leader_change(leader)], next_index=next_index)
+                    page = self._member.history.page(next_index, WATCH_PAGE)
+                    next_index = page.next_index
+                    is_last = bool(last_index) and (next_index > last_index or not page.changes)
+                    if is_last:
+                        kept = tuple(change for change in page.changes if change.index <= last_index)
+                        page = replace(page, changes=kept)
+                    for response in watch_responses(page, watched, self._member.state.dates):
+                        yield response
+                    if is_last:
+                        return
+                    if page.changes or page.gap:
+                        # A watch that starts at an old index has many pages. They must not delay other calls.
+                        await asyncio.sleep(0)
+                    else:
+                        next_index = max(next_index, await follower.changed())
+            finally:
+                waking.cancel()
+
+    async def _wake_when_leader_changes(self, follower: Follower) -> None:
+        while True:
+            await self._member.node.leader_changed()
+            follower.notify(self._member.history.next_index)
+
+    def _leader_name(self) -> str:
+        return self._member.members.name_of(self._member.node.leader)
+
+    def _leader_change(self, leader: str) -> pb.Change:
+        message = f"{leader} leads" if leader else "no leader is known"
+        return pb.Change(
+            index=self._member.state.applied_index,
+            time_ms=self._member.state.dates.date_ms(self._member.cluster_clock.now_ms()),
+            change="leader",
+            node=leader,
+            message=message,
+        )
+
+    @served
+    async def Logs(self, request: pb.LogsRequest, context: Context) -> AsyncIterator[pb.LogsResponse]:
+        """Yield the captured output of one attempt."""
+        async for response in self._logs.read(request, context):
+            yield response
+
+    @served
+    async def StoreLogs(self, request: pb.StoreLogsRequest, context: Context) -> pb.StoreLogsResponse:
+        """Store copies of the output of another node's attempts."""
+        return await self._logs.store(request, proved_caller().store_id)
+
+    @served
+    async def Attach(  # type: ignore[override]  # gRPC also takes a coroutine that writes, which the stubs omit
+        self, request_iterator: AsyncIterator[pb.AttachUp], context: Context
+    ) -> None:
+        """Serve the stream of one executor; see docs/attach.md."""
+        await serve_executor(self._member, request_iterator, context)
+
+
+def _named(ids: Collection[str]) -> dict[str, tuple[int | None, int | None]]:
+    """Return (task id, job id) for each id in a request, such as ``t5`` or ``j2``. One of the two is None."""
+    if not ids:
+        raise InvalidRequest("the request names no task or job")
+    if len(ids) > MAX_IDS:
+        raise InvalidRequest(
+            f"{len(ids)} ids in one call; the limit is {MAX_IDS}",
+            try_="pass the id of a job instead of the ids of its tasks",
+        )
+    return {
+        name: (None, parse_id(name, "j")) if name.startswith("j") else (parse_id(name, "t"), None)
+        for name in ids
+    }
+
+
+def _affected(name: str, reply: Reply) -> pb.Affected:
+    if isinstance(reply, Refused):
+        return pb.Affected(id=name, refusal=encode_refusal(reply))
+    if not isinstance(reply, Affected):
+        raise TypeError(f"unexpected reply to a command for {name}: {reply!r}")
+    state = pb.TaskState.ValueType(0 if reply.state is None else reply.state.public_state)
+    return pb.Affected(id=name, state=state, count=reply.count)
+
+
+WATCH_BYTES = 1024 * 1024
+"""When a message has reached this size, the other changes go into the next one. One log entry can change very many
+tasks, for example if it cancels an array."""
+
+
+def watch_responses(page: Page, watched: frozenset[Subject], dates: Dates) -> Iterator[pb.WatchResponse]:
+    """Yield the watched changes of a page as messages of limited size.
+
+    The changes of one entry may be spread over several messages. Then ``next_index`` is the index of that entry, so a
+    client that reconnects gets all changes of the entry again.
+    """
+    response = pb.WatchResponse(gap=page.gap)
+    size = 0
+    for change in page.changes:
+        if watched.isdisjoint(subjects_of(change)):
+            continue
+        if size >= WATCH_BYTES:
+            response.next_index = change.index
+            yield response
+            response, size = pb.WatchResponse(), 0
+        encoded = encode_change(change, dates)
+        response.changes.append(encoded)
+        size += encoded.ByteSize()
+    if response.changes or response.gap:
+        response.next_index = page.next_index
+        yield response
+
+
+def subjects_in(request: pb.WatchRequest) -> frozenset[Subject]:
+    """Return what a watcher has asked for."""
+    subjects = {task_subject(parse_id(task_id, "t")) for task_id in request.task_ids}
+    if request.job_id:
+        job_id = parse_id(request.job_id, "j")
+        subjects.add(job_subject(job_id))
+        if not request.without_tasks:
+            subjects.add(job_tasks_subject(job_id))
+    return frozenset(subjects or {EVERYTHING})

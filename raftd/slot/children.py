@@ -1,0 +1,180 @@
+"""The child processes of a slot: waiting for them, and killing what a task has left.
+
+A slot has one thread and runs no code of users. So only this module starts no process, but sees every end.
+"""
+
+from __future__ import annotations
+
+import os
+import select
+import signal
+from collections.abc import Iterable, Mapping
+from typing import NoReturn
+
+from raftd.slot import kernel
+
+_PARENT_CHECK_MS = 1_000
+"""How often to check whether the supervisor is alive. macOS sends no signal when a parent process dies."""
+
+
+class Children:
+    """Waits for the children of this process.
+
+    While it waits, it also ends this process and everything below it if the supervisor dies.
+
+    Args:
+        supervisor: the process id of the parent.
+
+    Attributes:
+        kept: the children that ``kill_others`` spares, with everything below them: the interpreters.
+        idle: the interpreters that ``wait`` kills when their program ends, each with a descriptor that shows this.
+        was_terminated: whether this process has received SIGTERM since the caller last set this to False. The
+            supervisor sends it to stop the attempt, and systemd to stop the node.
+        cpu_ms: the CPU time of all children that have ended, except those in ``kept``.
+    """
+
+    def __init__(self, supervisor: int) -> None:
+        self.kept: set[int] = set()
+        self.idle: dict[int, int] = {}
+        self.was_terminated = False
+        self.cpu_ms = 0
+        self._supervisor = supervisor
+        self._pid = os.getpid()
+        self._statuses: dict[int, int] = {}  # of children in ``kept`` and awaited ones that have ended
+        self._refused: set[int] = set()  # the processes of other users that ``kill_others`` could not kill
+        self._wake, self._writer = os.pipe()
+        for fd in (self._wake, self._writer):
+            os.set_blocking(fd, False)
+        signal.set_wakeup_fd(self._writer, warn_on_full_buffer=False)
+        for number in (signal.SIGINT, signal.SIGHUP, signal.SIGCHLD):
+            signal.signal(number, lambda *_: None)
+        signal.signal(signal.SIGTERM, self._on_term)
+        kernel.die_with_parent(signal.SIGTERM)
+        self._exit_if_orphaned()
+
+    def release(self) -> None:
+        """Give up signals and descriptors in a forked child, which becomes an interpreter."""
+        signal.set_wakeup_fd(-1)
+        os.close(self._wake)
+        os.close(self._writer)
+        signal.signal(signal.SIGCHLD, signal.SIG_DFL)
+        signal.signal(signal.SIGHUP, signal.SIG_DFL)
+        signal.signal(signal.SIGINT, signal.default_int_handler)
+
+    def _on_term(self, *_: object) -> None:
+        if os.getpid() != self._pid:
+            return  # this is a forked interpreter, which has not installed its own handler yet
+        self.was_terminated = True
+        self._exit_if_orphaned()
+
+    def _exit_if_orphaned(self) -> None:
+        if os.getppid() != self._supervisor:
+            self.exit(1)
+
+    def exit(self, status: int = 0) -> NoReturn:
+        """Kill everything below this process, and end it."""
+        self.kept.clear()
+        self.kill_others()
+        os._exit(status)
+
+    def wait(self, fds: Iterable[int], timeout_ms: int | None = None) -> list[int]:
+        """Wait until one of these descriptors is readable, a signal arrives, a child ends, or the time is over.
+
+        Returns:
+            The descriptors that are readable, or closed at the other end.
+        """
+        poll = select.poll()
+        for fd in (self._wake, *fds, *self.idle.values()):
+            poll.register(fd, select.POLLIN)
+        if not kernel.LINUX:
+            timeout_ms = _PARENT_CHECK_MS if timeout_ms is None else min(timeout_ms, _PARENT_CHECK_MS)
+        readable = [fd for fd, _ in poll.poll(timeout_ms)]
+        if self._wake in readable:
+            readable.remove(self._wake)
+            os.read(self._wake, 4096)
+        for pid, fd in list(self.idle.items()):
+            if fd in readable:
+                readable.remove(fd)
+                # `kill_others` would also find them, but a program may be running.
+                kernel.send_signal(kernel.descendants((pid,), kernel.process_table()), signal.SIGKILL)
+                self.kill(pid)
+        if not kernel.LINUX:
+            self._exit_if_orphaned()
+        return readable
+
+    def has_ended(self, pid: int) -> bool:
+        """Return whether a child has ended. ``status_of`` returns its status then."""
+        while True:
+            try:
+                ended, status, usage = os.wait4(-1, os.WNOHANG)
+            except ChildProcessError:
+                break
+            if ended == 0:
+                break
+            if ended == pid or ended in self.kept:
+                self._statuses[ended] = status
+            if ended in self.kept:
+                # Its children are now those of this process. They must not count as those of a running program.
+                kernel.send_signal((-ended,), signal.SIGKILL)
+            else:
+                self.cpu_ms += int(1000 * (usage.ru_utime + usage.ru_stime))
+        return pid in self._statuses or not _is_child(pid)
+
+    def status_of(self, pid: int) -> int | None:
+        """Return the wait status of a child that has ended, and forget the child.
+
+        None means that the status is unknown: something else has reaped the child, or SIGCHLD was ignored.
+        """
+        self.kept.discard(pid)
+        return self._statuses.pop(pid, None)
+
+    def kill(self, pid: int) -> None:
+        """Kill one child with its process group, and wait for the end of the child."""
+        self.idle.pop(pid, None)
+        self.kept.discard(pid)
+        if self._statuses.pop(pid, None) is None and _is_child(pid):
+            kernel.send_signal((-pid, pid), signal.SIGKILL)
+            _reap(pid)
+
+    def others(self, table: Mapping[int, int]) -> set[int]:
+        """Return the children that are not in ``kept``. The argument is the process table."""
+        return kernel.children(os.getpid(), table) - self.kept
+
+    def has_others(self) -> bool:
+        """Return whether there is a child that ``kill_others`` can kill. Zombies count until they are reaped."""
+        return bool(kernel.children_of_this_process() - self.kept - self._refused)
+
+    def kill_others(self) -> dict[int, str]:
+        """Kill everything below this process except the children in ``kept``, and wait until it is gone.
+
+        Orphans become children of this process. So the caller finds daemons, too.
+
+        Returns:
+            The names of the killed processes, by id.
+        """
+        names: dict[int, str] = {}
+        refused = self._refused = set()
+        while to_kill := kernel.children_of_this_process() - self.kept - refused:
+            table = kernel.process_table()
+            tree = to_kill | kernel.descendants(to_kill, table)
+            names |= {pid: name for pid in tree if pid in table and (name := kernel.name_of(pid))}
+            refused |= kernel.send_signal(tree, signal.SIGKILL)
+            for pid in to_kill - refused:
+                _reap(pid)
+        return {pid: name for pid, name in names.items() if pid not in refused}
+
+
+def _is_child(pid: int) -> bool:
+    """Return whether a process is a child of this one, running or ended, that nothing has reaped."""
+    try:
+        os.waitid(os.P_PID, pid, os.WEXITED | os.WNOHANG | os.WNOWAIT)
+    except ChildProcessError:
+        return False
+    return True
+
+
+def _reap(pid: int) -> None:
+    try:
+        os.waitpid(pid, 0)
+    except ChildProcessError:
+        return  # something else has reaped it

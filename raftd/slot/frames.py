@@ -1,0 +1,610 @@
+"""The messages between raftd and a slot: frames of MessagePack on a socket pair.
+
+Both ends are of the same build, so there are no versions. Each frame begins with ``START``. A task can write to the
+socket, too, so the decoder skips what is between two frames. Paths are bytes, because they need not be valid UTF-8.
+
+Attempts are sent through a queue of their own (``QueueWriter``).
+"""
+
+from __future__ import annotations
+
+import socket
+import struct
+from collections import deque
+from collections.abc import Mapping, Sequence
+from pathlib import Path
+from typing import Any, Literal, TypeAlias, TypeVar
+
+import msgspec
+
+from raftd.base.replacing import replacing
+from raftd.scheduler.file_names import SURROUNDINGS_VARIABLE
+from raftd.slot.stdio import OwnDescriptor
+from raftd.slot.usage import NONE, Limits
+
+START = bytes.fromhex("f5a37c0e91d84b26")
+_SIZE = struct.Struct("!I")
+_HEAD_BYTES = len(START) + _SIZE.size
+
+
+class Frame(msgspec.Struct, array_like=True, gc=False):
+    """Base class of all messages."""
+
+
+# --- from raftd ------------------------------------------------------------------------------------------------------
+
+
+class RunRequest(Frame, tag=1):
+    """Start an attempt.
+
+    Attributes:
+        token: the fencing token as text; it names the attempt in all other frames.
+        deadline_ms: when the lease ends (``kernel.boottime_ms``). After this time, the slot does not start the attempt.
+        inline_bytes: an attempt of a kind with the setting ``result="inline"`` fails if its result is larger.
+        result_limit_bytes: an attempt with a larger result fails.
+        credentials: environment variables from the node: where the task runs, and how its clients reach the cluster.
+        files, outputs: as in the record of the task (``raftd.scheduler.model.TaskSpec``).
+        surroundings: digest of the blob with the environment of the submitter; empty if there is none.
+        program: as in ``raftd.scheduler.model.TaskSpec``.
+        slots: how many slots of this node the attempt occupies.
+        reported_bytes: larger results are passed in a file.
+        leftover_wait_ms: after a program has ended, the processes that it has started may run for this long.
+        is_last: as in ``raftd.scheduler.attach.Assignment``.
+        limits_output: whether raftd lets the attempt fail if it prints too much. It may notice that after the end.
+    """
+
+    task_id: int
+    attempt: int
+    token: str
+    kind: str
+    args: tuple[str, ...]
+    payload: bytes
+    env: dict[str, str]
+    array_index: int | None
+    deadline_ms: int
+    inline_bytes: int
+    result_limit_bytes: int
+    limits: Limits = NONE
+    credentials: dict[str, str] = {}
+    files: dict[str, str] = {}
+    outputs: tuple[str, ...] = ()
+    surroundings: str = ""
+    program: str = ""
+    slots: int = 1
+    reported_bytes: int = 256 * 1024
+    leftover_wait_ms: int = 0
+    is_last: bool = False
+    limits_output: bool = False
+
+    def environment(self, submitted: Mapping[bytes, bytes]) -> dict[str, str]:
+        """Return the environment variables that the attempt gets in addition to those that its submitter has sent.
+
+        Args:
+            submitted: the variables that the submitter has sent as a blob. They replace those of this request.
+                For example, if the submitter has set ``RAFTCTL_TOKEN`` to use another cluster, the attempt does not get
+                a token for this one.
+        """
+        given = self.credentials | self.env
+        env = {name: value for name, value in given.items() if name.encode() not in submitted}
+        env.pop(SURROUNDINGS_VARIABLE, None)  # it contains a key, and programs may print their environment
+        env["RAFTD_TASK_ID"] = f"t{self.task_id}"
+        env["RAFTD_ATTEMPT"] = str(self.attempt)
+        env["RAFTD_FENCING_TOKEN"] = self.token
+        if self.array_index is not None:
+            env["RAFTD_ARRAY_INDEX"] = str(self.array_index)
+        return env
+
+
+class StopRequest(Frame, tag=2):
+    """Stop this attempt, if it runs."""
+
+    token: str
+
+
+class BlobAnswer(Frame, tag=3):
+    """The answer to a ``FetchBlob`` or ``StoreBlob``.
+
+    Attributes:
+        question: the number of the answered request, from its field ``question``.
+        path: the file of a fetched blob.
+        error: why the request failed; empty after a success.
+        retryable: whether the request may succeed later, or on another node.
+    """
+
+    question: str
+    digest: str = ""
+    path: bytes = b""
+    error: str = ""
+    retryable: bool = False
+
+
+class Continue(Frame, tag=4):
+    """The slot may take the next attempt.
+
+    raftd sends this after it has read the output of an attempt that has ended, and after it has handled a
+    ``ProcessEnded``.
+    """
+
+
+class LargeRequest(Frame, tag=5):
+    """Start an attempt whose ``RunRequest`` is too large for the queue; the slot asks for it with ``FetchRequest``."""
+
+    token: str
+
+
+class SignalRequest(Frame, tag=6):
+    """Send a signal to the program of this attempt, if it runs."""
+
+    token: str
+    number: int
+
+
+# --- from the slot ---------------------------------------------------------------------------------------------------
+
+
+class Ready(Frame, tag=16):
+    """Tell raftd that the slot accepts attempts. They run in directories below ``run_dir``."""
+
+    run_dir: bytes
+
+
+class Progress(Frame, tag=17):
+    """The progress of the running attempt: ``fraction`` from 0 to 1, or negative if unknown."""
+
+    token: str
+    fraction: float
+    message: str
+
+
+class FetchBlob(Frame, tag=18):
+    """Ask raftd for the blob with this digest."""
+
+    question: str
+    digest: str
+
+
+class StoreBlob(Frame, tag=19):
+    """Ask raftd to store this file as a blob."""
+
+    question: str
+    path: bytes
+
+
+class FetchRequest(Frame, tag=20):
+    """Ask raftd for the ``RunRequest`` of the running attempt, which was too large for the queue."""
+
+
+class ProcessEnded(Frame, tag=22):
+    """The process that takes the attempts of this slot from the queue has ended without a report.
+
+    Only raftd can find out which attempt has crashed with it, if any: it takes back the queue, and the attempt that is
+    missing has crashed. The slot takes the next attempt when raftd has answered with ``Continue``.
+
+    Attributes:
+        status: the wait status of the process; None if it is unknown, because another process has reaped it.
+    """
+
+    status: int | None
+
+
+class OutputPipes(Frame, tag=23):
+    """Comes with two descriptors: stdout and stderr of a new interpreter for this kind of task and this program."""
+
+    kind: str
+    program: str
+
+
+TOO_LATE = "the lease had expired before the attempt reached its slot"
+
+Outcome: TypeAlias = Literal["succeeded", "failed", "stopped", "not_started"]
+"""How an attempt ended on its slot; ``stopped`` means that a stop reached it while it ran."""
+
+
+class EndReport(Frame, tag=21):
+    """The end of an attempt. A failure can have a result, too.
+
+    Attributes:
+        reason: why it did not succeed, in one line.
+        result: where the result is: ``none``; ``inline``: in ``data``; ``file``: in the file at ``path``, which raftd
+            removes; ``stdout``: the end of the task's stdout, which raftd has read itself.
+        started_at_ms, ended_at_ms: as ``kernel.boottime_ms``; both 0 if the attempt was not started.
+        sigterm: a program ended after a SIGTERM that raftd did not send.
+        only_status: the reason contains only the exit status, so raftd adds the last line of stderr.
+        has_output: raftd has not read all output of this attempt. The slot waits for ``Continue``, because the pipes do
+            not say where the output of the next attempt begins.
+        output_files: the digest and the size of each file that the task returns, by name. They are stored already.
+        exit_status: as in ``raftd.scheduler.model.Attempt``.
+        traceback_bytes: as in ``raftd.tasks.context.TaskFailed``.
+        killed: one line that names the processes that a program had left running, and that the slot has killed. raftd
+            adds it to stderr and to the reason, whatever the outcome is.
+    """
+
+    token: str
+    outcome: Outcome
+    reason: str = ""
+    result: Literal["none", "inline", "file", "stdout"] = "none"
+    data: bytes = b""
+    path: bytes = b""
+    started_at_ms: int = 0
+    ended_at_ms: int = 0
+    sigterm: bool = False
+    only_status: bool = False
+    has_output: bool = False
+    output_files: dict[str, tuple[str, int]] = {}
+    exit_status: int | None = None
+    traceback_bytes: int | None = None
+    killed: str = ""
+
+    @property
+    def times(self) -> tuple[int, int]:
+        """``started_at_ms`` and ``ended_at_ms``."""
+        return self.started_at_ms, self.ended_at_ms
+
+
+# --- between a slot and its interpreters -----------------------------------------------------------------------------
+
+
+# An interpreter gets its first attempt from its slot, as a ``RunRequest``, and takes the next ones from the queue. It
+# gives the queue back with one of the messages below, with an ``EndReport`` after which the interpreter ends, or with
+# the ``RunRequest`` of another program.
+
+
+class Idle(Frame, tag=32):
+    """The queue was empty for a while."""
+
+
+class CommandLine(Frame, tag=33):
+    """The attempt is a program. The slot must run this command line for it."""
+
+    argv: tuple[str, ...]
+
+
+class Isolated(Frame, tag=34):
+    """The interpreter runs only this attempt, so the slot checks what its processes use. It keeps the queue."""
+
+
+_encoder = msgspec.msgpack.Encoder()
+_decoder = msgspec.msgpack.Decoder(
+    RunRequest
+    | StopRequest
+    | BlobAnswer
+    | Continue
+    | SignalRequest
+    | Ready
+    | Progress
+    | FetchBlob
+    | StoreBlob
+    | FetchRequest
+    | ProcessEnded
+    | OutputPipes
+    | EndReport
+    | Idle
+    | CommandLine
+    | Isolated
+)
+
+
+def encode(frame: Frame) -> bytes:
+    """Return the bytes of a frame."""
+    data = _encoder.encode(frame)
+    return b"".join((START, _SIZE.pack(len(data)), data))
+
+
+class Decoder:
+    """Splits received bytes into frames."""
+
+    def __init__(self) -> None:
+        self._buffer = bytearray()
+
+    def feed(self, data: bytes) -> list[Frame]:
+        """Return the frames that ``data`` completes."""
+        buffer = self._buffer
+        buffer += data
+        frames: list[Frame] = []
+        start = 0
+        while len(buffer) - start >= _HEAD_BYTES:
+            if not buffer.startswith(START, start):
+                found = buffer.find(START, start)
+                # Keep the last bytes: they may be the beginning of the next START.
+                start = found if found >= 0 else len(buffer) - len(START) + 1
+                continue
+            first = start + _HEAD_BYTES
+            end = first + _SIZE.unpack_from(buffer, start + len(START))[0]
+            if len(buffer) < end:
+                break
+            frames.append(_decoder.decode(buffer[first:end]))
+            start = end
+        del buffer[:start]
+        return frames
+
+
+_CHUNK_BYTES = 262_144
+
+F = TypeVar("F", bound=Frame)
+
+
+class Channel:
+    """The slot's end of its socket to raftd.
+
+    A task can close or replace the socket. Then ``send`` and ``receive`` return False.
+
+    Args:
+        fd: the connected socket.
+    """
+
+    def __init__(self, fd: int) -> None:
+        self._own = OwnDescriptor(fd)
+        self._sock = socket.socket(fileno=self._own.fd)
+        self._decoder = Decoder()
+        self._frames: deque[Frame] = deque()
+
+    def fileno(self) -> int:
+        """The socket's descriptor, for ``poll``."""
+        return self._own.fd
+
+    def close(self) -> None:
+        """Close the socket."""
+        self._sock.close()
+
+    @property
+    def intact(self) -> bool:
+        """False if the task has closed or replaced the socket."""
+        return self._own.intact
+
+    @property
+    def has_frames(self) -> bool:
+        """Whether there are received frames in the queue."""
+        return bool(self._frames)
+
+    def receive(self, flags: int = 0) -> bool:
+        """Wait for data, and add the received frames to the queue.
+
+        Returns:
+            False if the socket is closed at either end.
+
+        Raises:
+            BlockingIOError: there is no data, and ``flags`` contain MSG_DONTWAIT.
+        """
+        try:
+            data = self._sock.recv(_CHUNK_BYTES, flags)
+        except BlockingIOError:
+            raise
+        except OSError:  # raftd has ended, or the task has closed or replaced the socket
+            return False
+        self._frames.extend(self._decoder.feed(data))
+        return bool(data)
+
+    def take(self, kind: type[F]) -> F | None:
+        """Remove the first frame of this kind from the queue and return it; None if there is none."""
+        for frame in self._frames:
+            if isinstance(frame, kind):
+                self._frames.remove(frame)
+                return frame
+        return None
+
+    def wait_for(self, kind: type[F]) -> F | None:
+        """Wait for a frame of this kind, remove it from the queue and return it; None if the socket is closed."""
+        while (frame := self.take(kind)) is None:
+            if not self.receive():
+                return None
+        return frame
+
+    def clear(self) -> None:
+        """Drop all received frames."""
+        self._frames.clear()
+
+    def send(self, frame: Frame, fds: Sequence[int] = ()) -> bool:
+        """Send one frame, with copies of these descriptors; return False if the socket is closed at either end."""
+        data = encode(frame)
+        try:
+            self._sock.sendall(data[socket.send_fds(self._sock, [data], fds) :] if fds else data)
+        except OSError:
+            return False
+        return True
+
+
+# --- the results of attempts -----------------------------------------------------------------------------------------
+
+
+def add_result(report: EndReport, result: Any, mode: str, request: RunRequest, run_dir: Path) -> None:
+    """Add what the task returned to its report. If that cannot be a result, change the outcome to ``failed``.
+
+    Args:
+        result: what the task returned.
+        mode: the kind's ``result`` setting (``raftd.tasks.registry``): ``auto``, ``inline`` or ``blob``.
+        run_dir: a large result is written to a file in this directory.
+    """
+    if result is None and mode != "blob":
+        return
+    if isinstance(result, str):
+        result = result.encode()
+    if not isinstance(result, bytes | bytearray | memoryview):
+        wanted = "bytes" if mode == "blob" else "bytes, str or None"
+        report.outcome = "failed"
+        report.reason = f"TypeError: the task returned {type(result).__name__}, not {wanted}"
+        return
+    data = bytes(result)
+    if len(data) > request.result_limit_bytes:
+        report.outcome = "failed"
+        report.reason = f"the result has {len(data)} bytes, the limit is {request.result_limit_bytes}"
+    elif len(data) > request.inline_bytes and mode == "inline":
+        report.outcome = "failed"
+        report.reason = f"the result has {len(data)} bytes, the limit for this kind is {request.inline_bytes}"
+    else:
+        _add_data(report, data, mode == "blob", request, run_dir)
+
+
+def add_failure_result(report: EndReport, data: bytes, request: RunRequest, run_dir: Path) -> None:
+    """Add the result of a failed task to its report. If it is too large, drop it and keep the reason."""
+    if 0 < len(data) <= request.result_limit_bytes:
+        _add_data(report, data, False, request, run_dir)
+
+
+def _add_data(report: EndReport, data: bytes, as_blob: bool, request: RunRequest, run_dir: Path) -> None:
+    if len(data) <= request.reported_bytes and not as_blob:
+        report.result, report.data = "inline", data
+        return
+    path = run_dir / f"{request.token}.result"
+    try:
+        path.write_bytes(data)
+    except OSError:
+        path.unlink(missing_ok=True)  # the part that was written before the disk was full
+        raise
+    report.result, report.path = "file", bytes(path)
+
+
+_REPORT = "ended"
+
+
+def write_report(run_dir: Path, report: EndReport) -> None:
+    """Write the report of an attempt's end to a file. The slot reads the file when this process has ended."""
+    with replacing(run_dir / _REPORT) as file:
+        file.write(encode(report))
+
+
+def read_report(run_dir: Path) -> EndReport | None:
+    """Return the report that ``write_report`` has written into this directory; None if there is none."""
+    try:
+        (report,) = Decoder().feed((run_dir / _REPORT).read_bytes())
+    except FileNotFoundError:
+        return None
+    assert isinstance(report, EndReport)
+    return report
+
+
+MAX_REASON = 500
+
+
+def describe_error(error: BaseException, more: str = "") -> str:
+    """Describe an exception in one line of at most ``MAX_REASON`` characters, plus ``more``."""
+    try:
+        text = str(error)
+    except Exception as why:  # the exception's class comes from the task, and its __str__ may raise anything
+        text = f"(its str() raised {type(why).__name__})"
+    return shorten(f"{type(error).__name__}: {text}", more)
+
+
+def shorten(text: str, more: str = "") -> str:
+    """Shorten a text to one line of at most ``MAX_REASON`` characters; ``more`` is appended and never cut."""
+    text = " ".join(text.split()).removesuffix(":")
+    room = MAX_REASON - len(more) - 2 if more else MAX_REASON
+    text = text if len(text) <= room else text[: room - 3] + "..."
+    return (f"{text}: {more}" if more else text).encode("utf-8", "replace").decode()
+
+
+# --- the queue of attempts -------------------------------------------------------------------------------------------
+
+
+# A slot takes the next attempt as soon as the previous one has ended. So it need not wait for raftd between two short
+# tasks, and raftd can handle the ends of many attempts at once.
+#
+# The queue is a socket pair. raftd writes one message for each attempt to one end, and the slot reads from the other
+# end. raftd can read from that end, too, and so take back attempts. The kernel gives each message to only one reader.
+# So the slot never begins an attempt that raftd has taken back.
+
+_MAX_MESSAGE_BYTES = 65_536
+"""The maximum size of one message in a slot's queue. The queue is a socket, and the operating system limits the size of
+its messages. If a ``RunRequest`` is larger, a ``LargeRequest`` takes its place."""
+_BUFFER_BYTES = 262_144
+"""The size of the socket's buffer: enough for about 300 small requests. The system may allow less."""
+
+_queue_decoder = msgspec.msgpack.Decoder(RunRequest | LargeRequest)
+
+
+class QueueWriter:
+    """raftd's end of a queue.
+
+    Args:
+        writer: the socket for new attempts.
+        reader: the socket from which the slot reads. ``take_back`` also reads from it.
+    """
+
+    def __init__(self, writer: socket.socket, reader: socket.socket) -> None:
+        self._writer = writer
+        self._reader = reader
+        writer.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, _BUFFER_BYTES)
+        writer.setblocking(False)
+        reader.shutdown(socket.SHUT_WR)  # the process of the task has this end, and must not write to it
+
+    def put(self, request: RunRequest) -> bool:
+        """Append an attempt; return False if the queue is full."""
+        data = _encoder.encode(request)
+        if len(data) > _MAX_MESSAGE_BYTES:
+            data = _encoder.encode(LargeRequest(request.token))
+        try:
+            self._writer.send(data)
+        except OSError:
+            return False
+        return True
+
+    def take_back(self) -> frozenset[str]:
+        """Remove all attempts from the queue, and return their tokens.
+
+        The slot may take an attempt while this method runs. Example: the queue contains the attempts 4, 5 and 6. This
+        method removes 4, the slot takes 5, and this method removes 6. So it returns 4 and 6, and the slot runs 5.
+        """
+        tokens: set[str] = set()
+        while True:
+            try:
+                data = self._reader.recv(_MAX_MESSAGE_BYTES, socket.MSG_DONTWAIT)
+            except BlockingIOError:
+                return frozenset(tokens)
+            tokens.add(_queue_decoder.decode(data).token)
+
+    def close(self) -> None:
+        """Close both ends."""
+        self._writer.close()
+        self._reader.close()
+
+
+IDLE_S = 1
+"""How long ``QueueReader.take`` waits for an attempt."""
+
+
+class QueueReader:
+    """The slot's end of its queue.
+
+    Args:
+        fd: the socket.
+    """
+
+    def __init__(self, fd: int) -> None:
+        self._sock = socket.socket(fileno=OwnDescriptor(fd).fd)
+        self._sock.setsockopt(socket.SOL_SOCKET, socket.SO_RCVTIMEO, struct.pack("@ll", IDLE_S, 0))
+        self._buffer = memoryview(bytearray(_MAX_MESSAGE_BYTES))
+
+    def fileno(self) -> int:
+        """The socket's descriptor, for ``poll``."""
+        return self._sock.fileno()
+
+    def take(self, *, wait: bool = True) -> RunRequest | LargeRequest | None:
+        """Remove the next attempt from the queue and return it; return None if raftd has closed the queue.
+
+        Args:
+            wait: whether to wait for an attempt, for ``IDLE_S`` seconds.
+
+        Raises:
+            BlockingIOError: there is no attempt.
+        """
+        try:
+            size = self._sock.recv_into(self._buffer, 0, 0 if wait else socket.MSG_DONTWAIT)
+        except BlockingIOError:
+            raise
+        except OSError:
+            return None
+        return _queue_decoder.decode(self._buffer[:size]) if size else None
+
+
+def take_request(queue: QueueReader, channel: Channel, *, wait: bool = True) -> RunRequest | None:
+    """Take the next attempt from the queue; return None if raftd has closed the queue or the socket.
+
+    Args:
+        channel: the socket to raftd, through which large attempts are sent.
+        wait: see ``QueueReader.take``, also for the errors.
+    """
+    channel.clear()  # drop messages for the previous attempt: requests to stop it, and blobs that it wanted
+    request = queue.take(wait=wait)
+    if isinstance(request, LargeRequest):
+        channel.send(FetchRequest())
+        return channel.wait_for(RunRequest)
+    return request

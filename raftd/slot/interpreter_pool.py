@@ -1,0 +1,355 @@
+"""The interpreters of a slot: how they are started, and when they end.
+
+Usually the slot forks, which takes about a millisecond. A fork has the Python, the options and the hash seed of the
+slot. So a program that needs others gets an interpreter that is started anew, and so does a Python project.
+"""
+
+from __future__ import annotations
+
+import importlib
+import os
+import socket
+import subprocess
+import sys
+from collections.abc import Mapping, Sequence
+from contextlib import ExitStack, suppress
+from pathlib import Path
+
+from raftd.scheduler.file_names import PROJECT
+from raftd.slot import kernel, shared_memory
+from raftd.slot.children import Children
+from raftd.slot.frames import Channel, Frame, QueueReader, RunRequest
+from raftd.slot.interpreter import Interpreter, Owner, main, owner_of, serve
+from raftd.slot.kernel import HASH_SEED
+from raftd.slot.launch import Environment, Launch
+from raftd.slot.programs import Programs, hangup_pipe
+from raftd.slot.stdio import descriptors_of_tasks
+from raftd.slot.usage import UsageMonitor
+from raftd.slot.work_dirs import remove_tree
+from raftd.tasks.surroundings import MainProgram
+
+KEPT_MS = 60_000
+"""How long to keep an interpreter after its last attempt, because the next one may come soon, and imports are slow."""
+
+KEPT_COUNT = 16
+"""How many idle interpreters a slot keeps. If there are more, it ends the one that has been idle for longest."""
+
+SCARCE_MEMORY = 0.1
+"""If less than this part of the machine's memory is available, a slot keeps only one idle interpreter."""
+
+_START_VARIABLES = (
+    b"LD_",
+    b"DYLD_",
+    b"GLIBC_",
+    b"MALLOC_",
+    b"PYTHONIOENCODING",
+    b"PYTHONMALLOC",
+    b"PYTHONUTF8",
+)
+"""Programs read variables whose names begin like this only when they start."""
+
+
+_LEFT_OUT = ("-I", "-E", "-B")
+"""Options that are not passed to interpreters. With the first two, Python ignores ``PYTHONHASHSEED``, and functions on
+different slots would compute other hashes. The last one can be set later (``raftd.tasks.main_program``)."""
+
+
+class InterpreterProcess:
+    """An interpreter of this slot.
+
+    Attributes:
+        owner: to whom it belongs.
+        channel: the socket to it.
+        own_dir: the directory for its files.
+        program_fd: becomes readable when the submitter's program has ended; -1 if the program is not on this machine.
+        idle_since_ms: when it gave back the queue.
+        is_isolated: whether it runs only one attempt, of an isolated kind.
+        usage: checks what its attempt uses, if it runs only this attempt and the node sets limits.
+    """
+
+    def __init__(
+        self, owner: Owner, pid: int, channel: Channel, own_dir: Path, program_fd: int, until: ExitStack
+    ) -> None:
+        self.owner = owner
+        self.pid = pid
+        self.channel = channel
+        self.own_dir = own_dir
+        self.program_fd = program_fd
+        self.idle_since_ms = 0
+        self.is_isolated = False
+        self.usage: UsageMonitor | None = None
+        self._until = until
+
+    def receive(self) -> Frame | None:
+        """Return the next message from the interpreter, or None if there is none now."""
+        if not self.channel.has_frames:
+            with suppress(BlockingIOError):
+                self.channel.receive(socket.MSG_DONTWAIT)
+        return self.channel.take(Frame)
+
+    def close(self) -> None:
+        """Release what belongs to this process, which must have ended."""
+        self._until.close()
+
+
+class Interpreters:
+    """Starts, keeps and ends the interpreters of a slot.
+
+    Args:
+        children: the child processes of the slot.
+        programs: installs the packages of Python projects.
+        channel: the socket to raftd.
+        queue: the attempts of the slot.
+        lock_fd: the supervisor's lock, which every process of a slot holds.
+        run_dir: the directory of the slot.
+        environment: the environment variables of the slot.
+    """
+
+    def __init__(
+        self,
+        children: Children,
+        programs: Programs,
+        channel: Channel,
+        queue: QueueReader,
+        lock_fd: int,
+        run_dir: Path,
+        environment: Environment,
+    ) -> None:
+        self._children = children
+        self._programs = programs
+        self._channel = channel
+        self._queue = queue
+        self._lock_fd = lock_fd
+        self._run_dir = run_dir
+        self._environment = environment
+        self._kept: dict[Owner, InterpreterProcess] = {}
+        self._count = 0
+
+    def find(self, request: RunRequest) -> InterpreterProcess | None:
+        """Return the interpreter for this attempt, if there is one. It is not idle any more."""
+        process = self._kept.get(owner_of(request))
+        if process is not None:
+            self._children.idle.pop(process.pid, None)
+        return process
+
+    def start(self, launch: Launch, threads: int) -> InterpreterProcess:
+        """Start the interpreter for an attempt.
+
+        Args:
+            launch: the attempt.
+            threads: how many threads numeric libraries should start in it.
+
+        Raises:
+            BuildFailed: the packages of its Python project cannot be installed.
+            OSError: there is no process, memory or descriptor left.
+        """
+        self._count += 1
+        own_dir = self._run_dir / f"python-{self._count}"
+        own_dir.mkdir(0o700)
+        owner = owner_of(launch.request)
+        with ExitStack() as until:
+            until.callback(remove_tree, own_dir)
+            ours, theirs = socket.socketpair()
+            until.callback(ours.close)
+            pipe = until.enter_context(hangup_pipe())
+            with theirs:
+                command = self._command(launch, own_dir, until)
+                if command is None:
+                    pid = self._fork(owner.kind, theirs.detach(), pipe, own_dir, threads)
+                else:
+                    pid = self._spawn(command, launch, theirs.fileno(), pipe, own_dir, threads)
+            kernel.kill_group_on_hangup(pipe, pid)
+            self._children.kept.add(pid)
+            program_fd = _open_program(launch)
+            if program_fd >= 0:
+                until.callback(os.close, program_fd)
+            channel = Channel(ours.detach())
+            until.callback(channel.close)
+            process = InterpreterProcess(owner, pid, channel, own_dir, program_fd, until.pop_all())
+        self._kept[owner] = process
+        return process
+
+    def remove(self, process: InterpreterProcess) -> None:
+        """Forget an interpreter, and kill it with everything that it has started. No program may run in the slot."""
+        self._kept.pop(process.owner, None)
+        self._children.kill(process.pid)
+        self._children.kill_others()
+        shared_memory.remove_left((process.own_dir,))
+        process.close()
+
+    # --- idle interpreters ------------------------------------------------------------------------------------------
+
+    def set_idle(self, process: InterpreterProcess) -> None:
+        """Keep an interpreter that has given back the queue. An interpreter for a single attempt ends."""
+        process.idle_since_ms = kernel.boottime_ms()
+        if process.owner.token:
+            self.remove(process)
+        elif process.program_fd >= 0:
+            self._children.idle[process.pid] = process.program_fd
+
+    def end_old(self) -> None:
+        """Remove interpreters that have ended, or that were idle for too long.
+
+        No interpreter may have the queue.
+        """
+        now_ms = kernel.boottime_ms()
+        by_age = sorted(self._kept.values(), key=lambda process: process.idle_since_ms, reverse=True)
+        is_scarce = len(by_age) > 1 and kernel.available_memory() < SCARCE_MEMORY
+        kept_count = 1 if is_scarce else KEPT_COUNT
+        for position, process in enumerate(by_age):
+            is_old = now_ms - process.idle_since_ms >= KEPT_MS or position >= kept_count
+            if is_old or self._children.has_ended(process.pid):
+                self.remove(process)
+
+    def timeout_ms(self) -> int | None:
+        """Return after which time ``end_old`` must be called, or None if there is no interpreter."""
+        if not self._kept:
+            return None
+        oldest_ms = min(process.idle_since_ms for process in self._kept.values())
+        return max(0, oldest_ms + KEPT_MS - kernel.boottime_ms())
+
+    # --- starting ---------------------------------------------------------------------------------------------------
+
+    def _command(self, launch: Launch, own_dir: Path, until: ExitStack) -> Sequence[str] | None:
+        """Return the command of a new interpreter, without arguments; None if a fork is as good."""
+        if PROJECT in launch.request.files:
+            directory = own_dir / "project"
+            launch.context.files.write_to(directory)
+            variables = self._programs.enter_project(launch, directory, until)
+            modules = variables["PYTHONPATH"].split(os.pathsep)
+            return f"{variables['VIRTUAL_ENV']}/bin/python", "-c", _code(modules)
+        program = _main_program(launch)
+        options = () if program is None else tuple(one for one in program.options if one not in _LEFT_OUT)
+        if program is not None and _has_own_python(launch):
+            return program.executable, *options, "-c", _code([], with_node_packages=False)
+        if (
+            kernel.LINUX
+            and not options
+            and _hash_seed(launch) == HASH_SEED
+            and _start_variables(launch.env) == _start_variables(self._environment.original)
+        ):
+            return None
+        return sys.executable, *options, "-c", _code([])
+
+    def _fork(self, kind: str, slot_fd: int, pipe: int, own_dir: Path, threads: int) -> int:
+        if kind == "python":
+            # Import this before the fork, so that not every interpreter has to do it.
+            importlib.import_module("raftd.tasks.pickles")
+        slot = os.getpid()
+        pid = os.fork()
+        if pid:
+            os.close(slot_fd)
+            return pid
+        try:
+            self._children.release()
+            self._close_descriptors_of_slot(slot_fd, pipe)
+            serve(
+                slot,
+                Interpreter(
+                    Channel(slot_fd),
+                    self._channel,
+                    self._queue,
+                    self._run_dir,
+                    own_dir,
+                    self._environment,
+                    threads,
+                ),
+            )
+        finally:
+            os._exit(1)
+
+    def _close_descriptors_of_slot(self, *needed: int) -> None:
+        """Close the descriptors that belong to the slot and to other interpreters.
+
+        Objects that use them still exist in this process. They are never deleted, because it ends without returning
+        from the functions that refer to them. So no object closes a number that is used again.
+        """
+        kept = {*needed, self._channel.fileno(), self._queue.fileno(), self._lock_fd, *descriptors_of_tasks()}
+        for fd in map(int, os.listdir("/proc/self/fd")):
+            if fd not in kept:
+                with suppress(OSError):  # one of them is that of the directory, which is closed already
+                    os.close(fd)
+
+    def _spawn(
+        self, command: Sequence[str], launch: Launch, slot_fd: int, pipe: int, own_dir: Path, threads: int
+    ) -> int:
+        fds = (slot_fd, self._channel.fileno(), self._queue.fileno(), self._lock_fd)
+        in_project = PROJECT in launch.request.files
+        numbers = (os.getpid(), *fds, threads, int(in_project), int(kernel.counts_sleep()))
+        env = self._environment.original | _start_variables(launch.env)
+        if _has_own_python(launch):  # it may need any variable of its program, and none of the node
+            env = launch.env_in(str(own_dir))
+        process = subprocess.Popen(
+            [*command, *map(str, numbers), str(self._run_dir), str(own_dir)],
+            stdin=subprocess.DEVNULL,
+            cwd=own_dir,
+            env=env | {b"PYTHONHASHSEED": os.fsencode(_hash_seed(launch))},
+            pass_fds=(*fds, pipe),
+        )
+        process.returncode = 0  # `children` reaps the process, so Popen must not wait for it
+        return process.pid
+
+
+def _code(project: Sequence[str], *, with_node_packages: bool = True) -> str:
+    """Return the code with which a new interpreter starts.
+
+    Args:
+        project: directories with the modules of a Python project. The interpreter also has the project's packages. If
+            the project needs other versions of some packages than raftd, both get their own (``own_packages``).
+        with_node_packages: whether tasks can import the node's packages if the interpreter lacks them.
+
+    The interpreter may have another version of raftd. It must use that of the node, to understand its messages.
+    """
+    version = sys.version_info[:2]
+    wrong = f"the project must use Python {version[0]}.{version[1]}, because raftd uses this version to run functions"
+    own = [os.path.abspath(path) for path in sys.path]
+    return f"""import sys
+if sys.version_info[:2] != {version}: sys.exit({wrong!r})
+sys.path[:] = [{str(Path(__file__).parents[2])!r}, *filter(None, sys.path)]
+import raftd
+del sys.path[0]
+from raftd.slot.own_packages import import_first
+import_first({main.__module__!r}, {own!r}, {list(project)!r}, {with_node_packages}).main(sys.argv[1:])"""
+
+
+def _has_own_python(launch: Launch) -> bool:
+    """Return whether the submitter runs on this machine, but in another Python or virtual environment than the node."""
+    program = _main_program(launch)
+    if launch.found is None or program is None or not launch.found.path or PROJECT in launch.request.files:
+        return False
+    # A virtual environment is chosen by the directory of the link, and has several links, such as python and python3.
+    theirs, ours = (
+        (path.parent.resolve(), path.resolve()) for path in map(Path, (program.executable, sys.executable))
+    )
+    # In a program that contains Python, for example one made by PyInstaller, `sys.executable` is that program.
+    is_python = os.path.basename(program.executable).startswith("python")
+    return theirs != ours and is_python and os.access(program.executable, os.X_OK)
+
+
+def _main_program(launch: Launch) -> MainProgram | None:
+    """Return the main program of the submitter, or None."""
+    return None if launch.found is None else launch.found.main
+
+
+def _hash_seed(launch: Launch) -> str:
+    """Return the seed of the hashes of texts. If the submitter has set none, it is the same on all nodes."""
+    program = _main_program(launch)
+    return HASH_SEED if program is None else program.hash_seed or HASH_SEED
+
+
+def _start_variables(env: Mapping[bytes, bytes]) -> dict[bytes, bytes]:
+    return {name: value for name, value in env.items() if name.startswith(_START_VARIABLES)}
+
+
+def _open_program(launch: Launch) -> int:
+    """Return a descriptor that becomes readable when the submitter's program has ended; -1 if that is unknown."""
+    is_local = launch.found is not None and launch.found.is_local
+    pid = launch.request.program.rpartition(".")[2]
+    if not is_local or not pid.isdecimal() or not hasattr(os, "pidfd_open"):
+        return -1
+    try:
+        return os.pidfd_open(int(pid))
+    except ProcessLookupError:
+        return os.open(os.devnull, os.O_RDONLY)  # it has ended, and this is always readable
+    except OSError:  # a sandbox does not allow pidfd_open, or there are too many open files
+        return -1

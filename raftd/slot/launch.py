@@ -1,0 +1,220 @@
+"""What an attempt gets when it starts: environment variables, working directory, umask, and resource limits.
+
+Most of it comes from the submitter (``raftd.tasks.surroundings``), the rest from the node.
+"""
+
+from __future__ import annotations
+
+import locale
+import os
+import re
+import resource
+import time
+from collections.abc import Mapping
+from contextlib import suppress
+from functools import cache
+
+from raftd.slot import kernel
+from raftd.slot.frames import RunRequest
+from raftd.tasks import surroundings
+from raftd.tasks.context import TaskContext
+
+THREADS = ("OMP_NUM_THREADS", "VECLIB_MAXIMUM_THREADS", "POLARS_MAX_THREADS")
+"""Numeric libraries read one of these variables to find out how many threads to start.
+
+``OMP_NUM_THREADS`` is enough for OpenMP, OpenBLAS, MKL, BLIS, NumExpr and PyTorch.
+"""
+
+_RELATIVES = (
+    *THREADS,
+    "MKL_NUM_THREADS",
+    "OPENBLAS_NUM_THREADS",
+    "GOTO_NUM_THREADS",
+    "BLIS_NUM_THREADS",
+    "NUMEXPR_NUM_THREADS",
+    "NUMBA_NUM_THREADS",
+    "RAYON_NUM_THREADS",
+)
+"""If the user or the node has set one of these variables, the slot sets none of ``THREADS``."""
+
+_OF_OTHER_PROCESS = frozenset(
+    b"""OLDPWD SHLVL _ GPG_TTY SSH_TTY SSH_CLIENT SSH_CONNECTION BASH_XTRACEFD NODE_CHANNEL_FD
+    INVOCATION_ID JOURNAL_STREAM LISTEN_FDNAMES LISTEN_FDS LISTEN_PID NOTIFY_SOCKET SYSTEMD_EXEC_PID
+    WATCHDOG_PID WATCHDOG_USEC""".split()
+)
+"""Attempts do not inherit these variables, because they describe the process of the submitter or of the node: its
+shell, its terminal, its descriptors, and its service of systemd.
+
+``SSH_CLIENT`` must go together with ``SHLVL``: if bash finds only the first one, it reads ``~/.bashrc``.
+"""
+
+_MAKE_FLAGS = frozenset((b"MAKEFLAGS", b"MFLAGS", b"CARGO_MAKEFLAGS"))
+_JOBSERVER = rb"(-j\d* (-\S+ )*)?--jobserver-\S+"
+"""The options with which make shares its limit of jobs with its children, through a pipe that attempts do not have."""
+
+_COUNT_EVERY_MS = 10_000
+
+
+class Machine:
+    """Divides the cores of this machine among the slots of all nodes on it."""
+
+    def __init__(self) -> None:
+        self._slot_count = 0
+        self._count_again_ms = 0
+
+    def threads_for(self, slots: int) -> int:
+        """Return how many threads an attempt should start that occupies this many slots."""
+        now_ms = kernel.boottime_ms()
+        if now_ms >= self._count_again_ms:
+            self._slot_count = max(1, kernel.count_slots())
+            self._count_again_ms = now_ms + _COUNT_EVERY_MS
+        return max(1, core_count() * slots // self._slot_count)
+
+
+def core_count() -> int:
+    """Return how many cores this process may use."""
+    return len(os.sched_getaffinity(0)) if hasattr(os, "sched_getaffinity") else os.cpu_count() or 1
+
+
+@cache
+def _limit_numbers() -> dict[str, int]:
+    names = (name for name in dir(resource) if name.startswith("RLIMIT_") and name != "RLIMIT_RTTIME")
+    return {name: getattr(resource, name) for name in names}
+
+
+class Launch:
+    """What one attempt gets.
+
+    Args:
+        request: the attempt.
+        context: its context, which fetches blobs.
+        node_env: the environment variables of this node.
+        threads: how many threads numeric libraries should start.
+
+    Attributes:
+        found: what the submitter has sent; None if that is nothing.
+        env: the environment variables of the attempt. Processes get them from ``env_in``, which corrects ``PWD``.
+
+    Raises:
+        OSError, ValueError: what the submitter has sent cannot be read.
+    """
+
+    def __init__(
+        self, request: RunRequest, context: TaskContext, node_env: dict[bytes, bytes], threads: int
+    ) -> None:
+        self.request = request
+        self.context = context
+        self.found = found = surroundings.read(request.env, request.surroundings, context.input)
+        sent = found.env if found is not None else {}
+        self.env: dict[bytes, bytes] = dict(node_env if found is None else found.environment(node_env))
+        for stale in self.env.keys() & _OF_OTHER_PROCESS:
+            if stale.decode() not in request.env:  # these are the names that the user has set with --env
+                del self.env[stale]
+        for flags in self.env.keys() & _MAKE_FLAGS:
+            self.env[flags] = re.sub(_JOBSERVER, b"", self.env[flags])
+        # Output goes to a pipe. Python would keep it until it has 8 KiB, and `raftctl logs -f` would show nothing.
+        self.env.setdefault(b"PYTHONUNBUFFERED", b"1")
+        for name, value in request.environment(sent).items():
+            self.env[os.fsencode(name)] = os.fsencode(value)
+        if self.env.keys().isdisjoint(_encoded_relatives()):
+            self.env.update(dict.fromkeys(map(str.encode, THREADS), b"%d" % threads))
+
+    def env_in(self, directory: str) -> dict[bytes, bytes]:
+        """Return the environment variables for a process in this directory, which must be an absolute path.
+
+        Some programs trust ``PWD``, for example Blender. The inherited value stays if it names this directory, perhaps
+        through a symbolic link, or if the user has set it.
+        """
+        path, inherited = os.fsencode(directory), self.env.get(b"PWD", b"")
+        if inherited == path or "PWD" in self.request.env:
+            return self.env
+        with suppress(OSError):  # this machine does not have the inherited directory
+            if os.path.isabs(inherited) and os.path.samefile(inherited, path):
+                return self.env
+        return self.env | {b"PWD": os.path.realpath(path) if b"/.." in path else path}
+
+    def directory(self) -> str | None:
+        """Return the working directory of the submitter, or None for a private one.
+
+        Raises:
+            TaskFailed: the task requires a directory that this node does not have.
+        """
+        return None if self.found is None else self.found.directory()
+
+    @property
+    def umask(self) -> int | None:
+        """The umask of the submitter; None for that of the node."""
+        return None if self.found is None else self.found.umask
+
+    def limits(self) -> dict[int, tuple[int, int]]:
+        """Return the resource limits of the submitter: (soft, hard) by number.
+
+        Only root can raise a hard limit. For other users, they are reduced to what this process may set.
+        """
+        found = {}
+        for name, (soft, hard) in ({} if self.found is None else self.found.limits).items():
+            number = _limit_numbers().get(name)
+            if number is not None:  # None: the submitter runs another operating system
+                top = hard if os.geteuid() == 0 else lower(hard, resource.getrlimit(number)[1])
+                found[number] = (lower(soft, top), top)
+        return found
+
+
+_OF_PLACE = (b"TZ", b"LC_ALL", b"LC_CTYPE", b"LANG")
+"""The variables for the time zone and for the encoding of text."""
+
+
+class Environment:
+    """The environment variables of this process. ``set`` writes only changed values: writing all takes 60 us.
+
+    It calls the functions that ``os.environb`` calls, because that takes a third of the time.
+
+    Attributes:
+        original: the variables when this object was created.
+    """
+
+    def __init__(self) -> None:
+        self._environ = os.environ
+        # This is faster than os.environ itself, which decodes every value that it returns.
+        self._data: dict[bytes, bytes] = vars(os.environ)["_data"]
+        self.original = dict(self._data)
+        self._place = tuple([self._data.get(name) for name in _OF_PLACE])
+
+    def set(self, wanted: dict[bytes, bytes]) -> None:
+        """Set these variables, and remove all others."""
+        os.environ = self._environ  # noqa:B003  # a task may have replaced the object
+        data = self._data
+        get = data.get
+        # Most values are the same objects as for the previous attempt of the program.
+        for name in [name for name, value in wanted.items() if get(name) is not value]:
+            os.putenv(name, wanted[name])
+            data[name] = wanted[name]
+        if len(data) > len(wanted):
+            for name in data.keys() - wanted.keys():
+                os.unsetenv(name)
+                del data[name]
+        place = tuple([data.get(name) for name in _OF_PLACE])
+        if place != self._place:
+            # Python and the C library read these variables only at the start of a process.
+            self._place = place
+            time.tzset()
+            with suppress(locale.Error):  # this machine does not have the language
+                locale.setlocale(locale.LC_CTYPE, "")
+
+
+def set_limits(limits: Mapping[int, tuple[int, int]]) -> None:
+    """Set resource limits of this process, which its children inherit."""
+    for number, pair in limits.items():
+        resource.setrlimit(number, pair)
+
+
+@cache
+def _encoded_relatives() -> tuple[bytes, ...]:
+    return tuple(name.encode() for name in _RELATIVES)
+
+
+def lower(first: int, second: int) -> int:
+    """Return the lower one of two resource limits."""
+    if resource.RLIM_INFINITY in (first, second):
+        return second if first == resource.RLIM_INFINITY else first
+    return min(first, second)

@@ -1,0 +1,85 @@
+"""The certificate and the keys of a node in its data directory.
+
+::
+
+    DATA/certificate.pem    the private key and the certificate of the node, in one file: so after a crash, the
+                            certificate always belongs to the key
+    DATA/trusted.pem        the certificates of the signing keys that this node accepts
+    DATA/attempt-key        only on a worker: the key for the tokens of attempts
+
+Only the user of the node can read them.
+"""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+from raftd.base.filesystem import FileSystem
+from raftd.errors import ConfigError
+from raftd.storage.identity import replace_file
+from raftd.storage.refusals import StorageFailed
+
+CERTIFICATE_FILE = "certificate.pem"
+TRUSTED_FILE = "trusted.pem"
+ATTEMPT_KEY_FILE = "attempt-key"
+
+
+def write_certificate(fs: FileSystem, directory: str, key: bytes, certificate: bytes, trusted: bytes) -> None:
+    """Replace the key, the certificate and the accepted signing certificates of a node, durably.
+
+    Args:
+        key: the private key of the node.
+        certificate: its certificate (``raftd.security.certificates.issue``).
+        trusted: the certificates of the signing keys that the node accepts (``raftd.security.certificates.Signer``).
+
+    Raises:
+        StorageFailed: a file cannot be written.
+    """
+    # In this order, a crash between the two steps leaves a node that already accepts nodes with a new signing key.
+    write_trusted(fs, directory, trusted)
+    _write(fs, directory, CERTIFICATE_FILE, key + certificate)
+
+
+def write_trusted(fs: FileSystem, directory: str, trusted: bytes) -> None:
+    """Replace the accepted signing certificates of a node, durably. Raises ``StorageFailed``."""
+    _write(fs, directory, TRUSTED_FILE, trusted)
+
+
+def write_attempt_key(fs: FileSystem, directory: str, key: str) -> None:
+    """Store the key with which a worker makes the tokens of attempts, durably. Raises ``StorageFailed``."""
+    _write(fs, directory, ATTEMPT_KEY_FILE, key.encode())
+
+
+def _write(fs: FileSystem, directory: str, name: str, data: bytes) -> None:
+    try:
+        replace_file(fs, directory, name, data)
+    except OSError as error:
+        raise StorageFailed(f"writing {directory}/{name}", error) from error
+
+
+def read_own(directory: str) -> bytes:
+    """Return the private key and the certificate of a node, in one PEM text. A worker first has only a key.
+
+    Raises:
+        ConfigError: the file cannot be read.
+    """
+    return _read(Path(directory, CERTIFICATE_FILE))
+
+
+def read_trusted(directory: str) -> bytes:
+    """Return the certificates of the signing keys that a node accepts. Raises ``ConfigError``."""
+    return _read(Path(directory, TRUSTED_FILE))
+
+
+def read_attempt_key(directory: str) -> str:
+    """Return the key with which a worker makes the tokens of attempts. Raises ``ConfigError``."""
+    return _read(Path(directory, ATTEMPT_KEY_FILE)).decode()
+
+
+def _read(path: Path) -> bytes:
+    try:
+        return path.read_bytes()
+    except OSError as error:
+        raise ConfigError(
+            f"cannot read {path}: {error.strerror}", try_="start the node with an empty data directory"
+        ) from None

@@ -1,0 +1,58 @@
+"""The executor's end of the Attach stream to the leader.
+
+``raftd.executor.attach_loop`` handles the messages, and ``raftd.services.attach_stream`` is the other end.
+"""
+
+from __future__ import annotations
+
+import grpc
+
+from raftd.codec.attach_messages import DOWN, UP
+from raftd.pb.scheduler_pb2_grpc import SchedulerStub
+from raftd.scheduler.attach import AttachDown, AttachUp
+from raftd.transport.caller import Caller, call_failed
+from raftd.transport.channels import Metadata, RemoteNode
+from raftd.transport.stream import Stream
+
+
+class AttachStream:
+    """One stream to a leader, on a connection of its own (``raftd.executor.executor_config.AttachStream``).
+
+    When the stream has ended, ``send`` and ``receive`` raise a ``RaftdError`` whose type says why, for example
+    ``IncarnationLost``.
+    """
+
+    def __init__(self, channel: grpc.aio.Channel, metadata: Metadata) -> None:
+        self._channel = channel
+        self._stream = Stream(SchedulerStub(channel).Attach(metadata=metadata))
+
+    async def send(self, message: AttachUp) -> None:
+        """Send one message, and wait if the leader is slow."""
+        try:
+            await self._stream.write(UP.to_message(message))
+        except grpc.aio.AioRpcError as error:
+            raise call_failed(error).error() from None
+
+    async def receive(self) -> AttachDown:
+        """Return the next message. Raises ``UnknownFormat`` if this version cannot read it."""
+        try:
+            return DOWN.from_message(await self._stream.read())
+        except grpc.aio.AioRpcError as error:
+            raise call_failed(error).error() from None
+
+    async def close(self) -> None:
+        """End the stream. Idempotent."""
+        self._stream.call.cancel()
+        await self._channel.close()
+
+
+class AttachTransport:
+    """Connects the executor to leaders (``raftd.executor.executor_config.AttachTransport``)."""
+
+    def __init__(self, caller: Caller) -> None:
+        self._caller = caller
+
+    async def connect(self, leader_name: str, address: str) -> AttachStream:
+        """Open a stream to the leader. Raises ``PeerUnreachable`` if it cannot be reached."""
+        leader = RemoteNode(leader_name, 0, address)
+        return AttachStream(await self._caller.open_connected(leader), self._caller.metadata(leader))

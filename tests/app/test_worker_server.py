@@ -1,0 +1,282 @@
+"""A whole worker and a member in this process: the worker finds the member, runs tasks, and answers clients."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator, Awaitable, Callable
+from contextlib import asynccontextmanager
+from datetime import UTC, datetime, timedelta
+from pathlib import Path
+from typing import Any
+
+import pytest
+from google.protobuf.message import Message
+from msgspec.structs import replace
+
+from raftd.app import credentials
+from raftd.app.credentials import accept_invitation
+from raftd.app.founding import create_worker_dir
+from raftd.app.member_server import Server
+from raftd.app.process import build
+from raftd.app.worker_server import WorkerServer
+from raftd.base.config import Config
+from raftd.base.filesystem import RealFileSystem
+from raftd.errors import NameTaken, Unauthenticated, Unavailable
+from raftd.pb import admin_pb2, blobs_pb2
+from raftd.pb import scheduler_pb2 as pb
+from raftd.pb.admin_pb2_grpc import AdminStub
+from raftd.pb.blobs_pb2_grpc import BlobsStub
+from raftd.pb.scheduler_pb2_grpc import SchedulerStub
+from raftd.scheduler.blob_records import find_blob
+from raftd.security.certificates import create_signer, valid_keys
+from raftd.security.join_file import WORKER, read, write
+from raftd.storage.directory import WorkerDirectory
+from raftd.storage.identity import read_identity
+from raftd.storage.key_files import read_trusted
+from raftd.transport.caller import CallFailed
+from raftd.transport.channels import NODE_KEY, RemoteNode
+from tests.app.test_member_server import fatal, founded, running
+from tests.certificates import TOKEN, write_join_file
+from tests.services.hosts import channel_to, failure_of, run
+from tests.support import eventually, free_port
+
+CLUSTER = 0xC1
+
+
+def worker_config(path: Path, join: str, name: str = "w1", **changes: Any) -> Config:
+    """Return the settings of a new worker for the member with the address ``join``."""
+    create_worker_dir(path / name, name, CLUSTER)
+    file = write_join_file(path / f"{name}.join", CLUSTER, "workers", [f"n1=1@{join}"], role=WORKER)
+    return Config(path / name, join_file=file, listen=f"127.0.0.1:{free_port()}", slot_nice=0, **changes)
+
+
+@asynccontextmanager
+async def working(config: Config, on_fatal: Any = fatal) -> AsyncIterator[WorkerServer]:
+    await accept_invitation(str(config.data_dir), read(config.join_file))
+    worker = build(config, WorkerDirectory.open(str(config.data_dir)), on_fatal)
+    assert isinstance(worker, WorkerServer)
+    await worker.start()
+    try:
+        yield worker
+    finally:
+        await asyncio.wait_for(worker.stop(), 30)
+
+
+async def ask(member: Server, config: Config, method: str, request: Message) -> bytes:
+    """Let the member call a worker. Clients cannot do this, because they send their tokens only to members."""
+    store_id = read_identity(RealFileSystem(), str(config.data_dir)).store_id
+    remote = RemoteNode(config.data_dir.name, store_id, config.listen)
+    return await member.member.caller.unary(remote, f"/raftd.v1.{method}", request.SerializeToString(), 20)
+
+
+async def until(condition: Callable[[], Awaitable[bool]], what: str) -> None:
+    """Wait until the condition holds."""
+
+    def asked() -> bool | Awaitable[bool]:
+        return condition()
+
+    await eventually(asked, 60, what)
+
+
+async def done(stub: SchedulerStub, kind: str, *args: str) -> pb.Task:
+    """Run a task of this kind to its end, and return it."""
+    submission = pb.Submission(kind=kind, args=args)
+    answer = await stub.Submit(pb.SubmitRequest(submissions=[submission]), timeout=20)
+    task_id = answer.replies[0].accepted.task_id
+    found = pb.Task()
+
+    async def ended() -> bool:
+        nonlocal found
+        found = (await stub.Get(pb.GetRequest(task_id=task_id), timeout=20)).task
+        return found.finished_at_ms > 0
+
+    await until(ended, f"the end of {kind}")
+    assert found.state == pb.TASK_STATE_SUCCEEDED, found
+    return found
+
+
+async def log_of(stub: SchedulerStub, task_id: str, attempt: int) -> bytes:
+    call = stub.Logs(pb.LogsRequest(task_id=task_id, attempt=attempt), timeout=20)
+    return b"".join([response.data async for response in call])
+
+
+def test_a_worker_runs_tasks_and_its_output_is_read_from_any_member(tmp_path: Path) -> None:
+    async def scenario() -> None:
+        member = founded(tmp_path, 1, allow=("shell",), slots=1)
+        config = worker_config(tmp_path, member.listen, allow=("shell",))
+        async with running(member) as (server, stub), working(config) as worker:
+            await eventually(lambda: worker.slots_ready, 30, "its slot")
+            await eventually(lambda: worker.members.leader_known, 30, "its leader")
+            # The member's slot is busy, so the next task runs on the worker.
+            held = pb.Submission(kind="sleep", args=["60"])
+            answer = await stub.Submit(pb.SubmitRequest(submissions=[held]), timeout=20)
+            holder = answer.replies[0].accepted.task_id
+
+            async def holds() -> bool:
+                task = (await stub.Get(pb.GetRequest(task_id=holder), timeout=20)).task
+                return task.state == pb.TASK_STATE_RUNNING
+
+            await until(holds, "one slot is busy")
+            first = (await stub.Get(pb.GetRequest(task_id=holder), timeout=20)).task.attempts[0].node
+            task = await done(stub, "shell", "echo", "hello")
+            assert {first, task.attempts[0].node} == {"n1", "w1"}
+            assert await log_of(stub, task.task_id, 0) == b"hello\n"
+            with pytest.raises(CallFailed) as refused:
+                await ask(server, config, "Scheduler/Get", pb.GetRequest(task_id="t1"))
+            assert dict(refused.value.trailing)["raftd-leader"] == f"n1={member.listen}"
+            async with channel_to(member.listen) as channel:
+                node_info = AdminStub(channel).NodeInfo
+                info = await node_info(admin_pb2.NodeInfoRequest(), metadata=((NODE_KEY, "w1"),))
+                assert (info.name, info.role, info.leader, info.slots_ready) == ("w1", "worker", "n1", True)
+                _, trailing = await failure_of(
+                    node_info(admin_pb2.NodeInfoRequest(), metadata=((NODE_KEY, "w2"),))
+                )
+                assert trailing["raftd-error"] == "node_not_found"
+            status = await stub.Status(pb.StatusRequest(), timeout=20)
+            assert {row.name: row.role for row in status.nodes} == {"n1": "voter", "w1": "worker"}
+            await stub.Cancel(pb.CancelRequest(ids=[holder]), timeout=20)
+
+    run(scenario())
+
+
+def test_a_cut_separates_a_worker_from_the_leader(tmp_path: Path) -> None:
+    async def scenario() -> None:
+        file = tmp_path / "cuts.json"
+        member = founded(tmp_path, 1, cuts_file=file)
+        config = worker_config(tmp_path, member.listen, cuts_file=file)
+        async with running(member) as (_, stub), working(config) as worker:
+            await eventually(lambda: worker.executor.attach.attached_to == "n1", 30, "it is attached")
+
+            async def registered() -> bool:
+                status = await stub.Status(pb.StatusRequest(), timeout=20)
+                return any(row.name == "w1" and row.health == "up" for row in status.nodes)
+
+            await until(registered, "it is registered")
+            for cuts in ('[["w1", "n1"]]', '[["n1", "w1"]]'):
+                file.write_text(cuts)
+                await eventually(lambda: not worker.executor.attach.attached_to, 30, "it is cut off")
+                file.unlink()
+                await eventually(
+                    lambda: worker.executor.attach.attached_to == "n1", 30, "the worker is attached again"
+                )
+
+    run(scenario())
+
+
+def test_a_worker_reads_blobs_from_members_and_stores_results_there(tmp_path: Path) -> None:
+    async def scenario() -> None:
+        member = founded(tmp_path, 1, slots=1)
+        config = worker_config(tmp_path, member.listen)
+        async with (
+            running(member) as (server, _),
+            working(config) as worker,
+            channel_to(member.listen) as channel,
+        ):
+            await eventually(lambda: worker.slots_ready, 30, "its slot")
+            content = b"scene" * 10_000
+            header = blobs_pb2.PutHeader(size_bytes=len(content))
+
+            async def frames() -> AsyncIterator[blobs_pb2.PutRequest]:
+                yield blobs_pb2.PutRequest(header=header, data=content)
+
+            put = await BlobsStub(channel).Put(frames(), timeout=20)
+            path = await worker.blobs.fetch(put.blob.digest)
+            assert path.read_bytes() == content
+            made = tmp_path / "made"
+            made.write_bytes(b"put by a task" * 100_000)
+            kept = await worker.blobs.put_file(made, 1)
+            known = find_blob(server.member.state, kept.digest)
+            assert known is not None
+            assert known.holders == ("n1",), (
+                "the directory lists this copy, but only copies on members count as replicas"
+            )
+            ref = await worker.blobs.put(b"result" * 100_000, 1)
+            known = find_blob(server.member.state, ref.digest)
+            assert known is not None
+            assert known.holders == ("n1",), "the worker's copy does not count as a replica"
+            here = {path.name: path.parent.name for path in (config.data_dir / "blobs").glob("*/*")}
+            assert here == dict.fromkeys((put.blob.digest, kept.digest, ref.digest), "cache")
+            with pytest.raises(CallFailed, match="w1 is a worker"):
+                await ask(server, config, "Blobs/Stat", blobs_pb2.StatBlobRequest(digest=ref.digest))
+            got = [
+                frame.data
+                async for frame in BlobsStub(channel).Get(
+                    blobs_pb2.GetBlobRequest(digest=ref.digest), timeout=20
+                )
+            ]
+            assert b"".join(got) == b"result" * 100_000
+
+    run(scenario())
+
+
+def test_a_second_worker_with_the_same_name_ends(tmp_path: Path) -> None:
+    async def scenario() -> None:
+        member = founded(tmp_path, 1)
+        first = worker_config(tmp_path, member.listen)
+        second = replace(worker_config(tmp_path / "again", member.listen), name="w1")
+        ended: asyncio.Future[BaseException] = asyncio.get_running_loop().create_future()
+
+        def end(error: BaseException) -> None:
+            if not ended.done():
+                ended.set_result(error)
+
+        async with running(member) as (_, stub), working(first) as worker:
+            await eventually(lambda: worker.executor.attach.attached_to == "n1", 30, "it is attached")
+
+            async def registered() -> bool:
+                status = await stub.Status(pb.StatusRequest(), timeout=20)
+                return any(row.name == "w1" and row.health == "up" for row in status.nodes)
+
+            await until(registered, "it is registered")
+            async with working(second, end):
+                assert isinstance(await asyncio.wait_for(ended, 30), NameTaken)
+            await eventually(
+                lambda: worker.executor.attach.attached_to == "n1", 30, "the first is still attached"
+            )
+
+    run(scenario())
+
+
+def test_a_worker_needs_its_invitation_only_until_it_has_a_certificate(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def scenario() -> None:
+        member = founded(tmp_path, 1)
+        config = worker_config(tmp_path, member.listen)
+        path, invitation = str(config.data_dir), read(config.join_file)
+        monkeypatch.setattr(credentials, "JOIN_S", 0.2)
+        with pytest.raises(Unavailable, match=f"none of {member.listen} answers"):
+            await accept_invitation(path, invitation)
+        monkeypatch.undo()
+        async with running(member):
+            with pytest.raises(Unauthenticated):
+                await accept_invitation(path, replace(invitation, token="wrong"))
+            await accept_invitation(path, invitation)
+        await accept_invitation(path, replace(invitation, token="wrong"))
+        assert not any(TOKEN.encode() in file.read_bytes() for file in config.data_dir.iterdir())
+
+    run(scenario())
+
+
+@pytest.mark.parametrize("days", [0, 3], ids=["while the key is replaced", "after the worker has missed it"])
+def test_a_certificate_without_end_follows_the_signing_key(tmp_path: Path, days: int) -> None:
+    async def scenario() -> None:
+        member = founded(tmp_path, 1, one_machine=True)
+        config = worker_config(tmp_path, member.listen)
+        async with running(member), working(config) as worker:
+            await eventually(lambda: worker.slots_ready, 30, "its slot")
+        now, own = datetime.now(UTC), read(member.join_file)
+        keys = valid_keys(now, own.signer, create_signer(CLUSTER, now - timedelta(days=days)))
+        certificates = keys.certificate.decode()
+        renewed = replace(own, signing_key=keys.key.decode(), signing_certificates=certificates)
+        write(member.join_file, renewed, replace=True)
+        # While the members accept its old certificate, the worker needs no invitation.
+        invitation = replace(read(config.join_file), signing_certificates=certificates)
+        write(config.join_file, invitation if days else replace(invitation, token="withdrawn"), replace=True)
+        async with running(member), working(config) as worker:
+            await eventually(
+                lambda: read_trusted(str(config.data_dir)) == keys.certificate, 30, "the new key"
+            )
+            await eventually(lambda: worker.slots_ready, 30, "its slot")
+
+    run(scenario())

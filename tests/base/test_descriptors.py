@@ -1,0 +1,55 @@
+"""A node that has no free file descriptor waits for one. Connections cannot use up all descriptors."""
+
+from __future__ import annotations
+
+import errno
+import resource
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+
+import pytest
+
+from raftd.base import descriptors
+from raftd.base.filesystem import RealFileSystem
+from tests.support import no_free_descriptor, wait_until
+
+DEADLINE_S = 30
+
+
+def test_storage_waits_for_a_descriptor(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
+    fs = RealFileSystem()
+    (tmp_path / "old").write_bytes(b"data")
+
+    def work() -> tuple[bytes, list[str]]:
+        file = fs.create(f"{tmp_path}/new")
+        file.pwrite(b"1", 0)
+        file.close()
+        fs.fsync_dir(str(tmp_path))
+        return fs.read(f"{tmp_path}/old"), fs.listdir(str(tmp_path))
+
+    with ThreadPoolExecutor(1) as thread:
+        with no_free_descriptor():
+            working = thread.submit(work)
+            wait_until(lambda: "waiting for a free file descriptor" in caplog.text, DEADLINE_S, "the log")
+            assert not working.done()
+        assert working.result(DEADLINE_S) == (b"data", ["new", "old"])
+    assert "free again" in caplog.text
+
+
+def test_other_errors_are_raised_at_once() -> None:
+    def refuse() -> None:
+        raise OSError(errno.EIO, "broken")
+
+    with pytest.raises(OSError, match="broken"):
+        descriptors.wait_for_descriptor(refuse)
+
+
+def test_connections_get_half_of_the_descriptors_of_a_raised_limit() -> None:
+    before = resource.getrlimit(resource.RLIMIT_NOFILE)
+    resource.setrlimit(resource.RLIMIT_NOFILE, (200, before[1]))
+    try:
+        assert descriptors.max_connections() == 100
+        descriptors.raise_limit()
+        assert resource.getrlimit(resource.RLIMIT_NOFILE)[0] >= before[0]
+    finally:
+        resource.setrlimit(resource.RLIMIT_NOFILE, before)

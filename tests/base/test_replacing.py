@@ -1,0 +1,42 @@
+"""A file is replaced completely or not at all."""
+
+from __future__ import annotations
+
+import errno
+import stat
+from pathlib import Path
+
+import pytest
+
+from raftd.base.replacing import replacing
+
+
+@pytest.mark.parametrize("durable", [False, True])
+def test_the_old_content_stays_until_the_new_one_is_complete(tmp_path: Path, durable: bool) -> None:
+    path = tmp_path / "file"
+    path.write_bytes(b"old")
+    with replacing(path, private=True, durable=durable) as file:
+        file.write(b"new")
+        file.flush()
+        assert path.read_bytes() == b"old"
+        assert stat.S_IMODE(Path(file.name).stat().st_mode) == 0o600
+    assert path.read_bytes() == b"new"
+    assert list(tmp_path.iterdir()) == [path]
+
+
+def test_an_error_names_the_file_and_changes_nothing(tmp_path: Path) -> None:
+    path = tmp_path / "file"
+    path.write_bytes(b"old")
+    with pytest.raises(OSError, match="no space") as raised, replacing(path):
+        raise OSError(errno.ENOSPC, "no space")
+    assert raised.value.filename == str(path)
+    assert path.read_bytes() == b"old"
+    assert list(tmp_path.iterdir()) == [path]
+
+
+@pytest.mark.parametrize("name", ["missing/file", "plain/file"])
+def test_an_error_names_the_file_if_it_cannot_be_created(tmp_path: Path, name: str) -> None:
+    (tmp_path / "plain").touch()
+    with pytest.raises((FileNotFoundError, NotADirectoryError)) as raised, replacing(tmp_path / name):
+        pass
+    assert raised.value.filename == str(tmp_path / name)

@@ -1,0 +1,341 @@
+"""Tests of the encoding of log entries, with golden files of older builds."""
+
+import os
+from pathlib import Path
+from typing import get_args
+
+import pytest
+from hypothesis import given
+from hypothesis import strategies as st
+
+from raftd import __version__
+from raftd.base.formats import FORMAT, release_number
+from raftd.codec.entries import (
+    GENESIS_FORMAT,
+    decode_batch,
+    decode_conf_change,
+    decode_genesis,
+    encode_batch,
+    encode_conf_change,
+    encode_genesis,
+    to_core,
+)
+from raftd.errors import UnknownFormat
+from raftd.raft.membership import ChangeKind, MemberChange
+from raftd.scheduler.commands import (
+    Batch,
+    Cancel,
+    Command,
+    CompareStates,
+    DeclareDead,
+    Expire,
+    ForgetBlobs,
+    ForgetNode,
+    GraphEdge,
+    GraphTask,
+    Header,
+    Invite,
+    MarkStopping,
+    MembershipChange,
+    MembershipChangeKind,
+    NameBlob,
+    NodeLost,
+    Occupy,
+    OccupyNew,
+    Purge,
+    RecordBlob,
+    RegisterNode,
+    RemoveBlobName,
+    Retry,
+    SetEligibility,
+    SetLabels,
+    SetPriority,
+    SetSettings,
+    SetWaiting,
+    Submit,
+    SubmitGraph,
+    Uninvite,
+    UseFormat,
+    Vacate,
+)
+from raftd.scheduler.members import Genesis, Member
+from raftd.scheduler.model import (
+    ArraySpec,
+    AttemptOutcome,
+    Backoff,
+    BlobRef,
+    Condition,
+    Dependency,
+    Eligibility,
+    FencingToken,
+    NodeRole,
+    StopReason,
+    TaskSpec,
+    TaskState,
+    encode,
+)
+
+TOKEN = FencingToken(2, 2**64 - 1)
+REF = BlobRef("ab" * 32, 12_345)
+HEADER = Header(cluster_time_ms=1_800_000_000_000, random_u64=2**64 - 1, release=100)
+SPEC = TaskSpec(
+    kind="render-tile",
+    args=("{}", "ünïcode", ""),
+    payload=bytes(range(256)),
+    env=(("B", "2"), ("A", "")),
+    name="tile",
+    priority=-7,
+    retries=3,
+    backoff=Backoff(0, 5),
+    run_timeout_ms=60_000,
+    queue_timeout_ms=1,
+    delay_ms=2,
+    require=(("gpu", "yes"), ("zone", "")),
+    slots=3,
+)
+AFTER = (Dependency(17), Dependency(2**64 - 1, job=True, condition=Condition.ANY))
+
+# The golden files contain these values. Do not change them; add new ones at the end.
+COMMANDS: list[Command] = [
+    RegisterNode(
+        "n1", 2**64 - 1, 3, NodeRole.WORKER, 4, (("zone", "a"),), ("noop", "sleep"), "127.0.0.1:7001"
+    ),
+    Submit("id", b"\x00\xff", 1_800_000_000_000, SPEC, ArraySpec(0, 63, 3)),
+    Submit("id", b"", 0, TaskSpec("noop")),
+    Submit("id", b"", 0, TaskSpec("noop"), ArraySpec(0, 0)),
+    Occupy(17, "n1", 3, 0),
+    Vacate(17, 1, TOKEN, AttemptOutcome.SUCCEEDED, result=b"", started_at_ms=1, ended_at_ms=2),
+    Vacate(17, 1, TOKEN, AttemptOutcome.SUCCEEDED, result=REF, blob_holders=("n1", "n2")),
+    Vacate(17, 1, TOKEN, AttemptOutcome.CRASHED, "signal 9"),
+    Cancel(task_id=0),
+    Cancel(job_id=3, reason="no more"),
+    Cancel(),
+    MarkStopping(17, 1, TOKEN, StopReason.TIMED_OUT),
+    NodeLost("n1", 3),
+    RecordBlob(REF, ("n1",)),
+    Submit("id", b"", 0, TaskSpec("noop"), after=AFTER),
+    SubmitGraph(
+        "id",
+        b"\x00\xff",
+        1_800_000_000_000,
+        "diamond",
+        (
+            GraphTask(SPEC, (), AFTER),
+            GraphTask(TaskSpec("noop"), (GraphEdge(0), GraphEdge(2**32 - 1, Condition.ANY))),
+        ),
+        max_failures=2,
+    ),
+    SubmitGraph("", b"", 0, "", ()),
+    Occupy(17, "n1", 3, 0, (1, 3), reserve=True),
+    OccupyNew(1, 2, "n1", 3, 4, (5,)),
+    Retry(17, "id", b"\x00\xff", 1_800_000_000_000),
+    Expire(17),
+    Purge((1, 2**64 - 1), (3,), 1_800_000_000_000, (TaskState.FAILED, TaskState.CANCELLED)),
+    Purge(),
+    SetEligibility("n1", Eligibility.DRAINING, 1_800_000_000_000),
+    SetLabels("n1", (("zone", "a"),), ("gpu",)),
+    SetSettings((("ageing_ms", 0), ("max_queue", 2**64 - 1))),
+    ForgetNode("n1"),
+    SetPriority(-7, task_id=17),
+    SetPriority(7, job_id=3),
+    ForgetBlobs(("ab" * 32,), at_once=True),
+    NameBlob("scene", "ab" * 32),
+    RemoveBlobName("scene"),
+    Submit("id", b"", 0, TaskSpec("noop", files=(("scene.xml", "ab" * 32),))),
+    Submit("id", b"", 0, TaskSpec("noop"), ArraySpec(1, 3, 0, (5, 2**53), 4)),
+    Retry(0, "id", b"", 0, job_id=3, failed_only=True),
+    Vacate(17, 1, TOKEN, AttemptOutcome.SUCCEEDED, output_files=(("frame 1.png", REF), ("plots/", REF))),
+    SetWaiting("n1", 3, (TOKEN,)),
+    NodeLost("n1", 3, (TOKEN,)),
+    DeclareDead("n1"),
+    Invite("anna", "operator", b"\x00\xff", 86_400_000),
+    Uninvite("anna"),
+    Submit(
+        "id",
+        b"",
+        0,
+        TaskSpec("noop"),
+        ArraySpec.each({"lr": [0.1, 0.01], "": ["a b.png", "ü"]}, max_running=2),
+    ),
+    CompareStates(),
+    UseFormat(4),
+]
+
+
+GENESIS = Genesis(2**64 - 1, 1, (Member("n1", 1, "127.0.0.1:7001"), Member("w1", 2, "", voter=False)))
+CHANGE = MembershipChange(
+    MembershipChangeKind.ADD_LEARNER, 7, "n7", "127.0.0.1:7007", promote=True, replaces=2
+)
+
+GOLDEN = Path(__file__).parent / "golden"
+
+
+def golden(name: str, data: bytes) -> bytes:
+    """Return the data that the first build of a format wrote; ``data`` if this format was not released yet.
+
+    Never replace an existing golden file, because a released format must stay readable. UPDATE_GOLDEN=1 only adds
+    missing files.
+    """
+    file = GOLDEN / name
+    if "UPDATE_GOLDEN" in os.environ and not file.exists():
+        file.write_bytes(data)
+    return file.read_bytes() if file.exists() else data
+
+
+@pytest.mark.parametrize("number", range(2, FORMAT + 1))
+def test_entries_of_older_builds_are_readable(number: int) -> None:
+    batch = decode_batch(golden(f"entry-{number}", encode_batch(Batch(HEADER, tuple(COMMANDS)))))
+    assert (batch.header.cluster_time_ms, batch.header.format) == (HEADER.cluster_time_ms, number)
+    assert list(batch.commands) == COMMANDS[: len(batch.commands)]
+    assert decode_conf_change(golden(f"change-{number}", encode_conf_change((CHANGE,)))) == (CHANGE,)
+
+
+def test_the_first_entry_has_the_same_bytes_in_all_versions() -> None:
+    """Each founding member writes it itself."""
+    assert golden(f"genesis-{GENESIS_FORMAT}", encode_genesis(GENESIS)) == encode_genesis(GENESIS)
+
+
+@pytest.mark.parametrize("command", COMMANDS, ids=lambda command: type(command).__name__)
+def test_commands_are_decoded_unchanged(command: Command) -> None:
+    batch = Batch(HEADER, (command,))
+    assert decode_batch(encode_batch(batch)) == batch
+
+
+def test_equal_batches_have_equal_encodings() -> None:
+    batch = Batch(HEADER, tuple(COMMANDS))
+    assert decode_batch(encode_batch(batch)) == batch
+    assert encode_batch(batch) == encode_batch(decode_batch(encode_batch(batch)))
+
+
+def test_every_command_has_a_sample() -> None:
+    assert {type(command) for command in COMMANDS} == set(get_args(Command))
+
+
+def later(*commands: object) -> bytes:
+    """Return an entry of a later version."""
+    return encode(((5, 6, FORMAT + 1, release_number("12.3.4")), commands))
+
+
+@pytest.mark.parametrize(
+    "data", [later(), later((99, "of a later version")), later((7, "n1", 3, (), 0, "a later field"))]
+)
+def test_an_entry_of_a_later_version_raises_an_error_with_both_versions(data: bytes) -> None:
+    with pytest.raises(UnknownFormat) as caught:
+        decode_batch(data)
+    assert caught.value.message == (
+        f"an entry of the log has format {FORMAT + 1} of raftd 12.3.4; "
+        f"this is raftd {__version__}, which knows the formats up to {FORMAT}"
+    )
+    assert caught.value.try_ == "install raftd 12.3.4 on this node"
+
+
+def test_fields_that_this_version_does_not_know_are_ignored() -> None:
+    """A later version writes this format as long as the cluster uses it. Its new fields have their defaults then."""
+    known = (*PLAIN_HEADER, 0, "a field of a later version")
+    data = encode((known, ((7, "n1", 3, (), 0, ""), (2, "id", b"", 0, {"kind": "noop", "later": 1}))))
+    assert decode_batch(data).commands == (NodeLost("n1", 3), Submit("id", b"", 0, TaskSpec("noop")))
+
+
+PLAIN_HEADER = (5, 6, FORMAT, 100)
+
+
+@pytest.mark.parametrize(
+    ("data", "why"),
+    [
+        (encode((PLAIN_HEADER, ((99, "n1"),))), "a command"),
+        (encode((PLAIN_HEADER, ((14, "n1", 99),))), "a command"),
+        (b"\xff\xff\xff", "the data of this entry"),
+        (b"", "the data of this entry"),
+        # Protobuf, as entries were written before the first release.
+        (bytes.fromhex("0a0908011002180120"), "the data of this entry"),
+    ],
+)
+def test_an_invalid_entry_raises_an_error(data: bytes, why: str) -> None:
+    with pytest.raises(UnknownFormat, match=why) as caught:
+        decode_batch(data)
+    assert caught.value.try_
+
+
+def test_the_genesis_has_the_same_encoding_on_every_node() -> None:
+    assert decode_genesis(encode_genesis(GENESIS)) == GENESIS
+    assert encode_genesis(decode_genesis(encode_genesis(GENESIS))) == encode_genesis(GENESIS)
+
+
+@pytest.mark.parametrize("data", [b"", b"\xff", encode((FORMAT + 1, GENESIS)), encode((GENESIS_FORMAT, 5))])
+def test_a_genesis_of_a_later_version_raises_an_error(data: bytes) -> None:
+    with pytest.raises(UnknownFormat):
+        decode_genesis(data)
+
+
+CHANGES = st.builds(
+    MembershipChange,
+    st.sampled_from(MembershipChangeKind),
+    st.integers(1, (1 << 64) - 1),
+    st.text(max_size=70),
+    st.text(max_size=70),
+    st.booleans(),
+    st.integers(0, (1 << 64) - 1),
+)
+
+
+@given(st.lists(CHANGES, min_size=1, max_size=4, unique_by=lambda change: change.store_id).map(tuple))
+def test_membership_changes_are_decoded_unchanged(changes: tuple[MembershipChange, ...]) -> None:
+    data = encode_conf_change(changes)
+    assert data, "without data it would leave the joint configuration"
+    assert decode_conf_change(data) == changes
+
+
+@given(st.binary(max_size=80))
+def test_invalid_data_of_a_membership_change_raises_an_error(data: bytes) -> None:
+    try:
+        changes = decode_conf_change(data)
+    except UnknownFormat:
+        return
+    assert decode_conf_change(encode_conf_change(changes)) == changes
+    assert to_core(changes).changes
+
+
+def removal(store_id: int) -> MembershipChange:
+    return MembershipChange(MembershipChangeKind.REMOVE, store_id)
+
+
+@pytest.mark.parametrize(
+    ("changes", "why"),
+    [
+        ((), "must change at least one member"),
+        ((removal(0),), "must be positive"),
+        ((removal(1 << 64),), "can't serialize"),
+        ((removal(2), removal(2)), "twice"),
+    ],
+)
+def test_invalid_membership_changes_are_not_encoded(changes: tuple[MembershipChange, ...], why: str) -> None:
+    with pytest.raises(ValueError, match=why):
+        encode_conf_change(changes)
+
+
+def test_the_core_gets_store_ids_only() -> None:
+    changes = (
+        MembershipChange(MembershipChangeKind.ADD_VOTER, 6),
+        MembershipChange(MembershipChangeKind.REMOVE, 2),
+    )
+    assert to_core(changes).changes == (
+        MemberChange(ChangeKind.ADD_VOTER, 6),
+        MemberChange(ChangeKind.REMOVE, 2),
+    )
+
+
+@pytest.mark.parametrize(
+    "data",
+    [
+        b"\xff\xff",
+        b"",
+        encode((FORMAT + 1, (CHANGE,))),
+        encode((FORMAT, ((9, 1),))),
+        encode((FORMAT, ())),
+        encode((FORMAT, ((3, 0),))),
+        encode((FORMAT, ((1, 1), (3, 1)))),
+    ],
+)
+def test_a_membership_change_of_a_later_version_raises_an_error(data: bytes) -> None:
+    with pytest.raises(UnknownFormat):
+        decode_conf_change(data)

@@ -1,0 +1,87 @@
+"""Tests of the messages between members."""
+
+from typing import get_args
+
+import pytest
+from hypothesis import given
+from hypothesis import strategies as st
+
+from raftd.codec.raft_messages import ANNOUNCEMENT, decode_message, encode_message
+from raftd.errors import UnknownFormat
+from raftd.pb import consensus_pb2 as pb
+from raftd.raft.messages import (
+    AppendEntries,
+    AppendEntriesReply,
+    InstallSnapshot,
+    InstallSnapshotReply,
+    Message,
+    RequestVote,
+    RequestVoteReply,
+    TimeoutNow,
+)
+from raftd.raft.types import MAX_TERM, Configuration, Entry, EntryType, Snapshot
+
+NUMBER = st.integers(0, MAX_TERM)
+BOOL = st.booleans()
+STORE = st.integers(1, 2**64 - 1)
+ENTRIES = st.builds(Entry, NUMBER, NUMBER, st.sampled_from(EntryType), st.binary(max_size=30))
+ENDS = (st.just(7), st.just(9))
+CONFIGURATIONS = st.builds(
+    lambda voters, learners, outgoing: Configuration(
+        tuple(voters), tuple(learners - voters), tuple(outgoing)
+    ),
+    st.sets(STORE, max_size=5),
+    st.sets(STORE, max_size=3),
+    st.sets(STORE, max_size=5),
+)
+SNAPSHOTS = st.builds(Snapshot, NUMBER, NUMBER, CONFIGURATIONS, NUMBER)
+MESSAGES: st.SearchStrategy[Message] = st.one_of(
+    st.builds(RequestVote, *ENDS, NUMBER, NUMBER, NUMBER, BOOL, BOOL, NUMBER, NUMBER),
+    st.builds(RequestVoteReply, *ENDS, NUMBER, BOOL, BOOL, NUMBER, NUMBER),
+    st.builds(
+        AppendEntries,
+        *ENDS,
+        NUMBER,
+        NUMBER,
+        NUMBER,
+        st.lists(ENTRIES, max_size=3).map(tuple),
+        NUMBER,
+        NUMBER,
+        BOOL,
+    ),
+    st.builds(InstallSnapshotReply, *ENDS, NUMBER, BOOL, NUMBER),
+    st.builds(TimeoutNow, *ENDS, NUMBER),
+    st.builds(
+        AppendEntriesReply, *ENDS, NUMBER, BOOL, NUMBER, NUMBER, NUMBER, NUMBER, NUMBER, BOOL, BOOL, BOOL
+    ),
+)
+NEWER_FIELD = b"\xa2\x06\x00"
+"""Field 100, which is an empty message."""
+
+
+@given(MESSAGES)
+def test_messages_are_decoded_unchanged(message: Message) -> None:
+    assert decode_message(pb.RaftMessage.FromString(encode_message(message).SerializeToString())) == message
+
+
+@given(st.builds(InstallSnapshot, *ENDS, NUMBER, SNAPSHOTS))
+def test_announcements_of_snapshots_are_decoded_unchanged(message: InstallSnapshot) -> None:
+    assert ANNOUNCEMENT.from_message(ANNOUNCEMENT.to_message(message)) == message
+
+
+def test_every_message_of_the_core_can_be_sent() -> None:
+    on_stream = {field.message_type.name for field in pb.RaftMessage.DESCRIPTOR.fields if field.message_type}
+    assert {kind.__name__ for kind in get_args(Message)} == {*on_stream, "InstallSnapshot"}
+
+
+def test_fields_of_a_newer_version_are_ignored() -> None:
+    newer = pb.TimeoutNow.FromString(pb.TimeoutNow(term=3).SerializeToString() + NEWER_FIELD)
+    assert decode_message(pb.RaftMessage(timeout_now=newer)) == TimeoutNow(0, 0, 3)
+
+
+def test_unknown_types_of_messages_and_entries_raise_an_error() -> None:
+    with pytest.raises(UnknownFormat, match="type of a message"):
+        decode_message(pb.RaftMessage.FromString(NEWER_FIELD))
+    append = pb.AppendEntries(entries=[pb.Entry(type=pb.EntryType.ValueType(9))])
+    with pytest.raises(UnknownFormat, match="EntryType 9"):
+        decode_message(pb.RaftMessage(append_entries=append))

@@ -1,0 +1,98 @@
+"""The conditions under which a leader makes a learner a voter."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import replace
+from types import SimpleNamespace
+from typing import cast
+
+import pytest
+
+from raftd.leader.blob_upkeep import Upkeep
+from raftd.leader.member_changes import Membership
+from raftd.node.member import Member
+from raftd.node.member_views import Members
+from raftd.raft.ready import ProgressStatus, Status
+from raftd.raft.types import Configuration, Role
+from raftd.scheduler.commands import MembershipChange, MembershipChangeKind
+from raftd.scheduler.machine import StateMachine
+from raftd.scheduler.members import MemberRecord, Standing
+from raftd.scheduler.state import State
+from tests.node.cluster import NothingToCopy
+from tests.node.test_node import run
+
+LEARNER = ProgressStatus(4, "replicate", 50, 51, 0, 0, True, True)
+
+
+def status(commit: int, learner: ProgressStatus) -> Status:
+    return Status(
+        id=1,
+        role=Role.LEADER,
+        term=2,
+        vote=1,
+        leader=1,
+        commit=commit,
+        applied=commit,
+        first_index=1,
+        last_index=commit,
+        durable_index=commit,
+        uncommitted_bytes=0,
+        pending_reads=0,
+        outstanding_readies=0,
+        configuration=Configuration((1, 2, 3), (4,)),
+        progress=(learner,),
+    )
+
+
+class ToldNode:
+    """A fake leader. Each call of `status` returns the next of the given answers."""
+
+    def __init__(self, *answers: Status) -> None:
+        self.answers = list(answers)
+        self.changes: list[MembershipChange] = []
+
+    def status(self) -> Status:
+        return self.answers.pop(0)
+
+    async def change_membership(self, changes: Sequence[MembershipChange], *, timeout: float) -> int:
+        self.changes += changes
+        return 99
+
+
+def promoted_after(*answers: Status) -> int:
+    """Return the number of checks until the learner was promoted."""
+    state = State()
+    state.members = (MemberRecord("n4", 4, "h:4", Standing.LEARNER),)
+    node = ToldNode(*answers)
+    member = SimpleNamespace(node=node, members=Members(StateMachine(state), 1), calls=None)
+    membership = Membership(cast("Member", member), cast("Upkeep", NothingToCopy()))
+
+    async def scenario() -> None:
+        assert await membership.promote("n4", timeout=30) == 99
+
+    run(scenario())
+    (change,) = node.changes
+    assert (change.kind, change.store_id) == (MembershipChangeKind.ADD_VOTER, 4)
+    return len(answers) - len(node.answers)
+
+
+def test_a_learner_is_promoted_when_it_has_what_was_committed_before() -> None:
+    behind = [status(100 + 20 * look, replace(LEARNER, match_index=50 + 10 * look)) for look in range(3)]
+    level = status(160, replace(LEARNER, match_index=140))
+    assert promoted_after(*behind, level) == 4
+
+
+@pytest.mark.parametrize(
+    "learner",
+    [
+        replace(LEARNER, match_index=100, recent_active=False),
+        replace(LEARNER, match_index=100, state="probe"),
+        replace(LEARNER, match_index=100, state="snapshot"),
+        replace(LEARNER, node=5, match_index=100),
+    ],
+    ids=["silent", "probed", "sent a snapshot", "another"],
+)
+def test_a_learner_that_does_not_get_the_log_is_not_promoted(learner: ProgressStatus) -> None:
+    level = replace(LEARNER, match_index=100)
+    assert promoted_after(status(100, learner), status(100, learner), status(100, level)) == 3

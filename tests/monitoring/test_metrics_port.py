@@ -1,0 +1,133 @@
+"""The HTTP port on which Prometheus reads the metrics of a node."""
+
+from __future__ import annotations
+
+import asyncio
+import urllib.error
+import urllib.request
+from collections.abc import AsyncIterator, Callable
+from contextlib import asynccontextmanager
+from datetime import UTC, datetime
+
+import pytest
+
+from raftd.base.histogram import Histogram
+from raftd.errors import ConfigError
+from raftd.monitoring import metrics_port
+from raftd.monitoring.metrics import KINDS_SHOWN, OTHER, certificate_metrics, shown_kinds
+from raftd.monitoring.metrics_port import Metrics, MetricsServer, gauge, histograms
+from raftd.security.certificates import create_key, create_signer, issue, public_key, validity_of
+from raftd.security.encryption import Owner
+from tests.support import free_port
+
+
+@asynccontextmanager
+async def serving(
+    on_loop: Callable[[], Metrics] = lambda: (), in_thread: Callable[[], Metrics] = lambda: ()
+) -> AsyncIterator[str]:
+    """Serve metrics, and yield the address."""
+    address = f"127.0.0.1:{free_port()}"
+    server = MetricsServer(address, on_loop, in_thread)
+    running = asyncio.create_task(server.run())
+    try:
+        yield address
+    finally:
+        running.cancel()
+        await asyncio.gather(running, return_exceptions=True)
+        server.close()
+
+
+async def scrape(address: str) -> str:
+    def read() -> str:
+        with urllib.request.urlopen(f"http://{address}/metrics", timeout=30) as answer:
+            return str(answer.read().decode())
+
+    return await asyncio.to_thread(read)
+
+
+def test_each_request_reads_the_current_values() -> None:
+    async def scenario() -> None:
+        value = 1
+        measured = Histogram([0.5, 2])
+        async with serving(
+            lambda: [gauge("a", "First.", value)],
+            lambda: [histograms("b", "Second.", "node", {"n1": measured})],
+        ) as address:
+            assert "\na 1.0\n" in await scrape(address)
+            value = 2
+            for one in (0.1, 1, 9):
+                measured.add(one)
+            text = await scrape(address)
+        assert "\na 2.0\n" in text
+        assert [line for line in text.splitlines() if line.startswith("b")] == [
+            'b_bucket{le="0.5",node="n1"} 1.0',
+            'b_bucket{le="2",node="n1"} 2.0',
+            'b_bucket{le="+Inf",node="n1"} 3.0',
+            'b_count{node="n1"} 3.0',
+            'b_sum{node="n1"} 10.1',
+        ]
+
+    asyncio.run(scenario())
+
+
+@pytest.mark.parametrize(
+    "sent", [b"", b"GET /metr", b"x" * (metrics_port.REQUEST_BYTES + 1)], ids=["nothing", "half", "long"]
+)
+def test_a_client_without_a_whole_request_blocks_others_only_for_a_while(
+    monkeypatch: pytest.MonkeyPatch, sent: bytes
+) -> None:
+    async def scenario() -> None:
+        async with serving(lambda: [gauge("a", "First.", 1)]) as address:
+            monkeypatch.setattr(metrics_port, "REQUEST_S", 0.1)
+            reader, writer = await asyncio.open_connection(*address.split(":"))
+            writer.write(sent)
+            assert await asyncio.wait_for(reader.read(), 30) == b""
+            writer.close()
+            monkeypatch.undo()
+            assert "\na 1.0\n" in await scrape(address)
+
+    asyncio.run(scenario())
+
+
+def test_an_error_is_logged_and_the_next_request_works(
+    caplog: pytest.LogCaptureFixture, capfd: pytest.CaptureFixture[str]
+) -> None:
+    async def scenario() -> None:
+        values = iter([{}, {"a": 1}])
+        async with serving(lambda: [gauge("a", "First.", next(values)["a"])]) as address:
+            with pytest.raises(urllib.error.HTTPError, match="503") as caught:
+                await scrape(address)
+            caught.value.close()
+            assert "\na 1.0\n" in await scrape(address)
+
+    asyncio.run(scenario())
+    assert "cannot collect the metrics" in caplog.text
+    assert "KeyError" in caplog.text
+    assert capfd.readouterr().err == ""
+
+
+def test_a_port_in_use_is_reported() -> None:
+    async def scenario() -> None:
+        async with serving() as address:
+            with pytest.raises(
+                ConfigError, match=f"cannot serve metrics on {address}: Address already in use"
+            ):
+                MetricsServer(address, lambda: (), lambda: ())
+
+    asyncio.run(scenario())
+
+
+def test_the_number_of_kinds_is_limited() -> None:
+    known = [f"k{number}" for number in range(KINDS_SHOWN + 2)]
+    shown = shown_kinds(known, {known[0]: 3, known[-2]: 4, known[-1]: 5})
+    assert len(shown) == KINDS_SHOWN + 1
+    assert (shown[known[0]], shown[known[1]], shown[OTHER]) == (3, 0, 9)
+
+
+def test_the_certificate_is_reported_with_its_end() -> None:
+    certificate = issue(create_signer(1), public_key(create_key()), Owner(2, 1), datetime.now(UTC))
+    validity = validity_of(certificate)
+    assert [metric.samples[0].value for metric in certificate_metrics(certificate)] == [
+        validity.issued.timestamp(),
+        validity.ends.timestamp(),
+    ]

@@ -1,0 +1,245 @@
+"""The stored output of attempts: its beginning, its end, and the gap between them."""
+
+import asyncio
+import os
+import resource
+import tempfile
+import time
+from pathlib import Path
+
+import pytest
+from hypothesis import given
+from hypothesis import strategies as st
+
+from raftd.errors import LogsGone
+from raftd.output.streams import AttemptLogs, LogStore, last_line, last_lines
+from raftd.pb import scheduler_pb2 as pb
+from raftd.services.own_attempts import read_kept
+
+LIMIT = 2048
+
+
+def log_store(directory: Path, limit: int = LIMIT, count: int = 100, size: int = 1_000_000) -> LogStore:
+    store = LogStore(directory, limit, count, size)
+    store.load()
+    return store
+
+
+def pieces(logs: AttemptLogs, stream: str = "stdout", at_once: int = 100) -> dict[int, bytes]:
+    """Return the stored parts of a stream by their positions."""
+    found: dict[int, bytes] = {}
+    begin = offset = 0
+    while (piece := logs.read(stream, offset, at_once)) != (offset, b""):
+        if piece[0] > offset or not found:
+            begin = piece[0]
+            found[begin] = b""
+        found[begin] += piece[1]
+        offset = piece[0] + len(piece[1])
+    return found
+
+
+def kept_files(directory: Path) -> dict[str, int]:
+    return {path.name: path.stat().st_size for path in directory.iterdir()}
+
+
+def test_short_output_is_kept_completely(tmp_path: Path) -> None:
+    output = log_store(tmp_path).begin(1, 1)
+    for part in (b"one\n", b"tw", b"o"):
+        output.write("stdout", part)
+    output.end()
+    logs = log_store(tmp_path).open(1, 1)
+    assert logs.read("stdout", 0) == (0, b"one\ntwo")
+    assert logs.read("stdout", 4, 2) == (4, b"tw")
+    assert logs.read("stdout", 7) == (7, b"")
+    assert logs.read("stderr", 0) == (0, b"")
+    assert kept_files(tmp_path) == {"t1.1.stdout": 7}
+
+
+def test_oldest_output_is_removed_first_after_the_clock_was_set_back(tmp_path: Path) -> None:
+    for task_id in (1, 2):
+        output = log_store(tmp_path).begin(task_id, 1)
+        output.write("stdout", b"x")
+        output.end()
+        if task_id == 1:
+            later_s = time.time() + 7_200
+            os.utime(tmp_path / "t1.1.stdout", (later_s, later_s))
+    log_store(tmp_path, count=1)
+    assert kept_files(tmp_path) == {"t2.1.stdout": 1}
+
+
+def test_long_output_keeps_its_first_and_last_lines(tmp_path: Path) -> None:
+    store = log_store(tmp_path)
+    output = store.begin(1, 1)
+    text = b"".join(b"line %d\n" % number for number in range(5000)) + b"FATAL: no column price\n"
+    for start in range(0, len(text), 777):
+        output.write("stderr", text[start : start + 777])
+    output.end()
+    after_restart = log_store(tmp_path)
+    for logs in (store.open(1, 1), after_restart.open(1, 1)):
+        (first, beginning), (later, end) = pieces(logs, "stderr").items()
+        assert first == 0
+        assert beginning == text[: len(beginning)]
+        assert end == text[later:]
+        assert beginning.endswith(b"\n")
+        assert text[later - 1 : later] == b"\n", "whole lines are left out"
+        assert min(len(beginning), len(end)) > LIMIT // 5
+    assert sum(kept_files(tmp_path).values()) <= LIMIT
+
+
+@given(
+    st.lists(
+        st.binary(max_size=900) | st.sampled_from([b"50%\r" * 100, b"x" * 3000, b"line\n" * 70]), max_size=30
+    ),
+    st.data(),
+)
+def test_reads_return_what_was_written_at_that_position(parts: list[bytes], data: st.DataObject) -> None:
+    with tempfile.TemporaryDirectory() as directory:
+        output = log_store(Path(directory)).begin(1, 1)
+        logs = output._store.open(1, 1)
+        text, offset = b"", 0
+        for part in parts:
+            output.write("stdout", part)
+            text += part
+            if data.draw(st.booleans()):  # a reader follows the output
+                start, piece = logs.read("stdout", offset, data.draw(st.integers(1, 1000)))
+                assert start >= offset
+                assert piece == text[start : start + len(piece)]
+                offset = start + len(piece)
+        output.end()
+        kept = pieces(logs)
+        assert all(text[start : start + len(piece)] == piece for start, piece in kept.items())
+        assert sum(kept_files(Path(directory)).values()) == sum(map(len, kept.values())) <= LIMIT
+        if text:
+            assert text.startswith(kept[0])
+            assert text.endswith(kept[max(kept)])
+        assert len(kept) <= 2
+        if len(text) <= LIMIT * 3 // 4:
+            assert kept == ({0: text} if text else {})
+
+
+def test_reader_gets_the_size_of_the_gap(tmp_path: Path) -> None:
+    async def read(follow: bool) -> list[pb.LogsResponse]:
+        return [piece async for piece in read_kept(store.open(1, 1), "n1", 1, follow)]
+
+    store = log_store(tmp_path)
+    output = store.begin(1, 1)
+    text = b"".join(b"%d\n" % number for number in range(3000))
+    output.write("stdout", text)
+    running = asyncio.run(read(follow=False))
+    output.end()
+    assert running == asyncio.run(read(follow=True))
+    first, gap, *last = running
+    assert text.startswith(first.data)
+    assert (gap.offset, gap.data) == (len(first.data), b"")
+    assert gap.offset + gap.left_out_bytes == last[0].offset
+    assert text.endswith(b"".join(piece.data for piece in last))
+
+
+def test_reader_without_follow_ends_while_the_task_writes(tmp_path: Path) -> None:
+    async def read() -> bytes:
+        seen = b""
+        async for piece in read_kept(store.open(1, 1), "n1", 1, follow=False):
+            seen += piece.data
+            output.write("stdout", b"more\n")
+            output.write("stderr", b"more\n")
+        return seen
+
+    store = log_store(tmp_path)
+    output = store.begin(1, 1)
+    output.write("stdout", b"one\n")
+    assert asyncio.run(read()) == b"one\n"
+    output.end()
+
+
+def test_oldest_output_is_removed_first_but_never_that_of_a_running_attempt(tmp_path: Path) -> None:
+    store = log_store(tmp_path, count=2)
+    running = store.begin(9, 1)
+    running.write("stdout", b"still")
+    for task in (1, 2, 3):
+        output = store.begin(task, 1)
+        output.write("stdout", b"x" * 5000)
+        output.end()
+    reader = store.open(2, 1)
+    with pytest.raises(LogsGone):
+        store.open(1, 1)
+    assert {name.split(".")[0] for name in kept_files(tmp_path)} == {"t9", "t2", "t3"}
+    for silent in (4, 5, 6):  # attempts without output need no space, so no older output is removed
+        store.begin(silent, 1).end()
+    assert reader.read("stdout", 0, 1) == (0, b"x")
+    assert store.open(6, 1).read("stdout", 0) == (0, b"")
+    output = store.begin(7, 1)
+    output.write("stdout", b"x")
+    output.end()
+    with pytest.raises(LogsGone, match="has been removed"):
+        reader.read("stdout", 0)
+    running.end()
+
+
+def test_total_output_is_limited_in_bytes(tmp_path: Path) -> None:
+    store = log_store(tmp_path, size=25)
+    for task in (1, 2, 3):
+        output = store.begin(task, 1)
+        output.write("stdout", b"x" * 10)
+        output.end()
+    assert sorted(kept_files(tmp_path)) == ["t2.1.stdout", "t3.1.stdout"]
+
+
+def test_other_files_are_not_removed(tmp_path: Path) -> None:
+    (tmp_path / "foreign").touch()
+    with pytest.raises(LogsGone):
+        log_store(tmp_path, count=0).open(7, 1)
+    assert kept_files(tmp_path) == {"foreign": 0}
+
+
+def test_output_on_a_full_disk_is_dropped_and_the_task_goes_on(
+    tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    store = log_store(tmp_path)
+    output = store.begin(1, 1)
+    limits = resource.getrlimit(resource.RLIMIT_FSIZE)
+    resource.setrlimit(resource.RLIMIT_FSIZE, (5, limits[1]))  # simulates a full disk
+    try:
+        output.write("stdout", b"0123456789")
+    finally:
+        resource.setrlimit(resource.RLIMIT_FSIZE, limits)
+    output.write("stdout", b"abc")  # the disk has space again
+    resource.setrlimit(resource.RLIMIT_FSIZE, (0, limits[1]))
+    try:
+        for _ in range(3):
+            output.write("stdout", b"lost")
+        output.end()
+    finally:
+        resource.setrlimit(resource.RLIMIT_FSIZE, limits)
+    for logs in (store.open(1, 1), log_store(tmp_path).open(1, 1)):
+        assert pieces(logs) == {0: b"01234", 10: b"abc", 25: b""}
+    assert len(caplog.records) == 1, "one warning for all dropped output"
+
+
+@pytest.mark.parametrize(
+    ("stderr", "line"),
+    [
+        (b"", ""),
+        (b"\n \n", ""),
+        (b"Traceback\n  x\nFATAL: no column price\n\n", "FATAL: no column price"),
+        (b"10%\r20%\rno room left", "no room left"),
+        (b"\x1b[1;31merror:\x1b[0m\tcaf\xc3\xa9 \xff\x07\n\x1b[0m\n", "error: caf\u00e9 \ufffd"),
+        (b"\x1b]0;title\x07safe\xe2\x80\xae\n", "safe"),
+        (b"x" * 4096, "x" * 197 + "..."),
+    ],
+)
+def test_last_line_of_stderr_is_short_plain_text(stderr: bytes, line: str) -> None:
+    assert last_line(stderr) == line
+
+
+@pytest.mark.parametrize(
+    ("stdout", "stderr", "kept"),
+    [
+        (b"a\nb\n", b"c\n", b"a\nb\nc\n"),
+        (b"1234567\n890\n", b"", b"890\n"),
+        (b"", b"1234567\n890\n", b"890\n"),
+        (b"1234567\n8\n", b"1234567\n9\n", b"8\n9\n"),
+        (b"123456789012", b"", b"56789012"),
+    ],
+)
+def test_the_last_lines_of_both_streams_fit_into_the_limit(stdout: bytes, stderr: bytes, kept: bytes) -> None:
+    assert last_lines(stdout, stderr, 8) == kept

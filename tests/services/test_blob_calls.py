@@ -1,0 +1,497 @@
+"""The Blobs service and the streams between nodes: three real stores with three real servers."""
+
+from __future__ import annotations
+
+import asyncio
+import hashlib
+from collections.abc import AsyncIterator, Iterable, Sequence
+from contextlib import aclosing, asynccontextmanager
+from dataclasses import dataclass, field
+from functools import partial
+from pathlib import Path
+from types import SimpleNamespace
+from typing import cast
+
+import grpc
+import pytest
+
+from raftd import errors
+from raftd.blobs.cluster import Blobs
+from raftd.blobs.local import LocalBlobs
+from raftd.blobs.ref import FRAME_BYTES
+from raftd.pb import blobs_pb2 as pb
+from raftd.pb import scheduler_pb2
+from raftd.pb.blobs_pb2_grpc import BlobsStub
+from raftd.scheduler.commands import Command, RecordBlob
+from raftd.scheduler.model import BlobRecord
+from raftd.scheduler.replies import Recorded, Reply
+from raftd.scheduler.state import State
+from raftd.services.blob_calls import BlobsService
+from raftd.services.forwarding import Forwarder
+from raftd.services.serving_member import ServingMember
+from raftd.transport.caller import Caller
+from raftd.transport.channels import LocalNode, RemoteNode, call_metadata
+from raftd.transport.peer_blobs import GrpcPeerBlobs
+from tests.blobs.fakes import hold, local_blobs
+from tests.services.hosts import Host, channel_of, channel_to, failure_of, make_host, run, serving
+from tests.support import eventually
+
+Code = grpc.StatusCode
+DATA = bytes(range(256)) * 2_500  # needs three messages
+DIGEST = hashlib.sha256(DATA).hexdigest()
+NAMES = ("n1", "n2", "n3")
+
+
+@dataclass
+class Log:
+    """The record of which nodes have which blob. Implements ``raftd.blobs.cluster.BlobDirectory``.
+
+    Attributes:
+        committed: the newest version, which the cluster has committed.
+        applied: the version that this node has applied.
+        lags: whether `record` may return an old version.
+    """
+
+    committed: dict[str, BlobRecord]
+    applied: dict[str, BlobRecord] = field(default_factory=dict)
+    lags: bool = False
+
+    def catch_up(self) -> None:
+        """Apply all committed commands."""
+        self.applied = dict(self.committed)
+
+    async def propose(
+        self, commands: Sequence[Command], *, timeout: float, size_bytes: int = 0
+    ) -> tuple[Reply, ...]:
+        (command,) = commands
+        assert isinstance(command, RecordBlob)
+        known = self.committed.get(command.ref.digest)
+        holders = tuple(sorted({*command.holders, *(known.holders if known else ())}))
+        self.committed[command.ref.digest] = BlobRecord(command.ref, holders)
+        self.catch_up()
+        return (Recorded(command.ref.digest, holders),)
+
+    async def read_barrier(self, *, timeout: float) -> int:
+        self.catch_up()
+        return 1
+
+    def record(self, digest: str) -> BlobRecord | None:
+        if not self.lags:
+            self.catch_up()
+        return self.applied.get(digest)
+
+    async def latest_record(self, digest: str) -> BlobRecord | None:
+        self.catch_up()
+        return self.applied.get(digest)
+
+    def voters(self) -> Sequence[str]:
+        return NAMES
+
+    def is_up(self, node: str) -> bool:
+        return True
+
+
+@dataclass
+class BlobNode:
+    """A node of a test: its server, blobs and log."""
+
+    host: Host
+    path: Path
+    log: Log
+    cluster: Blobs
+    peers: GrpcPeerBlobs
+
+    @property
+    def blobs(self) -> LocalBlobs:
+        return self.cluster.local
+
+    async def push(self, node: str, *digests: str) -> None:
+        """Send a group of blobs to another node."""
+        async with aclosing(self.blobs.send(await self.blobs.load(digests))) as pieces:
+            await self.peers.push(node, pieces)
+
+    def files(self) -> list[str]:
+        """Return all files on its disk."""
+        return sorted(
+            file.relative_to(self.path).as_posix() for file in self.path.rglob("*") if file.is_file()
+        )
+
+
+def blob_node(path: Path, number: int, committed: dict[str, BlobRecord]) -> BlobNode:
+    log = Log(committed)
+    store = path / f"blobs-{number}"
+    parts: list[tuple[Blobs, GrpcPeerBlobs]] = []
+
+    def service(
+        local: LocalNode, forwarder: Forwarder, caller: Caller, others: dict[int, RemoteNode]
+    ) -> BlobsService:
+        peers = GrpcPeerBlobs(
+            caller, lambda name: next((node for node in others.values() if node.name == name), None)
+        )
+        member = SimpleNamespace(local=local, node=log, state=State(), forwarder=forwarder)
+        service = BlobsService(cast("ServingMember", member))
+        member.blobs = Blobs(local.name, local_blobs(store), peers, log, service.enter, hedge_s=60)
+        parts.append((member.blobs, peers))
+        return service
+
+    host = make_host(path, number, blobs=service)
+    return BlobNode(host, store, log, *parts[0])
+
+
+@asynccontextmanager
+async def three(path: Path) -> AsyncIterator[tuple[BlobNode, BlobNode, BlobNode]]:
+    """Run three nodes; n1 is the leader."""
+    committed: dict[str, BlobRecord] = {}
+    n1, n2, n3 = (blob_node(path, number, committed) for number in (1, 2, 3))
+    async with serving(n1.host, n2.host, n3.host):
+        n1.host.node.follow(1, leads=True)
+        for follower in (n2, n3):
+            follower.host.node.follow(1)
+        yield n1, n2, n3
+
+
+def requests(
+    data: bytes = DATA,
+    *,
+    digest: str = "",
+    size_bytes: int | None = None,
+    replicas: int = 0,
+    frame_bytes: int = FRAME_BYTES,
+) -> list[pb.PutRequest]:
+    if size_bytes is None:
+        size_bytes = 0 if digest else len(data)
+    header = pb.PutHeader(digest=digest, size_bytes=size_bytes, replicas=replicas)
+    frames = [data[start : start + frame_bytes] for start in range(0, len(data), frame_bytes)]
+    return [pb.PutRequest(header=header), *(pb.PutRequest(data=frame) for frame in frames)]
+
+
+async def put(node: BlobNode, messages: Iterable[pb.PutRequest]) -> pb.PutResponse:
+    async with channel_to(node.host.address) as channel:
+        return await BlobsStub(channel).Put(iter(messages), timeout=30)
+
+
+async def get(node: BlobNode, digest: str = DIGEST) -> tuple[int, bytes, int]:
+    """Read a blob. Return the size that the node announced, the bytes, and the number of messages."""
+    async with channel_to(node.host.address) as channel:
+        request = pb.GetBlobRequest(digest=digest)
+        responses = [response async for response in BlobsStub(channel).Get(request, timeout=30)]
+    assert all(len(response.data) <= FRAME_BYTES for response in responses)
+    return responses[0].size_bytes, b"".join(response.data for response in responses), len(responses)
+
+
+async def stat(node: BlobNode, digest: str = DIGEST) -> pb.StatBlobResponse:
+    async with channel_to(node.host.address) as channel:
+        return await BlobsStub(channel).Stat(pb.StatBlobRequest(digest=digest), timeout=30)
+
+
+@pytest.mark.parametrize("asked", [0, 1], ids=["leader", "follower"])
+def test_a_put_is_on_a_majority_and_in_the_directory(tmp_path: Path, asked: int) -> None:
+    async def scenario() -> None:
+        async with three(tmp_path) as nodes:
+            answer = await put(nodes[asked], requests())
+            assert (answer.blob.digest, answer.blob.size_bytes) == (DIGEST, len(DATA))
+            assert len(answer.holders) == 2
+            assert nodes[asked].host.local.name in answer.holders
+            for node in nodes:
+                holds = node.host.local.name in answer.holders
+                assert node.files() == ([f"pinned/{DIGEST}"] if holds else [])
+            assert tuple(answer.holders) == nodes[0].log.committed[DIGEST].holders
+
+    run(scenario())
+
+
+@pytest.mark.parametrize("asked", [0, 1], ids=["leader", "follower"])
+@pytest.mark.parametrize("data", [DATA, b""], ids=["frames", "nothing"])
+def test_a_blob_of_a_task_is_on_a_majority_and_in_the_directory(
+    tmp_path: Path, asked: int, data: bytes
+) -> None:
+    async def scenario() -> None:
+        file = tmp_path / "made"
+        file.write_bytes(data)
+        async with three(tmp_path) as nodes:
+            ref = await nodes[asked].cluster.put_file(file, 1)
+            assert (ref.digest, ref.size_bytes) == (hashlib.sha256(data).hexdigest(), len(data))
+            holders = nodes[0].log.committed[ref.digest].holders
+            assert len(holders) == 2
+            for node in nodes:
+                assert (node.blobs.stat(ref.digest) is not None) == (node.host.local.name in holders)
+            assert await nodes[asked].cluster.put_file(file, 1) == ref, (
+                "repeating the request changes nothing"
+            )
+
+    run(scenario())
+
+
+def test_a_task_can_store_only_regular_files(tmp_path: Path) -> None:
+    async def scenario() -> None:
+        async with three(tmp_path) as (n1, *_):
+            for path in (tmp_path, Path("/dev/zero")):
+                with pytest.raises(OSError, match="not a regular file"):
+                    await n1.cluster.put_file(path, 1)
+            with pytest.raises(FileNotFoundError):
+                await n1.cluster.put_file(tmp_path / "nothing", 1)
+
+    run(scenario())
+
+
+def test_any_node_returns_a_blob(tmp_path: Path) -> None:
+    async def scenario() -> None:
+        async with three(tmp_path) as nodes:
+            answer = await put(nodes[1], requests(digest=DIGEST, size_bytes=len(DATA)))
+            for node in nodes:
+                told = await stat(node)
+                assert tuple(told.holders) == tuple(answer.holders)
+                assert told.local == (node.host.local.name in answer.holders)
+                assert await get(node) == (len(DATA), DATA, 3)
+
+    run(scenario())
+
+
+@pytest.mark.parametrize("size", [0, 1, FRAME_BYTES, FRAME_BYTES + 1])
+def test_empty_and_large_blobs_can_be_stored(tmp_path: Path, size: int) -> None:
+    async def scenario() -> None:
+        async with three(tmp_path) as (n1, _, n3):
+            data = b"x" * size
+            answer = await put(n1, requests(data, digest=hashlib.sha256(data).hexdigest(), replicas=1))
+            assert (answer.blob.size_bytes, list(answer.holders)) == (size, ["n1"])
+            announced, data, _ = await get(n3, answer.blob.digest)
+            assert (announced, len(data)) == (size, size)
+
+    run(scenario())
+
+
+@pytest.mark.parametrize("group", [[DATA], [b"", b"small", bytes(FRAME_BYTES)]], ids=["large", "small"])
+def test_copies_travel_between_nodes_without_a_change_of_the_directory(
+    tmp_path: Path, group: list[bytes]
+) -> None:
+    async def scenario() -> None:
+        async with three(tmp_path) as (n1, n2, n3):
+            refs = [await hold(n1.blobs, data) for data in group]
+            await n1.push("n2", *(ref.digest for ref in refs))
+            assert len(n2.files()) == 1
+            assert not n1.log.committed
+            records = [BlobRecord(ref, ("n2",)) for ref in refs]
+            opened = await n3.cluster.open_group(records)
+            assert [b"".join([frame async for frame in frames]) for frames in opened] == group
+
+    run(scenario())
+
+
+def test_the_sender_of_a_large_copy_gets_the_reason_of_a_refusal(tmp_path: Path) -> None:
+    async def scenario() -> None:
+        async with three(tmp_path) as (n1, n2, _):
+            ref = await hold(n1.blobs, DATA * 20)
+            n2.blobs.disk.max_blob_bytes = len(DATA)
+            with pytest.raises(errors.PayloadTooLarge):
+                await n1.push("n2", ref.digest)
+
+    run(scenario())
+
+
+@pytest.mark.parametrize(
+    ("messages", "code", "word"),
+    [
+        (requests(digest="0" * 64), Code.INVALID_ARGUMENT, "invalid_request"),
+        (requests(digest="not a digest"), Code.INVALID_ARGUMENT, "invalid_arguments"),
+        (requests(size_bytes=len(DATA) + 1), Code.INVALID_ARGUMENT, "invalid_request"),
+        (requests(size_bytes=len(DATA) - 1), Code.INVALID_ARGUMENT, "invalid_request"),
+        (requests(size_bytes=1 << 50), Code.INVALID_ARGUMENT, "payload_too_large"),
+        (requests(frame_bytes=FRAME_BYTES + 1), Code.INVALID_ARGUMENT, "payload_too_large"),
+        (requests(replicas=4), Code.INVALID_ARGUMENT, "invalid_arguments"),
+        (requests()[1:], Code.INVALID_ARGUMENT, "invalid_request"),
+        (requests() + requests(), Code.INVALID_ARGUMENT, "invalid_request"),
+        ([], Code.INVALID_ARGUMENT, "invalid_request"),
+        (requests(size_bytes=0), Code.INVALID_ARGUMENT, "invalid_request"),
+    ],
+    ids=[
+        "digest",
+        "no-digest",
+        "short",
+        "long",
+        "huge",
+        "frame",
+        "replicas",
+        "headless",
+        "twice",
+        "empty",
+        "unannounced",
+    ],
+)
+def test_invalid_puts_are_refused_with_the_reason(
+    tmp_path: Path, messages: list[pb.PutRequest], code: grpc.StatusCode, word: str
+) -> None:
+    async def scenario() -> None:
+        async with three(tmp_path) as nodes:
+            found, trailing = await failure_of(put(nodes[0], messages))
+            assert (found, trailing["raftd-error"]) == (code, word)
+            assert not nodes[0].log.committed
+            for node in nodes[1:]:
+                assert node.files() == []
+
+    run(scenario())
+
+
+def test_an_interrupted_put_leaves_no_files(tmp_path: Path) -> None:
+    async def scenario() -> None:
+        async with three(tmp_path) as (n1, _, _), channel_to(n1.host.address) as channel:
+            call = BlobsStub(channel).Put()
+            for message in requests()[:3]:
+                await call.write(message)
+            await eventually(n1.files, 10, "the upload has begun")
+            call.cancel()
+            await eventually(lambda: not n1.files(), 10, "the upload is deleted")
+            assert not n1.log.committed
+
+    run(scenario())
+
+
+def test_without_a_majority_a_put_is_not_acknowledged(tmp_path: Path) -> None:
+    async def scenario() -> None:
+        async with three(tmp_path) as (n1, _, _):
+            n1.host.faults.change([("n1", "n2"), ("n3", "n1")], [], heal=False)
+            code, trailing = await failure_of(put(n1, requests()))
+            assert (code, trailing["raftd-error"]) == (Code.UNAVAILABLE, "unavailable")
+            assert not n1.log.committed
+            assert list((await put(n1, requests(replicas=1))).holders) == ["n1"], (
+                "a request can ask for fewer copies"
+            )
+
+    run(scenario())
+
+
+def test_a_follower_asks_the_leader_for_an_unknown_blob(tmp_path: Path) -> None:
+    async def scenario() -> None:
+        async with three(tmp_path) as (n1, n2, n3):
+            for follower in (n2, n3):
+                follower.log.lags = True
+            holders = (await put(n1, requests())).holders
+            other = n3 if "n2" in holders else n2
+            assert other.log.record(DIGEST) is None
+            assert await get(other) == (len(DATA), DATA, 3)
+            assert tuple((await stat(other)).holders) == tuple(holders)
+            assert not (await stat(other)).local
+
+    run(scenario())
+
+
+def test_a_follower_that_lags_does_not_show_a_removed_blob(tmp_path: Path) -> None:
+    async def scenario() -> None:
+        async with three(tmp_path) as (n1, n2, _):
+            await put(n1, requests())
+            assert n2.log.record(DIGEST) is not None
+            n2.log.lags = True
+            del n1.log.committed[DIGEST]
+            code, _ = await failure_of(stat(n2))
+            assert code == Code.NOT_FOUND
+
+    run(scenario())
+
+
+@pytest.mark.parametrize("asked", [0, 1], ids=["leader", "follower"])
+def test_a_blob_that_no_node_has_is_not_found(tmp_path: Path, asked: int) -> None:
+    async def scenario() -> None:
+        async with three(tmp_path) as nodes:
+            for ask in (get(nodes[asked]), stat(nodes[asked])):
+                code, trailing = await failure_of(ask)
+                assert (code, trailing["raftd-error"]) == (Code.NOT_FOUND, "blob_not_found")
+            for ask in (get(nodes[asked], "../../etc"), stat(nodes[asked], "A" * 64)):
+                code, trailing = await failure_of(ask)
+                assert (code, trailing["raftd-error"]) == (Code.INVALID_ARGUMENT, "invalid_arguments")
+
+    run(scenario())
+
+
+def test_holders_can_be_recorded_through_any_node(tmp_path: Path) -> None:
+    async def scenario() -> None:
+        async with three(tmp_path) as (n1, n2, n3), channel_of(n3.host.local, n2.host.address) as channel:
+            record = partial(BlobsStub(channel).Record, metadata=call_metadata(n3.host.local, n2.host.remote))
+            blob = scheduler_pb2.BlobRef(digest=DIGEST, size_bytes=len(DATA))
+            await record(pb.RecordBlobRequest(blob=blob, holders=["n1"]))
+            answer = await record(pb.RecordBlobRequest(blob=blob, holders=["n3"]))
+            assert list(answer.holders) == ["n1", "n3"]
+            assert n1.log.committed[DIGEST].holders == ("n1", "n3")
+
+    run(scenario())
+
+
+def test_a_client_can_keep_a_blob_but_cannot_name_holders(tmp_path: Path) -> None:
+    async def scenario() -> None:
+        async with three(tmp_path) as (n1, n2, _), channel_to(n2.host.address) as channel:
+            stored, record = await put(n1, requests(replicas=1)), BlobsStub(channel).Record
+            for request in (
+                pb.RecordBlobRequest(blob=stored.blob, holders=["n3"]),
+                pb.RecordBlobRequest(blob=stored.blob, task_id=1),
+            ):
+                assert (await failure_of(record(request)))[0] == Code.INVALID_ARGUMENT
+            assert list((await record(pb.RecordBlobRequest(blob=stored.blob))).holders) == ["n1"]
+
+    run(scenario())
+
+
+def test_another_copy_is_returned_if_one_is_damaged(tmp_path: Path) -> None:
+    async def scenario() -> None:
+        async with three(tmp_path) as nodes:
+            answer = await put(nodes[0], requests())
+            victim = next(node for node in nodes[1:] if node.host.local.name in answer.holders)
+            (victim.path / "pinned" / DIGEST).write_bytes(DATA[:-1] + b"?")
+            assert await get(victim) == (len(DATA), DATA, 3)
+
+    run(scenario())
+
+
+def test_a_cut_ends_a_push_and_a_pull(tmp_path: Path) -> None:
+    async def scenario() -> None:
+        async with three(tmp_path) as (n1, n2, _):
+            await hold(n1.blobs, DATA)
+            await n1.push("n2", DIGEST)
+            for cut in (("n1", "n2"), ("n2", "n1")):
+                n1.host.faults.change([cut], [], heal=True)
+                with pytest.raises(errors.PeerUnreachable):
+                    await n1.push("n2", DIGEST)
+                with pytest.raises(errors.PeerUnreachable):
+                    await anext(n1.peers.pull("n2", [DIGEST]))
+            n1.host.faults.change([], [], heal=True)
+            pull = n1.peers.pull("n2", [DIGEST])
+            await anext(pull)
+            n1.host.faults.change([("n2", "n1")], [], heal=True)
+            with pytest.raises(errors.PeerUnreachable):
+                await anext(pull)
+            n1.host.faults.change([], [], heal=True)
+            n2.host.faults.change([("n1", "n2")], [], heal=True)
+            with pytest.raises(errors.PeerUnreachable):
+                await n1.push("n2", DIGEST)
+
+    run(scenario())
+
+
+def test_errors_of_blob_calls_have_their_types(tmp_path: Path) -> None:
+    async def scenario() -> None:
+        async with three(tmp_path) as (n1, n2, n3):
+            assert [piece async for piece in n1.peers.pull("n2", [DIGEST])] == []
+            with pytest.raises(errors.PeerUnreachable, match="n7"):
+                await n1.push("n7", DIGEST)
+            await hold(n1.blobs, DATA)
+            await n2.host.server.stop(0)
+            with pytest.raises(errors.PeerUnreachable, match="n2"):
+                await n1.push("n2", DIGEST)
+            assert (await n1.cluster.store([DATA]))[1] == ("n1", "n3"), "another node is tried"
+            assert n3.files() == [f"pinned/{DIGEST}"]
+
+    run(scenario())
+
+
+def test_a_cancelled_push_leaves_no_files_on_the_receiver(tmp_path: Path) -> None:
+    async def scenario() -> None:
+        async with three(tmp_path) as (n1, n2, _):
+            await hold(n1.blobs, b"x" * 64 * FRAME_BYTES)
+            (held,) = n1.blobs.disk.list()
+            push = asyncio.create_task(n1.push("n2", held.ref.digest))
+            await eventually(n2.files, 10, "the upload has begun")
+            push.cancel()
+            with pytest.raises(asyncio.CancelledError):
+                await push
+            await eventually(
+                lambda: not any("temp" in name for name in n2.files()), 10, "no temporary file is left"
+            )
+
+    run(scenario())

@@ -1,0 +1,298 @@
+"""The output of attempts on other nodes: how it is copied, and how it is found after nodes were lost."""
+
+from __future__ import annotations
+
+import asyncio
+from collections import Counter
+from collections.abc import AsyncGenerator, AsyncIterator, Callable
+from contextlib import asynccontextmanager, suppress
+from pathlib import Path
+from types import SimpleNamespace
+from typing import Any, cast
+
+import pytest
+
+from raftd.errors import LogsGone, PeerUnreachable, RaftdError, Refused
+from raftd.node.member_views import Members, MemberView
+from raftd.output.batches import CopyStore, Outbox
+from raftd.output.copier import STORE_LOGS, OutputCopier, choose_holders
+from raftd.output.streams import LogStore
+from raftd.pb import scheduler_pb2 as pb
+from raftd.scheduler.machine import StateMachine
+from raftd.scheduler.model import AttemptOutcome
+from raftd.services import output_calls as logs_module
+from raftd.services.grpc_status import OwnCall, status_code, trailing_metadata
+from raftd.services.output_calls import LogsControl
+from raftd.transport.caller import Caller, CallFailed
+from raftd.transport.channels import RemoteNode
+from tests.scheduler.world import World
+from tests.services.hosts import run
+from tests.support import eventually, no_free_descriptor
+
+
+class Net:
+    """Nodes that call each other without a network.
+
+    Attributes:
+        down: nodes that cannot be reached.
+        frozen: nodes that never answer.
+        calls: how often each node was called.
+        catch_up: applies the entries that the nodes lack.
+    """
+
+    def __init__(self, path: Path, *names: str) -> None:
+        self.world = World(list(names))
+        self.members = tuple(MemberView(name, int(name[1:]), name, voter=name[0] == "n") for name in names)
+        self.down: set[str] = set()
+        self.frozen: set[str] = set()
+        self.calls: Counter[str] = Counter()
+        self.catch_up: Callable[[], object] = lambda: None
+        self.nodes = {name: OneNode(self, path / name, name) for name in names}
+
+    def remove(self, name: str) -> None:
+        """Remove a node from the cluster."""
+        self.down.add(name)
+        self.members = tuple(member for member in self.members if member.name != name)
+
+    def run(self, node: str, stderr: bytes) -> int:
+        """Run a task that fails, and return its id."""
+        task_id = self.world.submit()
+        self.world.occupy(task_id, node)
+        output = self.nodes[node].own.begin(task_id, 1)
+        output.write("stderr", stderr)
+        output.end()
+        self.world.end(task_id, AttemptOutcome.FAILED)
+        return task_id
+
+    async def read_barrier(self, **_: float) -> None:
+        """Bring the state up to date."""
+        self.catch_up()
+
+    async def reach(self, node: str) -> LogsControl:
+        """Return the service of a node."""
+        self.calls[node] += 1
+        if node in self.down:
+            raise PeerUnreachable(f"{node} cannot be reached")
+        if node in self.frozen:
+            await asyncio.Event().wait()
+        return self.nodes[node].control
+
+
+class NetMembers(Members):
+    """The members of a ``Net``."""
+
+    def __init__(self, net: Net) -> None:
+        super().__init__(StateMachine(net.world.state), 0)
+        self._net = net
+
+    def all(self) -> tuple[MemberView, ...]:
+        return self._net.members
+
+    def all_nodes(self) -> tuple[MemberView, ...]:
+        return self._net.members
+
+
+class NetCaller:
+    """Calls the nodes of a ``Net`` (``raftd.transport.caller.Caller``)."""
+
+    def __init__(self, net: Net, name: str) -> None:
+        self._net = net
+        self.local = SimpleNamespace(name=name)
+
+    async def unary(self, remote: RemoteNode, method: str, request: bytes, *_: object) -> bytes:
+        assert method == STORE_LOGS
+        control = await self._net.reach(remote.name)
+        sender = next(member.store_id for member in self._net.members if member.name == self.local.name)
+        return (await control.store(pb.StoreLogsRequest.FromString(request), sender)).SerializeToString()
+
+    async def stream(
+        self, remote: RemoteNode, method: str, request: bytes, *_: object
+    ) -> AsyncGenerator[bytes, None]:
+        control = await self._net.reach(remote.name)
+        try:
+            async for piece in control.read(pb.LogsRequest.FromString(request), cast("Any", OwnCall(20))):
+                yield piece.SerializeToString()
+        except RaftdError as error:
+            raise CallFailed(status_code(error), error.message, trailing_metadata(error)) from None
+
+
+class OneNode:
+    """A node with its output, its copies and its services."""
+
+    def __init__(self, net: Net, path: Path, name: str) -> None:
+        self.own = LogStore(path / "own", 2048)
+        self.own.load()
+        self.copies = CopyStore(path / "copies")
+        self.copies.load()
+        members, caller = NetMembers(net), cast("Caller", NetCaller(net, name))
+        member = SimpleNamespace(
+            local=caller.local,
+            node=net,
+            state=net.world.state,
+            members=members,
+            executor=SimpleNamespace(logs=self.own),
+            copies=self.copies,
+            caller=caller,
+        )
+        self.control = LogsControl(cast("Any", member))
+        self.copier = OutputCopier(
+            Outbox(self.own),
+            lambda: [one.remote for one in members.all() if one.voter],
+            caller,
+            check_s=0.01,
+            retry_s=0.01,
+        )
+
+    def has_copy(self, task_id: int) -> bool:
+        """Return whether this node has a copy of a task's output."""
+        try:
+            self.copies.open(task_id, 1)
+        except LogsGone:
+            return False
+        return True
+
+    async def read(self, task_id: int, *, follow: bool = False) -> bytes:
+        """Return the output of a task, as a client gets it from this node."""
+        asked = pb.LogsRequest(task_id=f"t{task_id}", follow=follow)
+        return b"".join([piece.data async for piece in self.control.read(asked, cast("Any", OwnCall(20)))])
+
+
+@asynccontextmanager
+async def copying(node: OneNode) -> AsyncIterator[None]:
+    """Run a node's copier."""
+    task = asyncio.create_task(node.copier.run())
+    try:
+        yield
+    finally:
+        task.cancel()
+        with suppress(asyncio.CancelledError):
+            await task
+
+
+@pytest.mark.parametrize("size", range(1, 8))
+def test_output_is_copied_to_a_majority_and_each_voter_gets_the_same_amount(size: int) -> None:
+    voters = [f"n{number}" for number in range(1, size + 1)]
+    chosen = {name: choose_holders(name, voters) for name in voters}
+    assert all(len({name, *holders}) == size // 2 + 1 for name, holders in chosen.items())
+    assert len(set(Counter(holder for holders in chosen.values() for holder in holders).values())) <= 1
+    assert len(set(choose_holders("w1", voters))) == size // 2 + 1, "a worker has no vote"
+
+
+def test_output_survives_the_loss_of_its_node_and_of_a_node_with_a_copy(tmp_path: Path) -> None:
+    async def scenario() -> None:
+        net = Net(tmp_path, "n1", "n2", "n3", "n4", "n5")
+        reader, ran_it, away, holder = (net.nodes[name] for name in ("n1", "n2", "n3", "n4"))
+        net.down.add("n3")
+        task_id = net.run("n2", b"first\nsecond\n")
+        async with copying(ran_it):
+            await eventually(lambda: holder.has_copy(task_id), 20, "n4 has a copy")
+            await eventually(lambda: net.calls["n3"] > 1, 20, "n3 is tried again")
+            assert not away.has_copy(task_id)
+            net.down.clear()
+            await eventually(lambda: away.has_copy(task_id), 20, "n3 gets its copy later")
+        assert not net.calls["n1"] + net.calls["n5"], "two other nodes are enough"
+
+        calls = net.calls.total()
+        assert await holder.read(task_id) == b"first\nsecond\n"
+        assert net.calls.total() == calls, "a node with a copy asks no other node"
+        net.remove("n2")
+        net.down.add("n3")
+        assert await reader.read(task_id) == b"first\nsecond\n"
+
+    run(scenario())
+
+
+def test_a_reader_waits_until_the_attempt_begins(tmp_path: Path) -> None:
+    async def scenario() -> None:
+        net = Net(tmp_path, "n1", "n2", "n3")
+        task_id = net.world.submit()
+        net.world.occupy(task_id, "n2")
+        reading = [asyncio.create_task(net.nodes[name].read(task_id, follow=True)) for name in ("n1", "n2")]
+        await eventually(lambda: net.calls["n2"] > 1, 20, "n1 has asked n2 more than once")
+        output = net.nodes["n2"].own.begin(task_id, 1)
+        output.write("stdout", b"late\n")
+        output.end()
+        net.world.end(task_id)
+        assert await asyncio.gather(*reading) == [b"late\n", b"late\n"]
+
+    run(scenario())
+
+
+def test_a_node_cannot_invent_the_output_of_another(tmp_path: Path) -> None:
+    async def scenario() -> None:
+        net = Net(tmp_path, "n1", "n2", "n3")
+        task_id = net.run("n2", b"true\n")
+        outbox = Outbox(net.nodes["n2"].own)
+        (batch,) = outbox.batches(outbox.copied_ns(1) or 0)
+        request = pb.StoreLogsRequest(batch=batch.read())
+        with pytest.raises(Refused, match="n2 ran attempt 1"):
+            await net.nodes["n1"].control.store(request, 3)
+        assert not net.nodes["n1"].has_copy(task_id)
+        await net.nodes["n1"].control.store(request, 2)
+        assert net.nodes["n1"].has_copy(task_id)
+
+    run(scenario())
+
+
+def test_a_node_cannot_send_output_for_an_attempt_that_does_not_exist_yet(tmp_path: Path) -> None:
+    async def scenario() -> None:
+        net = Net(tmp_path, "n1", "n2", "n3")
+        own_id, next_id = net.world.submit(), net.world.submit()
+        for task_id, text in ((next_id, b"forged\n"), (own_id, b"own\n")):
+            output = net.nodes["n3"].own.begin(task_id, 1)
+            output.write("stderr", text)
+            output.end()
+        net.catch_up = lambda: net.world.occupy(own_id, "n3")
+        await net.nodes["n3"].copier.finish()
+        assert not net.nodes["n1"].has_copy(next_id)
+        net.down.add("n3")
+        assert await net.nodes["n1"].read(own_id) == b"own\n"
+
+    run(scenario())
+
+
+def test_output_is_copied_later_if_it_cannot_be_read_now(tmp_path: Path) -> None:
+    async def scenario() -> None:
+        net = Net(tmp_path, "n1", "n2", "n3")
+        task_id = net.run("n2", b"why\n")
+        async with copying(net.nodes["n2"]):
+            with no_free_descriptor():
+                await net.nodes["n2"].copier.finish()
+            assert not net.calls.total()
+            await eventually(lambda: net.nodes["n3"].has_copy(task_id), 20, "n3 has a copy")
+
+    run(scenario())
+
+
+def test_a_node_that_does_not_answer_is_left_out(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    async def scenario() -> None:
+        monkeypatch.setattr(logs_module, "FIRST_ANSWER_S", 0.01)
+        net = Net(tmp_path, "n1", "n2", "n3")
+        task_id = net.run("n2", b"why\n")
+        await net.nodes["n2"].copier.finish()
+        net.frozen.add("n2")
+        assert await net.nodes["n1"].read(task_id) == b"why\n"
+        net.world.lose("n2")
+        calls = net.calls["n2"]
+        assert await net.nodes["n1"].read(task_id) == b"why\n"
+        assert net.calls["n2"] == calls, "a node that is known to be down is asked last"
+
+    run(scenario())
+
+
+def test_the_error_for_output_that_is_not_found_names_the_next_step(tmp_path: Path) -> None:
+    async def scenario() -> None:
+        net = Net(tmp_path, "n1", "n2", "n3")
+        task_id = net.run("n2", b"not copied\n")
+        net.down.add("n2")
+        with pytest.raises(
+            PeerUnreachable, match=f"attempt 1 of t{task_id} can only be on n2, which"
+        ) as caught:
+            await net.nodes["n1"].read(task_id)
+        assert caught.value.try_ == "raftctl node start n2"
+        net.remove("n2")
+        with pytest.raises(LogsGone, match="no node has the output") as gone:
+            await net.nodes["n1"].read(task_id)
+        assert gone.value.try_ == f"raftctl task info t{task_id}"
+
+    run(scenario())

@@ -1,0 +1,5 @@
+"""Python imports this module at its start if the directory is in PYTHONPATH: the machine then seems to lack memory."""
+
+from raftd.slot import kernel
+
+kernel.available_memory = lambda: 0.01

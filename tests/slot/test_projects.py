@@ -1,0 +1,205 @@
+"""Tasks that run in Python projects, on real slot processes. A script takes the place of uv."""
+
+import os
+import pickle
+import sys
+from collections.abc import Sequence
+from contextlib import ExitStack
+from pathlib import Path
+from typing import Any
+
+from msgspec.structs import replace
+
+from raftctl.client.pickling import dump_call
+from raftd.scheduler.attach import Assignment
+from raftd.scheduler.file_names import PROJECT
+from raftd.scheduler.model import AttemptOutcome
+from raftd.slot import projects
+from raftd.tasks.builtin import PYTHON_VERSION
+from raftd.tasks.files import files_below, pack
+from tests.executor.fakes import Rig, assignment
+
+UV = """#!/bin/sh
+echo "$@" >> {log}
+grep -s bad requirements.txt >&2 && exit 1
+[ "$1" = venv ] || exit 0
+mkdir -p "$3/bin" && ln -s {python} "$3/bin/python"
+"""
+
+
+async def sent(rig: Rig, directory: Path, task: Assignment) -> Assignment:
+    """Store this directory as a Python project, and return the task with the project as an input."""
+    archive = directory.with_suffix(".tar")
+    archive.unlink(missing_ok=True)
+    pack(files_below(directory), archive)
+    digest = (await rig.store.put(archive.read_bytes())).digest
+    return replace(task, files={PROJECT: digest})
+
+
+async def test_programs_and_functions_run_in_a_project_whose_packages_are_installed_once(
+    tmp_path: Path,
+) -> None:
+    log, uv = tmp_path / "log", tmp_path / "bin" / "uv"
+    uv.parent.mkdir()
+    uv.write_text(UV.format(log=log, python=sys.executable))
+    uv.chmod(0o755)
+    project = tmp_path / "my project"
+    (project / "src").mkdir(parents=True)
+    (project / "src" / "answer.py").write_text("VALUE = 42")
+    (project / "requirements.txt").write_text("")
+
+    def answer() -> Any:
+        import answer  # type: ignore[import-not-found]  # a module of the project
+
+        assert os.environ["VIRTUAL_ENV"] == sys.prefix
+        assert os.environ["PATH"].startswith(f"{sys.prefix}/bin:")
+        return answer.VALUE, os.listdir()
+
+    variables = {"PATH": f"{uv.parent}:{os.environ['PATH']}"}
+    async with Rig(tmp_path / "node", kinds=("shell", "python"), task_env=variables) as rig:
+        program = assignment(1, "shell", "python", "-c", "import answer; print(answer.VALUE)")
+        end = await rig.run(await sent(rig, project, program))
+        assert (end.outcome, end.result, end.reason) == (AttemptOutcome.SUCCEEDED, b"42\n", "")
+
+        call = assignment(2, "python", PYTHON_VERSION, payload=dump_call(answer, (), {}))
+        end = await rig.run(await sent(rig, project, call))
+        assert end.outcome is AttemptOutcome.SUCCEEDED, end.reason
+        assert isinstance(end.result, bytes)
+        value, names = pickle.loads(end.result)
+        assert (value, sorted(names)) == (42, ["requirements.txt", "src"])
+        assert [line.split()[0] for line in log.read_text().splitlines()] == ["venv", "pip"]
+
+        (project / "requirements.txt").write_text("a bad package")
+        end = await rig.run(await sent(rig, project, assignment(3, "shell", "true")))
+        assert end.outcome is AttemptOutcome.FAILED
+        assert end.reason == "the packages of the project cannot be installed: exit status 1: a bad package"
+
+
+async def test_functions_of_a_project_share_an_interpreter(tmp_path: Path) -> None:
+    uv = tmp_path / "bin" / "uv"
+    uv.parent.mkdir()
+    uv.write_text(UV.format(log=tmp_path / "log", python=sys.executable))
+    uv.chmod(0o755)
+    project = tmp_path / "project"
+    project.mkdir()
+    (project / "requirements.txt").write_text("")
+
+    def look(thread: bool = False) -> tuple[int, list[str], str | None]:
+        if thread:
+            from threading import Event, Thread
+
+            Thread(target=Event().wait, daemon=True).start()
+        Path(f"left by {os.environ['RAFTD_TASK_ID']}").touch()
+        return os.getpid(), sorted(os.listdir()), os.getenv("ONCE")
+
+    variables = {"PATH": f"{uv.parent}:{os.environ['PATH']}"}
+    async with Rig(tmp_path / "node", kinds=("noop", "python"), task_env=variables) as rig:
+
+        async def run(number: int, *outputs: str, thread: bool = False, **env: str) -> Any:
+            payload = dump_call(look, (thread,), {})
+            task = assignment(number, "python", PYTHON_VERSION, payload=payload, env=env)
+            end = await rig.run(replace(await sent(rig, project, task), outputs=outputs))
+            assert end.outcome is AttemptOutcome.SUCCEEDED, end.reason
+            assert isinstance(end.result, bytes)
+            return pickle.loads(end.result)
+
+        first, names, once = await run(1, ONCE="yes")
+        assert (names, once) == (["left by t1", "requirements.txt"], "yes")
+        second, names, once = await run(2)
+        assert (second, names, once) == (first, ["left by t1", "left by t2", "requirements.txt"], None)
+
+        third, names, _ = await run(3, "left*")
+        assert third != second
+        assert names == ["left by t3", "requirements.txt"], "a task cannot return files of an earlier one"
+
+        (project / "module.py").write_text("")
+        fourth, names, _ = await run(4, thread=True)
+        assert names == ["left by t4", "module.py", "requirements.txt"], "the project has changed"
+        fifth, _, _ = await run(5)
+        assert fifth == fourth, "a thread does not end the interpreter"
+        await rig.run(assignment(6, "noop"))
+        assert (await run(7))[0] == fifth, "other tasks do not end the interpreter"
+
+
+async def test_a_task_returns_no_old_files_of_its_project(tmp_path: Path) -> None:
+    uv = tmp_path / "bin" / "uv"
+    uv.parent.mkdir()
+    uv.write_text(UV.format(log=tmp_path / "log", python=sys.executable))
+    uv.chmod(0o755)
+    results = tmp_path / "project" / "results"
+    results.mkdir(parents=True)
+    (results.parent / "requirements.txt").write_text("")
+    (results / "old.csv").write_text("old")
+
+    variables = {"PATH": f"{uv.parent}:{os.environ['PATH']}"}
+    async with Rig(tmp_path / "node", kinds=("shell", "python"), task_env=variables) as rig:
+        payload = dump_call(lambda: Path("results/new.csv").touch(), (), {})
+        for task in (
+            assignment(1, "shell", "touch", "results/new.csv"),
+            assignment(2, "python", PYTHON_VERSION, payload=payload),
+        ):
+            end = await rig.run(replace(await sent(rig, results.parent, task), outputs=("results/*.csv",)))
+            assert [name for name, _ in end.output_files] == ["results/new.csv"], end.reason
+
+
+async def test_a_project_can_have_other_versions_of_the_packages_that_raftd_needs(tmp_path: Path) -> None:
+    uv = tmp_path / "bin" / "uv"
+    uv.parent.mkdir()
+    uv.write_text(UV.format(log=tmp_path / "log", python=sys.executable))
+    uv.chmod(0o755)
+    project = tmp_path / "project"
+    for package in ("cloudpickle", "msgspec"):
+        (project / package).mkdir(parents=True)
+        (project / package / "__init__.py").write_text("VERSION = 'of the project'")
+    (project / "requirements.txt").write_text("")
+
+    def versions() -> tuple[str, ...]:
+        import cloudpickle
+        import msgspec
+
+        from raftctl.sdk import Client
+
+        return cloudpickle.VERSION, msgspec.VERSION, Client.__name__  # type: ignore[attr-defined]  # see above
+
+    call = assignment(1, "python", PYTHON_VERSION, payload=dump_call(versions, (), {}))
+    variables = {"PATH": f"{uv.parent}:{os.environ['PATH']}"}
+    async with Rig(tmp_path / "node", kinds=("python",), task_env=variables) as rig:
+        end = await rig.run(await sent(rig, project, call))
+        assert end.outcome is AttemptOutcome.SUCCEEDED, end.reason
+        assert isinstance(end.result, bytes)
+        assert pickle.loads(end.result) == ("of the project", "of the project", "Client")
+
+
+async def test_without_uv_the_error_says_how_to_get_it(tmp_path: Path) -> None:
+    (tmp_path / "project").mkdir()
+    async with Rig(tmp_path / "node", task_env={"PATH": "/nowhere"}) as rig:
+        end = await rig.run(await sent(rig, tmp_path / "project", assignment(1, "shell", "true")))
+        assert end.reason == "this node needs uv to install the packages of a project: pip install uv"
+
+
+def test_only_the_latest_environments_are_kept_and_those_that_tasks_use(tmp_path: Path) -> None:
+    built: list[str] = []
+
+    def run(command: Sequence[str], variables: dict[str, str]) -> None:
+        if command[1] == "venv":
+            Path(command[-1]).mkdir()
+            built.append(command[-1])
+
+    def use(number: int, until: ExitStack) -> None:
+        project = tmp_path / f"project {number}"
+        project.mkdir(exist_ok=True)
+        (project / "requirements.txt").write_text(f"{number}")
+        until.enter_context(projects.environment(tmp_path / "cache", project, "uv", run))
+        # Set the file times by hand, so that the order of use does not depend on the clock.
+        for position, path in enumerate(built):
+            if Path(path).exists():
+                os.utime(Path(path, "complete"), (position, position))
+
+    with ExitStack() as in_use:
+        use(0, in_use)
+        for number in range(1, projects.KEPT + 3):
+            with ExitStack() as briefly:
+                use(number, briefly)
+        kept = [path for path in built if Path(path).exists()]
+        assert kept[0] == built[0]
+        assert len(kept) <= projects.KEPT + 1

@@ -1,0 +1,76 @@
+"""Input and output files of tasks, on real slot processes with a fake leader and a fake blob store."""
+
+from pathlib import Path
+
+import cloudpickle
+from msgspec.structs import replace
+
+from raftd.scheduler.attach import Assignment
+from raftd.scheduler.model import AttemptOutcome, BlobRef
+from raftd.tasks.builtin import PYTHON_VERSION
+from raftd.tasks.context import current_context
+from raftd.tasks.surroundings import Surroundings
+from tests.executor.fakes import Rig, assignment
+from tests.slot.test_surroundings import sent
+
+
+def sh(counter: int, script: str, files: dict[str, str], *outputs: str, **more: object) -> Assignment:
+    task = assignment(counter, "shell", "sh", "-c", script, **more)  # type: ignore[arg-type]  # any of its arguments
+    return replace(task, files=files, outputs=outputs)
+
+
+async def test_a_program_reads_and_returns_files(tmp_path: Path) -> None:
+    async with Rig(tmp_path) as rig:
+        digests = {name: (await rig.store.put(name.encode())).digest for name in ("input", "stdin")}
+        files = {"a dir/data.csv": digests["input"], "-": digests["stdin"], f"blob:{'0' * 64}": "0" * 64}
+
+        script = "cat 'a dir/data.csv' - > all.txt; mkdir plots; echo 1 > plots/1; ls; touch private"
+        end = await rig.run(sh(1, script, files, "all.txt", "plot*"))
+        assert (end.outcome, end.reason) == (AttemptOutcome.SUCCEEDED, "")
+        assert end.result == b"a dir\nall.txt\nplots\n"
+        (name, ref), (directory, archive) = end.output_files
+        assert (name, rig.store.kept[ref.digest], ref.size_bytes) == ("all.txt", b"inputstdin", 10)
+        assert directory == "plots/"
+        assert isinstance(archive, BlobRef)
+
+        end = await rig.run(sh(2, "ls; touch b", {}, "*.png"))
+        assert (end.outcome, end.output_files) == (AttemptOutcome.FAILED, ())
+        assert end.reason == "no output file matches '*.png'; the directory of the task contains b"
+
+        end = await rig.run(sh(3, "touch b.png; exit 3", {}, "*.png"))
+        assert (end.outcome, end.reason, end.output_files) == (AttemptOutcome.FAILED, "exit status 3", ())
+
+        end = await rig.run(sh(4, "cat x", {"x": "1" * 64}))
+        assert (end.outcome, end.reason) == (
+            AttemptOutcome.FAILED,
+            f"OSError: blob {'1' * 64}: no blob {'1' * 64}",
+        )
+
+
+async def test_a_task_with_files_does_not_run_in_the_directory_of_its_submitter(tmp_path: Path) -> None:
+    theirs = tmp_path / "theirs"
+    theirs.mkdir()
+    (theirs / "data").write_text("unchanged")
+    found = Surroundings(str(theirs), theirs.stat().st_ino, True, {b"PATH": b"/usr/bin:/bin"})
+    async with Rig(tmp_path, kinds=("shell", "python")) as rig:
+        digest = (await rig.store.put(b"input")).digest
+        end = await rig.run(sent(rig, sh(1, "cat data; echo changed > data", {"data": digest}), found))
+        assert (end.result, end.output_files) == (b"input", ())
+        assert (await rig.run(sent(rig, sh(2, "cat data", {}), found))).result == b"unchanged"
+
+        def work() -> str:
+            """Return one file under two names, and read an input file."""
+            files = current_context().files
+            Path("data").write_text("written")
+            files.add("data", "added")
+            return files["input"].read_text()
+
+        call = cloudpickle.dumps((work, (), {}))
+        task = assignment(3, "python", PYTHON_VERSION, payload=call)
+        end = await rig.run(sent(rig, replace(task, files={"input": digest}, outputs=("da*",)), found))
+        assert (end.outcome, cloudpickle.loads(end.result)) == (AttemptOutcome.SUCCEEDED, "input")
+        assert [(name, rig.store.kept[ref.digest]) for name, ref in end.output_files] == [
+            ("added", b"written"),
+            ("data", b"written"),
+        ]
+        assert (theirs / "data").read_text() == "unchanged"

@@ -1,0 +1,235 @@
+"""How a worker, which has no log, finds the leader, and when it asks another member."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncGenerator, Awaitable, Callable, Sequence
+from typing import Any, cast
+
+import pytest
+
+from raftd.errors import PeerUnreachable, StorageError
+from raftd.scheduler.members import Member
+from raftd.transport import discovery
+from raftd.transport.discovery import Discovery
+from raftd.transport.member_calls import MemberReport
+from tests.support import eventually
+
+A, B, C = (Member(name, store, f"h:{store}") for store, name in enumerate(("a", "b", "c"), 1))
+
+
+class FakeSources:
+    """Members that give the answers set by the test. Members that are not in `up` do not answer."""
+
+    def __init__(self, *up: Member) -> None:
+        self.up = {member.address: member for member in up}
+        self.reports_of: dict[str, asyncio.Queue[MemberReport | None]] = {}
+        self.latest: dict[str, MemberReport] = {}
+        """The last report of each member. Every stream begins with it, as on a real node."""
+        self.listened_to: list[str] = []
+
+    async def reports(self, name: str, store_id: int, address: str) -> AsyncGenerator[MemberReport, None]:
+        self.listened_to.append(address)
+        if address not in self.up:
+            raise PeerUnreachable(f"no node answers at {address}")
+        queue = self.reports_of[address] = asyncio.Queue()
+        try:
+            if address in self.latest:
+                yield self.latest[address]
+            while (report := await queue.get()) is not None:
+                yield report
+        finally:
+            if self.reports_of.get(address) is queue:
+                del self.reports_of[address]
+
+    @property
+    def now(self) -> list[str]:
+        """The names of the members that the search listens to."""
+        return [self.up[address].name for address in self.reports_of if address in self.up]
+
+    def say(self, member: Member, leader: Member | None, term: int = 0, *members: Member) -> None:
+        named = None if leader is None else (leader.name, leader.address)
+        report = MemberReport(member.name, named, term, members or (A, B, C), frozenset({9}))
+        self.latest[member.address] = report
+        self.reports_of[member.address].put_nowait(report)
+
+    def die(self, member: Member) -> None:
+        del self.up[member.address]
+        if member.address in self.reports_of:
+            self.reports_of[member.address].put_nowait(None)
+
+
+class World:
+    """A worker's search for the leader, with fake members."""
+
+    def __init__(self, sources: FakeSources, *join: str, known: Sequence[Member] = ()) -> None:
+        self.sources = sources
+        self.kept: list[tuple[Member, ...]] = []
+        self.found = Discovery(
+            cast("Any", sources), lambda: join, known, lambda members: self.kept.append(tuple(members))
+        )
+
+    async def listening(self, *to: Member, other_than: str = "") -> Member:
+        """Wait until the worker listens to only one member, which must be one of ``to``. Return this member."""
+        names = [member.name for member in to]
+
+        def heard() -> bool:
+            now = self.sources.now
+            return len(now) == 1 and now[0] in names and now[0] != other_than
+
+        await eventually(heard, 20, f"the search listens to one of {names}")
+        return next(member for member in to if member.name == self.sources.now[0])
+
+    async def leads(self, member: Member) -> None:
+        await eventually(lambda: self.found.leader() == (member.name, member.address), 20, f"{member} leads")
+
+
+def search(scenario: Callable[[World], Awaitable[None]], world: Callable[[], World]) -> None:
+    """Run a scenario while a worker searches for the leader."""
+
+    async def both() -> None:
+        made = world()
+        searching = asyncio.create_task(made.found.run())
+        try:
+            async with asyncio.timeout(60):
+                await scenario(made)
+        finally:
+            searching.cancel()
+            await asyncio.gather(searching, return_exceptions=True)
+
+    asyncio.run(both())
+
+
+@pytest.fixture
+def hasty(monkeypatch: pytest.MonkeyPatch) -> None:
+    """A search with a very short timeout."""
+    monkeypatch.setattr(discovery, "NO_LEADER_TIMEOUT_S", 0.05)
+
+
+def test_it_asks_the_configured_members_and_stores_the_ones_it_learns_about() -> None:
+    async def scenario(world: World) -> None:
+        await world.listening(B)
+        world.sources.say(B, A, 3)
+        await world.leads(A)
+        assert world.found.leader_known
+        assert (world.found.leader_name, world.found.term) == ("a", 3)
+        assert list(world.found.voters()) == ["a", "b", "c"]
+        assert world.found.name_of(3) == "c"
+        assert world.found.store_of("c") == 3
+        assert world.found.is_removed(9)
+        assert not world.found.is_removed(1)
+        assert world.kept == [(A, B, C)]
+        # Members that are already stored are not stored again.
+        world.sources.say(B, C, 4)
+        await world.leads(C)
+        assert len(world.kept) == 1
+
+    search(scenario, lambda: World(FakeSources(B), "h:9", "h:2"))
+
+
+def test_stored_members_are_asked_if_the_configured_ones_are_gone() -> None:
+    async def scenario(world: World) -> None:
+        await world.listening(C)
+        world.sources.say(C, B, 7)
+        await world.leads(B)
+
+    search(scenario, lambda: World(FakeSources(C), "h:1", known=(A, C)))
+
+
+def test_a_member_reports_a_new_leader_without_a_new_request() -> None:
+    async def scenario(world: World) -> None:
+        guide = await world.listening(A, B, C)
+        world.sources.say(guide, A, 3)
+        await world.leads(A)
+        seen = world.found.leader()
+        waiting = asyncio.create_task(world.found.changed(seen))
+        world.sources.say(guide, None, 0)
+        await eventually(lambda: not world.found.leader_known, 20, "an election")
+        assert world.found.leader() == seen, (
+            "a term without a leader changes nothing: the former leader may lead again"
+        )
+        world.sources.say(guide, B, 4)
+        assert await asyncio.wait_for(waiting, 20) == ("b", B.address)
+        assert len(world.sources.listened_to) == 1
+
+    search(scenario, lambda: World(FakeSources(A, B, C), known=(A, B, C)))
+
+
+def test_a_leader_of_an_older_term_is_ignored(hasty: None) -> None:
+    async def scenario(world: World) -> None:
+        first = await world.listening(A, B, C)
+        world.sources.say(first, B, 5)
+        await world.leads(B)
+        world.sources.die(first)
+        second = await world.listening(A, B, C, other_than=first.name)
+        world.sources.say(second, C, 4)
+        # The second member reports an older leader, perhaps because it is cut off. So a third member is asked.
+        third = await world.listening(A, B, C, other_than=second.name)
+        assert world.found.leader() == ("b", B.address)
+        world.sources.say(third, C, 6)
+        await world.leads(C)
+
+    search(scenario, lambda: World(FakeSources(A, B, C), known=(A, B, C)))
+
+
+def test_another_member_is_asked_if_the_reported_leader_does_not_work(hasty: None) -> None:
+    async def scenario(world: World) -> None:
+        first = await world.listening(A, B)
+        world.sources.say(first, C, 5)
+        await world.leads(C)
+        world.found.failed(("c", C.address))
+        second = await world.listening(A, B, other_than=first.name)
+        world.sources.say(second, C, 5)
+        await eventually(lambda: world.found.leader_known, 20, "the second member reports the same leader")
+        # C does not respond, but then it renews the worker's lease, so it still leads. The failure of A does not
+        # matter: A is not the leader.
+        world.found.failed(("c", C.address))
+        world.found.worked(("c", C.address))
+        world.found.failed(("a", A.address))
+        assert world.found.leader_known
+
+    search(scenario, lambda: World(FakeSources(A, B), known=(A, B, C)))
+
+
+def test_another_member_is_asked_if_the_current_one_knows_no_leader(hasty: None) -> None:
+    async def scenario(world: World) -> None:
+        first = await world.listening(A, B)
+        world.sources.say(first, None, 0)
+        second = await world.listening(A, B, other_than=first.name)
+        world.sources.say(second, C, 2)
+        await world.leads(C)
+
+    search(scenario, lambda: World(FakeSources(A, B), known=(A, B, C)))
+
+
+def test_added_members_are_asked_and_removed_ones_are_not() -> None:
+    async def scenario(world: World) -> None:
+        await world.listening(A)
+        world.sources.say(A, A, 3, A, C)
+        await world.leads(A)
+        assert list(world.found.voters()) == ["a", "c"]
+        world.sources.up[C.address] = C
+        world.sources.listened_to.clear()
+        world.sources.die(A)
+        await world.listening(C)
+        assert B.address not in world.sources.listened_to
+
+    search(scenario, lambda: World(FakeSources(A), known=(A, B)))
+
+
+def test_members_are_known_even_if_they_cannot_be_stored() -> None:
+    class Full(World):
+        def __init__(self) -> None:
+            super().__init__(FakeSources(A))
+            self.found = Discovery(cast("Any", self.sources), lambda: [A.address], (), self._refuse)
+
+        def _refuse(self, _: Sequence[Member]) -> None:
+            raise StorageError("no room")
+
+    async def scenario(world: World) -> None:
+        await world.listening(A)
+        world.sources.say(A, A, 1)
+        await world.leads(A)
+        assert world.found.remote("b") is not None
+
+    search(scenario, Full)
