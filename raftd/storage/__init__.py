@@ -1,1 +1,7 @@
-"""The write-ahead log on disk: checksummed records, segments, snapshots, and the storage thread."""
+"""The data directory of a node: its identity, the write-ahead log, snapshots, and the thread that writes them.
+
+This package stores bytes and finds damage. What the bytes mean is the subject of ``raftd.codec``. Blobs and the output
+of tasks have their own files, in ``raftd.blobs`` and ``raftd.output``.
+
+Read ``directory`` first, then ``wal``. docs/formats.md describes the files.
+"""

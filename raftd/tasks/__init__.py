@@ -1,1 +1,7 @@
-"""The built-in task kinds, and what other packages need to add their own through the entry-point group raftd.tasks."""
+"""The kinds of tasks, and all that the code of a task can use.
+
+Other packages and stored pickles name these modules, so they must not move. How the process of a task is started and
+ended does not belong here but in ``raftd.slot``.
+
+Read ``builtin`` first, then ``context``. docs/writing-tasks.md shows how to add a kind.
+"""
