@@ -9,8 +9,10 @@ import inspect
 import os
 import re
 import tomllib
+from collections import Counter
 from collections.abc import Iterator
 from functools import cache
+from graphlib import TopologicalSorter
 from pathlib import Path
 from typing import Any
 
@@ -22,6 +24,40 @@ ROOT = Path(__file__).parent.parent
 PACKAGES = ("raftd", "raftctl")
 MAX_MODULE_LINES = 500  # only lines of code count; split a longer module by subject, not by length
 MAX_FUNCTION_LINES = 75
+
+# The most lines of code that each package may have; its subpackages count for themselves. You may raise a budget, in a
+# commit that says what the lines buy. Lower it after you have removed code.
+BUDGETS = {
+    "raftctl": 2700,
+    "raftctl/bench": 275,
+    "raftctl/client": 6075,
+    "raftctl/cluster": 2050,
+    "raftctl/commands": 7450,
+    "raftctl/dashboard": 850,
+    "raftctl/views": 1300,
+    "raftd": 25,
+    "raftd/app": 1175,
+    "raftd/backup": 1075,
+    "raftd/base": 675,
+    "raftd/blobs": 1375,
+    "raftd/codec": 925,
+    "raftd/errors": 175,
+    "raftd/executor": 2350,
+    "raftd/leader": 1275,
+    "raftd/monitoring": 675,
+    "raftd/node": 2375,
+    "raftd/output": 800,
+    "raftd/pb": 25,
+    "raftd/raft": 2150,
+    "raftd/scheduler": 5975,
+    "raftd/security": 550,
+    "raftd/services": 3625,
+    "raftd/slot": 2600,
+    "raftd/storage": 2275,
+    "raftd/tasks": 1450,
+    "raftd/tasks/render": 775,
+    "raftd/transport": 1300,
+}
 
 # Written in two parts, so that this file does not contain what it forbids.
 LEFT_UNDONE = re.compile(
@@ -149,6 +185,48 @@ def test_modules_are_short() -> None:
         if count > MAX_MODULE_LINES and path.name != "blocking.py"  # generated
     ]
     assert_none(long, f"a module has at most {MAX_MODULE_LINES} lines of code")
+
+
+def test_packages_stay_within_their_budgets() -> None:
+    counts: Counter[str] = Counter()
+    for path in filter(is_product, python_files()):
+        counts[name_of(path.parent)] += count_code_lines(path)
+    assert counts.keys() == BUDGETS.keys(), "each package has a budget"
+    over = [
+        f"{name}: {count} lines, budget {BUDGETS[name]}"
+        for name, count in counts.items()
+        if count > BUDGETS[name]
+    ]
+    assert_none(over, "remove as much as you add, or raise BUDGETS in a commit that says what the lines buy")
+
+
+@cache
+def modules_of_node() -> dict[str, Path]:
+    """Return the modules of raftd by the names under which they are imported."""
+    return {
+        name_of(path.with_suffix("")).replace("/", ".").removesuffix(".__init__"): path
+        for path in python_files()
+        if name_of(path).startswith("raftd/")
+    }
+
+
+def test_no_file_name_is_used_twice_in_the_node() -> None:
+    counts = Counter(path.name for path in modules_of_node().values() if not path.name.startswith("__"))
+    assert_none([name for name, count in counts.items() if count > 1], "a file name means one thing")
+
+
+def test_no_files_of_the_node_import_each_other() -> None:
+    """Imports in functions and under ``TYPE_CHECKING`` count, too: they only hide the circle."""
+    modules = modules_of_node()
+    imported: dict[str, set[str]] = {name: set() for name in modules}
+    for name, path in modules.items():
+        for node in nodes_of(path):
+            if isinstance(node, ast.ImportFrom) and node.module:
+                wanted = (f"{node.module}.{alias.name}" for alias in node.names)
+                imported[name].update(one if one in modules else node.module for one in wanted)
+            elif isinstance(node, ast.Import):
+                imported[name].update(alias.name for alias in node.names)
+    TopologicalSorter(imported).prepare()  # the error names the modules of the circle
 
 
 def test_only_code_counts(tmp_path: Path) -> None:
