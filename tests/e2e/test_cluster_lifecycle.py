@@ -214,6 +214,8 @@ def test_a_second_raftd_on_the_same_directory_is_refused(three: Cluster) -> None
             "-m",
             "raftd",
             "run",
+            "--join-file",
+            str(three.directory / "n1.join"),
             "--data-dir",
             str(three.directory / "n1" / "data"),
             "--listen",
