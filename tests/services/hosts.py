@@ -6,6 +6,7 @@ import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Mapping, Sequence
 from contextlib import asynccontextmanager
 from dataclasses import dataclass, field
+from functools import partial
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any, cast
@@ -299,15 +300,27 @@ async def serving(*hosts: Host) -> AsyncIterator[None]:
 def channel_to(address: str, token: str = TOKEN, cluster_id: int = CLUSTER) -> grpc.aio.Channel:
     """Open the channel of a client to a member. Unless ``token`` is empty, each call contains it."""
     credentials = grpc.ssl_channel_credentials(signer_of(cluster_id).certificate)
-    if token:
-        credentials = grpc.composite_channel_credentials(
-            credentials, grpc.access_token_call_credentials(token)
-        )
     options = [
         ("grpc.ssl_target_name_override", cluster_name(cluster_id)),
         ("grpc.use_local_subchannel_pool", 1),
     ]
-    return grpc.aio.secure_channel(address, credentials, options)
+    channel = grpc.aio.secure_channel(address, credentials, options)
+    # Do not use gRPC's call credentials. One of its threads needs the GIL for them, and a server in the same process
+    # can wait for this thread in `stop` without releasing the GIL.
+    for kind in ("unary_unary", "unary_stream", "stream_unary", "stream_stream") if token else ():
+        setattr(channel, kind, partial(_method_with_token, token, getattr(channel, kind)))
+    return channel
+
+
+def _method_with_token(token: str, make: Callable[..., Any], *args: Any, **named: Any) -> Callable[..., Any]:
+    """Make a method of a stub that adds the token to each call that has none of its own."""
+    method = make(*args, **named)
+
+    def call(*request: Any, metadata: Sequence[tuple[str, str]] | None = None, **options: Any) -> Any:
+        pairs = {"authorization": f"Bearer {token}", **dict(metadata or ())}
+        return method(*request, metadata=tuple(pairs.items()), **options)
+
+    return call
 
 
 def channel_of(node: LocalNode, address: str) -> grpc.aio.Channel:
