@@ -20,7 +20,7 @@ from msgspec.structs import fields, replace
 
 from raftctl.client import models, wire
 from raftctl.views import data
-from raftd.base.formats import FORMAT
+from raftd.base.formats import FIRST_FORMAT
 from raftd.codec.api import decode_submission, encode_job, encode_task
 from raftd.codec.entries import (
     decode_batch,
@@ -220,7 +220,7 @@ def test_every_number_of_the_state_is_in_snapshots() -> None:
         state = State()
         before = b"".join(encode_snapshot(state.freeze()))
         if isinstance(getattr(state, name), int):
-            value = FORMAT if name == "format" else 7
+            value = FIRST_FORMAT if name == "format" else 7
             setattr(state, name, value)
             slices = b"".join(encode_snapshot(state.freeze()))
             assert slices != before, f"a snapshot loses {name}"
