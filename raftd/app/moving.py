@@ -25,13 +25,9 @@ CONFIRM_S = 20.0
 """How long to wait for the answers of all other members."""
 
 
-async def confirm_copy(config: Config, directory: DataDirectory, timeout_s: float = CONFIRM_S) -> None:
+async def confirm_copy(config: Config, directory: DataDirectory) -> None:
     """Return when all other members have confirmed that a copied data directory has the latest start of its store.
 
-    Args:
-        config: the settings of the node.
-        directory: the directory, which ``DataDirectory.open`` has found to be a copy.
-        timeout_s: how long to wait for the answers.
 
     Raises:
         UnconfirmedCopy: a member knows a later start, or not all members have answered in time.
@@ -56,7 +52,7 @@ async def confirm_copy(config: Config, directory: DataDirectory, timeout_s: floa
             log.info("this data directory is a copy; asking %s", ", ".join(reasons))
 
     try:
-        async with asyncio.timeout(timeout_s):
+        async with asyncio.timeout(CONFIRM_S):
             await ask_members(
                 config,
                 local,

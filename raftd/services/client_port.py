@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import hmac
 from collections.abc import Awaitable, Callable, Mapping
-from typing import TYPE_CHECKING, TypeAlias
+from typing import TypeAlias
 
 import grpc
 
@@ -16,9 +16,6 @@ from raftd.services.proved_caller import ProvedCaller, named_user, set_proved_ca
 from raftd.services.strangers import StrangerLimits
 from raftd.services.tokens import AttemptId, AttemptTokens, InvitationId, InvitationTokens
 from raftd.transport.channels import FROM_NAME, LocalNode
-
-if TYPE_CHECKING:  # Workers do not need these modules, and importing them takes time.
-    pass
 
 AttemptCheck: TypeAlias = Callable[[AttemptId], Awaitable[bool]]
 """Returns whether an attempt is running. Raises ``RaftdError`` if this node cannot know it."""

@@ -75,27 +75,23 @@ def leader_pair(leader: RemoteNode) -> tuple[str, str]:
     return LEADER_KEY, _header_text(f"{leader.name}={leader.address}")
 
 
-def trailing_metadata(error: errors.RaftdError, leader: RemoteNode | None = None) -> Metadata:
+def trailing_metadata(error: errors.RaftdError) -> Metadata:
     """Return the metadata of an error's status: its code, what to try, and the leader if it is known."""
     pairs = [(ERROR_KEY, error.code)]
     if error.try_:
         pairs.append((TRY_KEY, _header_text(error.try_)))
-    if leader is None and isinstance(error, errors.NotLeader) and error.address:
-        leader = RemoteNode(error.leader, 0, error.address)
-    if leader is not None:
-        pairs.append(leader_pair(leader))
+    if isinstance(error, errors.NotLeader) and error.address:
+        pairs.append(leader_pair(RemoteNode(error.leader, 0, error.address)))
     return tuple(pairs)
 
 
-async def abort_with(
-    context: Context, error: errors.RaftdError, leader: RemoteNode | None = None, *, more: Metadata = ()
-) -> Never:
+async def abort_with(context: Context, error: errors.RaftdError, *, more: Metadata = ()) -> Never:
     """End a call with the status of ``error`` and additional trailing metadata. Never returns."""
     if isinstance(error, StorageFull):
         # StorageFull exists only inside a node. Clients know this error as DiskFull.
         error = errors.DiskFull(error.message, try_=error.try_)
     details = error.message if len(error.message) <= MAX_TEXT else error.message[: MAX_TEXT - 3] + "..."
-    await context.abort(status_code(error), details, (*trailing_metadata(error, leader), *more))
+    await context.abort(status_code(error), details, (*trailing_metadata(error), *more))
 
 
 def served(handler: Handler) -> Handler:

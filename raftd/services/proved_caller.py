@@ -9,16 +9,12 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from contextvars import ContextVar
-from typing import TYPE_CHECKING
 from urllib.parse import unquote
 
 from msgspec import Struct
 
 from raftd.services.tokens import AttemptId
 from raftd.transport.channels import USER_KEY
-
-if TYPE_CHECKING:  # Workers do not need this module, and importing it takes time.
-    pass
 
 MAX_USER_CHARS = 64
 """The longest name of a user that the log contains."""

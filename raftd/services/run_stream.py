@@ -54,15 +54,11 @@ class RunStream:
     """One stream: the tasks whose ends the client waits for, and the responses that must still be sent.
 
     ``raftd.node.history`` calls it when a task starts or ends.
-
-    Args:
-        awaited: reports the starts and ends of tasks.
-        small_blobs: reads the results that are not in the records of their tasks.
     """
 
-    def __init__(self, awaited: AwaitedTasks, small_blobs: Blobs) -> None:
+    def __init__(self, awaited: AwaitedTasks, blobs: Blobs) -> None:
         self._awaited = awaited
-        self._small_blobs = small_blobs
+        self._blobs = blobs
         self._unanswered_count = 0
         """Unanswered requests plus their submissions (``SUBMISSIONS_AT_ONCE``)."""
         self._unanswered_bytes = 0
@@ -244,7 +240,7 @@ class RunStream:
         ended = self._ended[:count]
         del self._ended[:count]
         # Add these results here, so that the client need not ask for each of them.
-        results = await self._small_blobs.read(small) if small else {}
+        results = await self._blobs.read(small) if small else {}
         response = pb.RunResponse(
             replies=self._replies,
             ended=[encode_end(task, results) for task in ended],
@@ -380,19 +376,15 @@ class Runs:
         """
         numbers = {parse_id(task_id, "t"): request_id for task_id, request_id in accepted.items()}
 
-        def look_up() -> None:
-            tasks = self._member.state.tasks
-            for number, request_id in numbers.items():
-                task = tasks.get(number)
-                if task is None:
-                    stream.report_missing(f"t{number}", request_id)
-                elif task.job_id is not None:
-                    raise InvalidRequest(f"t{number} belongs to a job", try_="watch the job")
-                else:
-                    stream.found(task)
-
         await self._member.forwarder.until_current(own_call())
-        look_up()
+        for number, request_id in numbers.items():
+            task = self._member.state.tasks.get(number)
+            if task is None:
+                stream.report_missing(f"t{number}", request_id)
+            elif task.job_id is not None:
+                raise InvalidRequest(f"t{number} belongs to a job", try_="watch the job")
+            else:
+                stream.found(task)
 
 
 def _payload_bytes(request: pb.RunRequest) -> int:

@@ -52,7 +52,6 @@ PAYLOAD_BYTES = SECTOR_BYTES - TAG_BYTES
 TAG_MARK = 0xA5000000
 """Each written sector contains its number plus this value, so that it differs from an unwritten sector of zeros. The
 value has several bits set, so one flipped bit cannot remove the difference."""
-MAX_SECTORS = 1 << 24
 RECORD_VERSION = 1
 
 _HEADER = struct.Struct("<IIIIIHH")

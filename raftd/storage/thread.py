@@ -31,7 +31,6 @@ IDLE_FLUSH_S = 0.5
 knows the commit index."""
 FULL_RETRY_S = 1.0
 """How often to check whether a full disk has room again."""
-EWMA_WEIGHT = 0.1
 """The weight of the newest value in the moving average of the fsync times."""
 
 
@@ -87,7 +86,6 @@ class StorageMetrics:
         submission_count: completed submissions.
         bytes_written: bytes of records.
         fsync_last_ms: duration of the last write with its fsync.
-        fsync_mean_ms: moving average of these durations.
         fsync_max_ms: the longest one.
     """
 
@@ -96,7 +94,6 @@ class StorageMetrics:
     submission_count: int
     bytes_written: int
     fsync_last_ms: float
-    fsync_mean_ms: float
     fsync_max_ms: float
 
 
@@ -171,7 +168,7 @@ class StorageThread:
         self._submitted = 0
         self._completed = 0
         self._groups = 0
-        self._last_s = self._mean_s = self._max_s = 0.0
+        self._last_s = self._max_s = 0.0
         self.fsyncs_s = Histogram(LATENCIES_S)
         self._closing = False
 
@@ -240,7 +237,6 @@ class StorageThread:
             submission_count=self._completed,
             bytes_written=self._log.bytes_written,
             fsync_last_ms=self._last_s * 1000,
-            fsync_mean_ms=self._mean_s * 1000,
             fsync_max_ms=self._max_s * 1000,
         )
 
@@ -379,7 +375,6 @@ class StorageThread:
     def _count(self, took_s: float) -> None:
         self._groups += 1
         self._last_s = took_s
-        self._mean_s = took_s if self._groups == 1 else self._mean_s + EWMA_WEIGHT * (took_s - self._mean_s)
         self._max_s = max(self._max_s, took_s)
         self.fsyncs_s.add(took_s)
 

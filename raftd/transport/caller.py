@@ -7,7 +7,7 @@ nodes (``cuts``), calls between them fail here. A forwarded call is passed on as
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncGenerator, AsyncIterator, Iterable
+from collections.abc import AsyncGenerator, AsyncIterator
 from contextlib import asynccontextmanager
 from enum import StrEnum
 from urllib.parse import quote
@@ -112,12 +112,10 @@ class CallFailed(Exception):
 
 def call_failed(error: grpc.aio.AioRpcError) -> CallFailed:
     """Convert an error of gRPC. Keep only the trailing metadata that raftd defines."""
-    return CallFailed(error.code(), error.details() or "", own_metadata(error.trailing_metadata() or ()))
-
-
-def own_metadata(pairs: Iterable[tuple[str, str | bytes]]) -> Metadata:
-    """Return the pairs of a call's metadata that raftd defines."""
-    return tuple((str(key), str(value)) for key, value in pairs if str(key).startswith("raftd-"))
+    own = tuple(
+        (key, str(value)) for key, value in error.trailing_metadata() or () if key.startswith("raftd-")
+    )
+    return CallFailed(error.code(), error.details() or "", own)
 
 
 class Caller:

@@ -5,7 +5,7 @@ Calls of clients do not have these headers. That is how a node distinguishes the
 
 from __future__ import annotations
 
-from collections.abc import Container, Iterable, Mapping
+from collections.abc import Container, Mapping
 
 import grpc
 from msgspec import Struct
@@ -93,37 +93,28 @@ def call_metadata(local: LocalNode, remote: RemoteNode) -> Metadata:
 
 
 class CallerIdentity(Struct, frozen=True):
-    """The sender of an incoming call, from its metadata; ``name`` is empty for a client.
-
-    Attributes:
-        version: its version; empty if it is not known.
-    """
+    """The sender of an incoming call, from its metadata; ``name`` is empty for a client."""
 
     name: str = ""
     store_id: int = 0
     cluster_id: int = 0
     receiver_store_id: int = 0
-    version: str = ""
 
 
-def caller_identity(
-    metadata: Iterable[tuple[str, str | bytes]] | Mapping[str, str | bytes],
-) -> CallerIdentity:
+def caller_identity(metadata: Mapping[str, str | bytes]) -> CallerIdentity:
     """Return the sender's identity from the metadata of an incoming call; malformed numbers become 0."""
-    pairs = dict(metadata)
 
     def number(key: str) -> int:
         try:
-            return int(str(pairs.get(key, "0")), 16)
+            return int(str(metadata.get(key, "0")), 16)
         except ValueError:
             return 0
 
     return CallerIdentity(
-        name=str(pairs.get(FROM_NAME, "")),
+        name=str(metadata.get(FROM_NAME, "")),
         store_id=number(FROM_STORE),
         cluster_id=number(CLUSTER),
         receiver_store_id=number(TO_STORE),
-        version=str(pairs.get(VERSION_KEY, "")),
     )
 
 

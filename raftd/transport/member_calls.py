@@ -15,7 +15,6 @@ from google.protobuf.message import Message
 from raftd.codec.digest import DIGEST, StateDigest
 from raftd.errors import PeerUnreachable, WrongIdentity
 from raftd.pb import admin_pb2, consensus_pb2
-from raftd.pb import admin_pb2 as pb
 from raftd.pb.admin_pb2_grpc import AdminStub
 from raftd.raft.types import NodeId
 from raftd.scheduler.members import Member
@@ -193,7 +192,7 @@ class GrpcMemberReports:
         remote = RemoteNode(name, store_id, address)
         async with self._caller.connection(remote, CONNECT_TIMEOUT_S) as channel:
             call = AdminStub(channel).WatchMembers(
-                pb.WatchMembersRequest(), metadata=self._caller.metadata(remote)
+                admin_pb2.WatchMembersRequest(), metadata=self._caller.metadata(remote)
             )
             try:
                 async for response in call:
@@ -224,7 +223,7 @@ async def join_cluster(address: str, encryption: Encryption, token: str, public_
         PeerUnreachable: no member of this cluster answers there.
         RaftdError: the member refuses.
     """
-    request, metadata = pb.JoinRequest(public_key=public_key), (("authorization", f"Bearer {token}"),)
+    request, metadata = admin_pb2.JoinRequest(public_key=public_key), (("authorization", f"Bearer {token}"),)
     async with open_channel(address, encryption) as channel:
         try:
             answer = await AdminStub(channel).Join(request, metadata=metadata, timeout=ASK_TIMEOUT_S)
@@ -239,16 +238,16 @@ async def renew_certificate(caller: Caller, remote: RemoteNode, public_key: byte
     Raises:
         RaftdError: the member does not answer, or refuses.
     """
-    request = pb.JoinRequest(public_key=public_key)
+    request = admin_pb2.JoinRequest(public_key=public_key)
     try:
         answer = await caller.unary(remote, JOIN, request.SerializeToString(), ASK_TIMEOUT_S)
     except CallFailed as failed:
         raise failed.error() from None
-    found = pb.JoinResponse.FromString(answer)
+    found = admin_pb2.JoinResponse.FromString(answer)
     return Admission(found.attempt_key, found.certificate, found.trusted)
 
 
-def _report(response: pb.WatchMembersResponse) -> MemberReport:
+def _report(response: admin_pb2.WatchMembersResponse) -> MemberReport:
     said = response.members
     return MemberReport(
         node=response.node,

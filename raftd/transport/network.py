@@ -73,18 +73,9 @@ class Network:
         self.on_ended: Callable[[NodeId], None] = lambda _: None
         """Called with the store id of a peer whose process has ended."""
 
-    @property
-    def remotes(self) -> tuple[RemoteNode, ...]:
-        """The other members as this node knows them."""
-        return tuple(self._remotes.values())
-
     def remote(self, store_id: NodeId) -> RemoteNode | None:
         """Return the node with this store id: a member, or another node that has sent messages. None if unknown."""
         return self._remotes.get(store_id) or self._learned.get(store_id)
-
-    def by_name(self, name: str) -> RemoteNode | None:
-        """Return the member of this name, or None."""
-        return next((remote for remote in self._remotes.values() if remote.name == name), None)
 
     async def set_members(self, members: Iterable[RemoteNode]) -> None:
         """Set the peers. Connect again to those with a new address, and close removed ones after ``linger_s``.

@@ -230,9 +230,8 @@ def test_old_addresses_of_members_are_not_contacted_any_more(tmp_path: Path) -> 
             sender.network.send([vote(1)])
             await eventually(lambda: old.terms == [1], 10, "the first message")
             await sender.network.set_members([new.remote, RemoteNode("n1", 1, "ourselves:1")])
-            assert sender.network.by_name("n2") == new.remote
             assert sender.network.remote(2) == new.remote
-            assert sender.network.remotes == (new.remote,), "a node is not its own peer"
+            assert sender.network.remote(1) is None, "a node is not its own peer"
             sender.network.send([vote(2)])
             await eventually(lambda: new.terms == [2], 10, "a message at the new address")
             await sender.network.set_members([])
@@ -305,14 +304,14 @@ def test_a_member_is_answered_at_the_address_from_which_it_last_sent(tmp_path: P
             sender.network.learn(new.remote)
             sender.network.send([vote(2)])
             await eventually(lambda: new.terms == [2], 10, "a message at the new address")
-            assert sender.network.remotes == (new.remote,)
+            assert sender.network.remote(2) == new.remote
             await sender.network.set_members([old.remote])
-            assert sender.network.remotes == (new.remote,), (
+            assert sender.network.remote(2) == new.remote, (
                 "the address in the record has not changed, so it is older than the address of the message"
             )
             elsewhere = replace(old.remote, address="127.0.0.1:1")
             await sender.network.set_members([elsewhere])
-            assert sender.network.remotes == (elsewhere,)
+            assert sender.network.remote(2) == elsewhere
         await new.stop()
 
     run(scenario())
@@ -326,7 +325,7 @@ def test_new_addresses_of_peers_are_tried_until_there_is_a_leader(tmp_path: Path
         await new.start()
         async with connected(sender, old):
             finding = asyncio.create_task(sender.network.find_moved([new.remote], lambda: True))
-            await eventually(lambda: sender.network.remotes == (new.remote,), 10, "the new address")
+            await eventually(lambda: sender.network.remote(2) == new.remote, 10, "the new address")
             sender.network.send([vote(1)])
             await eventually(lambda: new.terms == [1], 10, "a message at the new address")
             finding.cancel()
