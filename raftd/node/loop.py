@@ -2,7 +2,7 @@
 
 The output of the core is a ``Ready``: what to write, send and apply. Only this module handles it, in the order that
 ``raftd.raft.ready`` defines. Other parts of the process use the subclass ``raftd.node.node.Node``, which has calls such
-as ``propose`` and ``read``.
+as ``propose`` and ``read_barrier``.
 
 Everything runs on the event loop's thread except the storage thread, which reports back through
 ``call_soon_threadsafe``. One turn of the loop handles everything that has arrived. So under load, many commands share
@@ -17,23 +17,14 @@ import logging
 import secrets
 from collections import deque
 from collections.abc import Callable, Sequence
-from typing import TYPE_CHECKING, TypeVar
 
-from raftd.errors import (
-    RaftdError,
-    ShuttingDown,
-)
+from raftd.errors import RaftdError, ShuttingDown
 from raftd.node.applier import Applier, ApplyQueue
 from raftd.node.clock import Clock, ClusterClock, Passed, Ticks
 from raftd.node.proposals import SHARE_ENTRY_S, Proposal, Proposer, Reads
-from raftd.node.protocols import (
-    LeaderDuties,
-    MemberCalls,
-    Peers,
-    Received,
-    Storage,
-)
+from raftd.node.protocols import LeaderDuties, MemberCalls, Peers, Received, Storage
 from raftd.node.role import DiskFailover, LeadershipState
+from raftd.node.snapshotting import Snapshots
 from raftd.node.writes import Writes
 from raftd.raft import types as raft
 from raftd.raft.messages import InstallSnapshot, Message
@@ -43,12 +34,8 @@ from raftd.scheduler.commands import Command
 from raftd.scheduler.replies import Reply
 from raftd.storage.thread import LogStore
 
-if TYPE_CHECKING:
-    from raftd.node.snapshotting import Snapshots
-
 log = logging.getLogger(__name__)
 
-T = TypeVar("T")
 
 APPLY_MS_PER_TURN = 20
 """One turn of the loop applies entries for at most this long, plus the time for one entry. The rest waits."""
@@ -64,7 +51,7 @@ During this time, the node reports the loss to the leader.
 
 
 class Loop:
-    """Runs the Raft core. The subclass ``raftd.node.node.Node`` adds calls such as ``propose`` and ``read``.
+    """Runs the Raft core. The subclass ``raftd.node.node.Node`` adds calls such as ``propose``.
 
     Args:
         raw: the core.
@@ -76,8 +63,8 @@ class Loop:
         cluster_clock: the time for new entries.
         tick_ms: the length of a tick.
         on_fatal: called once if the loop cannot continue; the process must end.
+        leader_reads: asks the leader for a read index.
         random_u64: the random number for new entries; a simulator passes its own.
-        leader_reads: asks the leader for a read index; without it, a follower serves no linearizable reads.
     """
 
     def __init__(
@@ -91,8 +78,8 @@ class Loop:
         cluster_clock: ClusterClock,
         tick_ms: int,
         on_fatal: Callable[[BaseException], None],
+        leader_reads: MemberCalls,
         random_u64: Callable[[], int] = lambda: secrets.randbits(64),
-        leader_reads: MemberCalls | None = None,
     ) -> None:
         self._raw = raw
         self._peers = peers
@@ -108,7 +95,8 @@ class Loop:
         )
         self._apply_queue = ApplyQueue(raw, applier, self._proposer, clock)
         self._disk_failover = DiskFailover(raw)
-        self._snapshots: Snapshots | None = None
+        self._snapshots: Snapshots
+        """Set by ``start``. The loop does not run before that."""
         self._disk_full = False
         self._loop = asyncio.get_running_loop()
         self._context = contextvars.copy_context()
@@ -136,8 +124,8 @@ class Loop:
 
     # --- for other parts of the process -------------------------------------------------------------------------
 
-    def start(self, leading: LeaderDuties, snapshots: Snapshots | None = None) -> None:
-        """Start the loop. Without ``snapshots``, none are taken, sent or installed."""
+    def start(self, leading: LeaderDuties, snapshots: Snapshots) -> None:
+        """Start the loop. It gets these two parts only now, because they call it."""
         self._leadership.leading = leading
         self._snapshots = snapshots
         self._started = True
@@ -418,15 +406,14 @@ class Loop:
         if applied.index:
             self._settle_leadership()
             self._reads.applied(applied.index)
-            if self._snapshots is not None:
-                self._snapshots.applied(applied.entries, applied.size_bytes)
+            self._snapshots.applied(applied.entries, applied.size_bytes)
 
     def _send(self, messages: Sequence[Message]) -> None:
         """Send messages. Snapshots have a separate stream, so that they do not delay heartbeats."""
         if any(isinstance(message, InstallSnapshot) for message in messages):
             for message in messages:
                 if isinstance(message, InstallSnapshot):
-                    self._send_snapshot(message)
+                    self._snapshots.send(message)
             messages = [message for message in messages if not isinstance(message, InstallSnapshot)]
         self._observe(messages)
         self._peers.send(messages)
@@ -435,19 +422,13 @@ class Loop:
         for observer in self._observers:
             observer(messages)
 
-    def _send_snapshot(self, announcement: InstallSnapshot) -> None:
-        if self._snapshots is None:
-            self._raw.report_snapshot(announcement.receiver, False)
-        else:
-            self._snapshots.send(announcement)
-
     def _match_arrived(self, snapshot: raft.Snapshot | None) -> Received | None:
         """Return the received snapshot that the core wants to install now, or None. Discard all others."""
         wanted = None
         for received in self._arrived:
             if wanted is None and snapshot is not None and received.announcement.snapshot == snapshot:
                 wanted = received
-            elif self._snapshots is not None:
+            else:
                 self._snapshots.discard(received.file)
         self._arrived.clear()
         if snapshot is not None and wanted is None:

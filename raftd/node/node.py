@@ -116,7 +116,7 @@ class Node(Loop):
         """
         try:
             async with asyncio.timeout(timeout):
-                if self.leads or self._leader_reads is None or self._stopping:
+                if self.leads or self._stopping:
                     return await self._read_as_leader()
                 await self._until_applied(await self._leader_reads.read_index(self._known_leader(), timeout))
                 return self._applier.last_applied
