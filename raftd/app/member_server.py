@@ -30,7 +30,7 @@ from raftd.node.member_views import Members
 from raftd.node.node import Node
 from raftd.node.own_membership import OwnMembership
 from raftd.node.slow_votes import SlowVotes
-from raftd.node.snapshotting import Policy, Snapshots, load_initial_state
+from raftd.node.snapshotting import Snapshots, load_initial_state
 from raftd.node.startup import load_core
 from raftd.output.batches import CopyStore
 from raftd.raft.ready import Transition
@@ -136,6 +136,7 @@ class Server:
         config, parts = self._config, self._parts
         joined = read_member_file(config, member.local.cluster_id)
         refresh = partial(member.node.read_barrier, timeout=ASK_TIMEOUT_S)
+        sender = SnapshotSender(parts.caller, self._incarnation, member.members.remote)
         return ServingMember(
             **vars(member),
             executor=parts.executor("voter", MemberLeaderWatch(member), member.blobs),
@@ -150,13 +151,7 @@ class Server:
             leadership=Leadership(member),
             membership=Membership(member, self._upkeep),
             comparison=Comparison(member),
-            snapshots=Snapshots(
-                self._directory.snapshots,
-                SnapshotSender(parts.caller, self._incarnation, member.members.remote),
-                member.applier,
-                member.node,
-                Policy(config.snapshot_entries, config.snapshot_log_bytes, config.kept_entries),
-            ),
+            snapshots=Snapshots(self._directory.snapshots, sender, member.applier, member.node, config),
             backups=Backups(lambda: member.state, refresh, member.blobs.open_group, config.one_machine),
             raft_events=self._raft_events,
             history=History(),

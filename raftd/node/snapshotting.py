@@ -13,6 +13,7 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Iterat
 from dataclasses import dataclass
 from typing import Any, Protocol
 
+from raftd.base.config import Config
 from raftd.base.pauses import GrowingPause
 from raftd.codec.entries import decode_genesis, registrations
 from raftd.codec.snapshot import decode_snapshot, encode_snapshot
@@ -71,7 +72,7 @@ class SnapshotFiles(Protocol):
 
 
 class SnapshotTransport(Protocol):
-    """Sends snapshots to other nodes (``raftd.transport.raft_sender.SnapshotSender``)."""
+    """Sends snapshots to other nodes (``raftd.transport.snapshot_sender.SnapshotSender``)."""
 
     async def send(self, announcement: InstallSnapshot, chunks: AsyncIterator[bytes]) -> None:
         """Send a snapshot. Return when the receiver has it. Raises ``RaftdError``."""
@@ -97,7 +98,6 @@ class Core(Protocol):
         """Use a new snapshot, and delete log entries that it contains.
 
         Args:
-            snapshot: the new snapshot.
             kept_entries: how many of the newest entries to keep at most, for followers that lag a little.
             kept_bytes: the maximum total size of the entries that are kept.
         """
@@ -116,39 +116,11 @@ async def _run_to_end(blocking: Blocking, work: Callable[..., Any], *args: Any, 
         raise
 
 
-class Policy:
-    """When to take a snapshot, and how much of the log to keep.
-
-    Args:
-        entries: take a snapshot when this many entries were applied since the last one.
-        log_bytes: also take a snapshot when the total size of these entries reaches this value, or the size of the last
-            snapshot if that is larger. So snapshots never write more bytes than the log.
-        kept_entries: how many entries stay in the log for followers that lag a little, so that they need no snapshot.
-            Their total size is at most ``log_bytes``, because they also stay in memory.
-    """
-
-    def __init__(self, entries: int = 20_000, log_bytes: int = 64 << 20, kept_entries: int = 5_000) -> None:
-        self.entries = entries
-        self.log_bytes = log_bytes
-        self.kept_entries = kept_entries
-
-    def is_due(self, entries: int, log_bytes: int, last: Snapshot | None) -> bool:
-        """Return whether a snapshot is due, this many entries and bytes after the ``last`` one."""
-        size = 0 if last is None else last.size_bytes
-        return entries >= self.entries or log_bytes >= max(self.log_bytes, size)
-
-
 class Snapshots:
     """Takes, sends and receives the snapshots of one node.
 
     Args:
-        files: the snapshots on disk.
-        transport: sends snapshots.
-        applier: the applied state.
-        core: the node's loop.
-        policy: when to take a snapshot.
-        blocking: runs blocking functions.
-        chunk_bytes: the size of the parts that are written and sent.
+        config: says when to take a snapshot, and how much of the log to keep.
     """
 
     def __init__(
@@ -157,7 +129,7 @@ class Snapshots:
         transport: SnapshotTransport,
         applier: Applier,
         core: Core,
-        policy: Policy,
+        config: Config,
         blocking: Blocking = asyncio.to_thread,
         chunk_bytes: int = CHUNK_BYTES,
     ) -> None:
@@ -166,7 +138,7 @@ class Snapshots:
         self._transport = transport
         self._applier = applier
         self._core = core
-        self._policy = policy
+        self._config = config
         self._blocking = blocking
         self._entries = 0
         self._bytes = 0
@@ -194,8 +166,11 @@ class Snapshots:
         self._bytes += log_bytes
         if self._closed or self._taking is not None:
             return
-        if self._policy.is_due(self._entries, self._bytes, self._files.newest):
-            self._start_taking(self._policy.kept_entries)
+        # Wait until the new entries are as large as the last snapshot, so snapshots write no more than the log.
+        newest = self._files.newest
+        due_bytes = max(self._config.snapshot_log_bytes, 0 if newest is None else newest.size_bytes)
+        if self._entries >= self._config.snapshot_entries or self._bytes >= due_bytes:
+            self._start_taking()
 
     async def take_snapshot(self) -> Snapshot:
         """Take a snapshot now, or wait for the one that is being taken.
@@ -212,9 +187,9 @@ class Snapshots:
         newest = self._files.newest
         if newest is not None and newest.index == self._applier.last_applied:
             return newest
-        return await asyncio.shield(self._taking or self._start_taking(self._policy.kept_entries))
+        return await asyncio.shield(self._taking or self._start_taking())
 
-    def _start_taking(self, kept_entries: int) -> asyncio.Task[Snapshot]:
+    def _start_taking(self) -> asyncio.Task[Snapshot]:
         if self._closed:
             raise ShuttingDown("this node is shutting down")
         self._entries = self._bytes = 0
@@ -222,13 +197,11 @@ class Snapshots:
         # call. So the state and the configuration are those after the same entry.
         frozen = self._applier.machine.state.freeze()
         place = (self._applier.last_applied, self._applier.last_applied_term, self._core.configuration)
-        task = self._taking = self._spawn(self._take(place, encode_snapshot(frozen), kept_entries))
+        task = self._taking = self._spawn(self._take(place, encode_snapshot(frozen)))
         task.add_done_callback(self._taken)
         return task
 
-    async def _take(
-        self, place: tuple[int, int, Configuration], slices: Iterator[bytes], kept_entries: int
-    ) -> Snapshot:
+    async def _take(self, place: tuple[int, int, Configuration], slices: Iterator[bytes]) -> Snapshot:
         index, term, configuration = place
         file: SnapshotWriter | None = None
         try:
@@ -256,7 +229,7 @@ class Snapshots:
                     return newest
             raise
         log.info("took a snapshot up to entry %d (%d bytes)", snapshot.index, snapshot.size_bytes)
-        self._core.snapshot_taken(snapshot, kept_entries, self._policy.log_bytes)
+        self._core.snapshot_taken(snapshot, self._config.kept_entries, self._config.snapshot_log_bytes)
         return snapshot
 
     def _taken(self, task: asyncio.Task[Snapshot]) -> None:
@@ -264,7 +237,7 @@ class Snapshots:
         if task.cancelled() or (error := task.exception()) is None:
             return
         # The log still works without the snapshot. Try again after some more entries.
-        self._entries = max(0, self._policy.entries - RETRY_ENTRIES)
+        self._entries = max(0, self._config.snapshot_entries - RETRY_ENTRIES)
         if isinstance(error, StorageError):
             log.error("no snapshot could be taken: %s", error.message)
         else:
@@ -325,7 +298,7 @@ class Snapshots:
     # --- receive ------------------------------------------------------------------------------------------------
 
     def begin(self, announcement: InstallSnapshot) -> IncomingSnapshot:
-        """Start to receive a snapshot (``raftd.services.consensus_calls.SnapshotIntake``).
+        """Start to receive a snapshot.
 
         Raises:
             ShuttingDown: this node is stopping.
@@ -397,7 +370,7 @@ class IncomingSnapshot:
         if file is None:
             raise StorageError("received an empty snapshot")
         await _run_to_end(self._blocking, file.finish)
-        state = await _run_to_end(self._blocking, _decode, file)
+        state = await _run_to_end(self._blocking, _decode, file.open)
         if state.applied_index != self._announcement.snapshot.index:
             raise StorageError(
                 f"a snapshot of entry {self._announcement.snapshot.index} contains the state after entry "
@@ -413,15 +386,12 @@ class IncomingSnapshot:
             await _run_to_end(self._blocking, file.abort)
 
 
-def _decode(file: SnapshotWriter) -> State:
-    reader = file.open()
+def _decode(open_file: Callable[[], SnapshotReader]) -> State:
+    reader = open_file()
     try:
         return decode_snapshot(iter(lambda: reader.read(CHUNK_BYTES), b""))
     finally:
         reader.close()
-
-
-READ_BYTES = 1 << 20
 
 
 @dataclass(frozen=True, slots=True)
@@ -456,11 +426,7 @@ def load_initial_state(directory: DataDirectory) -> InitialState:
     snapshot = directory.snapshots.newest
     if snapshot is None:
         return _from_log(directory)
-    reader = directory.snapshots.open(snapshot)
-    try:
-        state = decode_snapshot(iter(lambda: reader.read(READ_BYTES), b""))
-    finally:
-        reader.close()
+    state = _decode(lambda: directory.snapshots.open(snapshot))
     if state.applied_index != snapshot.index:
         raise StorageError(
             f"the snapshot of entry {snapshot.index} in {directory.path} contains the state after entry "

@@ -30,7 +30,7 @@ from raftd.node.member import Member as RealMember
 from raftd.node.member_views import Members
 from raftd.node.node import Node
 from raftd.node.protocols import MemberCalls
-from raftd.node.snapshotting import IncomingSnapshot, Policy, SnapshotFiles, Snapshots
+from raftd.node.snapshotting import IncomingSnapshot, SnapshotFiles, Snapshots
 from raftd.raft.messages import InstallSnapshot, Message
 from raftd.raft.raw_node import RawNode
 from raftd.raft.types import Config, Configuration, Entry, EntryType, HardState
@@ -171,7 +171,7 @@ class Member:
         files: MemoryFiles,
         voters: Sequence[int],
         tick_ms: int,
-        policy: Policy,
+        snapshot_config: Settings,
     ) -> None:
         self.wire, self.files, self.directory = wire, files, directory
         self.store_id, self.name = directory.identity.store_id, directory.identity.name
@@ -229,7 +229,7 @@ class Member:
         self.applier.on_effects(self._on_effects)
         self.awaited = AwaitedTasks(self.applier)
         self.snapshots = Snapshots(
-            cast("SnapshotFiles", files), wire.streams, self.applier, self.node, policy
+            cast("SnapshotFiles", files), wire.streams, self.applier, self.node, snapshot_config
         )
         self.membership = Membership(self.parts, cast("Upkeep", NothingToCopy()))
         self._promoting: asyncio.Task[None] | None = None
@@ -270,9 +270,9 @@ class Member:
 class Cluster:
     """Members that can be stopped and started again; an async context manager."""
 
-    def __init__(self, size: int, *, tick_ms: int = TICK_MS, policy: Policy | None = None) -> None:
+    def __init__(self, size: int, *, tick_ms: int = TICK_MS, snapshot_config: Settings | None = None) -> None:
         self.wire = Wire()
-        self.policy = policy or Policy()
+        self.snapshot_config = snapshot_config or Settings(Path())
         self.tick_ms = tick_ms
         self.voters = tuple(range(1, size + 1))
         genesis = Genesis(
@@ -311,7 +311,7 @@ class Cluster:
             self.files[store_id],
             voters,
             self.tick_ms,
-            self.policy,
+            self.snapshot_config,
         )
         member.start()
         return member

@@ -4,10 +4,12 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Coroutine
+from pathlib import Path
 from typing import Any
 
 import pytest
 
+from raftd.base.config import Config
 from raftd.errors import (
     ChangePending,
     DiskFull,
@@ -21,7 +23,6 @@ from raftd.errors import (
     TransferFailed,
     Unavailable,
 )
-from raftd.node.snapshotting import Policy
 from raftd.raft.types import HardState, Role, Snapshot
 from raftd.scheduler.commands import GraphTask, Retry, Submit, SubmitGraph
 from raftd.scheduler.members import Standing
@@ -35,7 +36,7 @@ from tests.node.test_node import propose_somewhere, register
 from tests.scheduler import invariants
 from tests.support import eventually
 
-EAGER = Policy(entries=10, log_bytes=1 << 40, kept_entries=3)
+EAGER = Config(Path(), snapshot_entries=10, snapshot_log_bytes=1 << 40, kept_entries=3)
 
 
 def run(test: Coroutine[Any, Any, None]) -> None:
@@ -67,7 +68,7 @@ def hashes(cluster: Cluster) -> set[str]:
 
 def test_a_snapshot_compacts_the_log_except_for_its_last_entries() -> None:
     async def scenario() -> None:
-        async with Cluster(3, policy=EAGER) as cluster:
+        async with Cluster(3, snapshot_config=EAGER) as cluster:
             await submit_many(cluster, "r", 25)
             await cluster.agree()
 
@@ -86,7 +87,7 @@ def test_a_snapshot_compacts_the_log_except_for_its_last_entries() -> None:
 
 def test_a_node_restarts_from_its_snapshot_and_the_rest_of_its_log() -> None:
     async def scenario() -> None:
-        async with Cluster(3, policy=EAGER) as cluster:
+        async with Cluster(3, snapshot_config=EAGER) as cluster:
             ids = await submit_many(cluster, "r", 25)
             follower = next(member for member in cluster.members if not member.node.leads)
             await eventually(lambda: follower.view.first_index > 5, 20, "a compacted log")
@@ -105,7 +106,7 @@ def test_a_node_restarts_from_its_snapshot_and_the_rest_of_its_log() -> None:
 @pytest.mark.parametrize("break_after", [None, 0])
 def test_a_follower_that_lacks_compacted_entries_gets_a_snapshot(break_after: int | None) -> None:
     async def scenario() -> None:
-        async with Cluster(3, policy=EAGER) as cluster:
+        async with Cluster(3, snapshot_config=EAGER) as cluster:
             await submit_many(cluster, "r", 3)
             follower = next(member for member in cluster.members if not member.node.leads)
             await follower.stop()
@@ -135,7 +136,7 @@ def test_a_follower_that_lacks_compacted_entries_gets_a_snapshot(break_after: in
 
 def test_a_node_with_a_damaged_snapshot_stops_instead_of_sending_it() -> None:
     async def scenario() -> None:
-        async with Cluster(3, policy=EAGER) as cluster:
+        async with Cluster(3, snapshot_config=EAGER) as cluster:
             leader = await cluster.leader()
             follower = next(member for member in cluster.members if member is not leader)
             await follower.stop()
@@ -173,7 +174,7 @@ def test_repeated_requests_return_the_same_snapshot() -> None:
 
 def test_a_snapshot_that_cannot_be_written_is_tried_again() -> None:
     async def scenario() -> None:
-        async with Cluster(1, policy=EAGER) as cluster:
+        async with Cluster(1, snapshot_config=EAGER) as cluster:
             leader = await cluster.leader()
             leader.files.full = True
             await submit_many(cluster, "r", 12)
@@ -195,7 +196,7 @@ def test_a_snapshot_that_is_due_while_a_node_stops_is_taken_after_its_restart() 
     """A node that is stopping takes no snapshots, but can still apply entries that a slow disk has just written."""
 
     async def scenario() -> None:
-        async with Cluster(1, policy=EAGER) as cluster:
+        async with Cluster(1, snapshot_config=EAGER) as cluster:
             member = await cluster.leader()
             await member.snapshots.close()
             submitting = asyncio.ensure_future(submit_many(cluster, "r", 25))
@@ -255,7 +256,7 @@ async def votes(cluster: Cluster, *names: str) -> None:
 @pytest.mark.parametrize("compacted", [False, True])
 def test_a_cluster_grows_from_one_to_three_and_shrinks_again(compacted: bool) -> None:
     async def scenario() -> None:
-        async with Cluster(1, policy=EAGER if compacted else None) as cluster:
+        async with Cluster(1, snapshot_config=EAGER if compacted else None) as cluster:
             ids = await submit_many(cluster, "r", 30 if compacted else 3)
             await add(cluster, 2)
             await votes(cluster, "n1", "n2")

@@ -4,16 +4,18 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncIterator, Callable
+from pathlib import Path
 from typing import Any, cast
 
 import pytest
 
+from raftd.base.config import Config
 from raftd.codec.snapshot import encode_snapshot
 from raftd.errors import StorageError
 from raftd.node.applier import Applier
 from raftd.node.clock import ClusterClock, SystemClock
 from raftd.node.protocols import Received
-from raftd.node.snapshotting import Blocking, IncomingSnapshot, Policy, SnapshotFiles, Snapshots
+from raftd.node.snapshotting import Blocking, IncomingSnapshot, SnapshotFiles, Snapshots
 from raftd.raft.messages import InstallSnapshot
 from raftd.raft.types import Configuration, NodeId, Snapshot
 from raftd.scheduler.machine import StateMachine
@@ -153,7 +155,7 @@ def test_a_new_stream_to_a_follower_ends_the_previous_one() -> None:
         files.newest = Snapshot(4, 1, CONFIGURATION)
         files.published[files.newest] = b"state"
         applier = Applier(StateMachine(), ClusterClock(SystemClock()), (0, 0))
-        snapshots = Snapshots(cast("SnapshotFiles", files), streams, applier, core, Policy(), at_once)
+        snapshots = Snapshots(cast("SnapshotFiles", files), streams, applier, core, Config(Path()), at_once)
         unneeded, other, new = (
             InstallSnapshot(1, to, term, files.newest) for to, term in ((3, 1), (2, 1), (3, 2))
         )

@@ -29,7 +29,7 @@ from raftd.node.member import Member, MemberLeaderWatch
 from raftd.node.member_views import Members
 from raftd.node.node import Node
 from raftd.node.own_membership import OwnMembership
-from raftd.node.snapshotting import IncomingSnapshot, Policy, Snapshots, load_initial_state
+from raftd.node.snapshotting import IncomingSnapshot, Snapshots, load_initial_state
 from raftd.raft.messages import InstallSnapshot, Message
 from raftd.raft.raw_node import RawNode
 from raftd.raft.ready import Transition
@@ -278,7 +278,13 @@ class SimulatedNode:
         )
         self.blobs = NodeBlobs(self)
         self.member = Member(
-            config=Config(Path(DATA), comparison_s=plan.comparison_s),
+            config=Config(
+                Path(DATA),
+                snapshot_entries=plan.snapshot_entries,
+                snapshot_log_bytes=1 << 40,
+                kept_entries=plan.kept_entries,
+                comparison_s=plan.comparison_s,
+            ),
             local=simulated_node(CLUSTER_ID, machine.store_id, machine.name, f"{machine.name}:1"),
             node=self.node,
             applier=self.applier,
@@ -297,7 +303,7 @@ class SimulatedNode:
             SnapshotStream(self),
             self.applier,
             self.node,
-            Policy(plan.snapshot_entries, 1 << 40, plan.kept_entries),
+            self.member.config,
             self._elsewhere,
             chunk_bytes=plan.chunk_bytes,
         )
