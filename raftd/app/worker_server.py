@@ -18,8 +18,8 @@ from raftd.node.blob_directory import RemoteDirectory
 from raftd.security.certificates import validity_of
 from raftd.security.join_file import JoinFile, read
 from raftd.services.server import ServerHost, Services
-from raftd.services.tokens import AttemptId
-from raftd.services.worker_calls import ServingWorker, WorkerAdmin, WorkerBlobs, WorkerScheduler
+from raftd.services.serving import ServingNode
+from raftd.services.worker_calls import WorkerCalls
 from raftd.storage.directory import WorkerDirectory
 from raftd.transport.discovery import Discovery
 from raftd.transport.member_calls import GrpcMemberReports
@@ -49,21 +49,17 @@ class WorkerServer:
         asked = RemoteDirectory(self.members, peers)
         self.blobs = Blobs(parts.local.name, parts.blobs, peers, asked, asked.enter, is_worker=True)
         self.executor = parts.executor("worker", self.members, self.blobs)
-        self._worker = worker = ServingWorker(
+        self.node = ServingNode(
             config=config,
             local=parts.local,
             executor=self.executor,
             caller=parts.caller,
             faults=parts.faults,
             started_at_ms=parts.started_at_ms,
-            members=self.members,
         )
+        calls = WorkerCalls(self.node, self.members)
         services = Services(
-            scheduler=WorkerScheduler(worker),
-            admin=WorkerAdmin(worker),
-            blobs=WorkerBlobs(worker),
-            stores=self.members,
-            is_running=self._is_running,
+            scheduler=calls, admin=calls, blobs=calls, stores=self.members, is_running=calls.is_running
         )
         self._host = ServerHost(config.listen, parts.local, parts.faults, self.members, services)
 
@@ -78,11 +74,6 @@ class WorkerServer:
             await parts.execute(self.executor)
             if self._config.metrics:
                 parts.serve_metrics(self.executor)
-
-    @property
-    def slots_ready(self) -> bool:
-        """Whether the executor is connected to a leader and all its slot processes are ready."""
-        return self._worker.slots_ready
 
     async def removed(self) -> None:
         """Wait forever. A worker needs no such check: the leader tells its executor, which then ends the process."""
@@ -108,12 +99,6 @@ class WorkerServer:
 
     async def _renew_certificate(self) -> None:
         await renew_worker(self._directory.path, self._parts.caller, self.members.members())
-
-    async def _is_running(self, attempt: AttemptId) -> bool:
-        if not self.executor.slots.is_running(attempt.token):
-            # The attempt may run on another node. Only members know that, so the error tells the client to ask one.
-            raise self._worker.no_member()
-        return True
 
     async def stop(self, *, hand_over: bool = True) -> None:
         """Stop all parts, within a bounded time, and report the outcome of stopped attempts if the leader answers.

@@ -6,7 +6,6 @@ A worker has no log. It refuses every other call and names the leader.
 from __future__ import annotations
 
 from collections.abc import AsyncIterator
-from dataclasses import dataclass
 from typing import Any
 
 from raftd.codec.mirror import parse_id
@@ -18,48 +17,47 @@ from raftd.pb.scheduler_pb2_grpc import SchedulerServicer
 from raftd.services.grpc_status import Context, served
 from raftd.services.own_attempts import OwnAttemptCalls, answer
 from raftd.services.serving import ServingNode
+from raftd.services.tokens import AttemptId
 from raftd.transport.channels import hex_id
 from raftd.transport.discovery import Discovery
-
-
-@dataclass(frozen=True, kw_only=True, eq=False)
-class ServingWorker(ServingNode):
-    """The one object that the services of a worker take. ``members`` knows the members and the leader."""
-
-    members: Discovery
-
-    def no_member(self) -> NotLeader:
-        """Return the error for a call that only a member can answer."""
-        leader, address = self.members.leader() or ("", "")
-        return NotLeader(
-            f"{self.local.name} is a worker and has no log",
-            try_=f"ask {leader} at {address}" if leader else "ask a member of the cluster",
-            leader=leader,
-            address=address,
-        )
 
 
 @served
 async def _refuse(self: Any, request: Any, context: Context) -> Any:
     """Refuse a call. gRPC also accepts a coroutine as the handler of a streaming method."""
-    raise self._worker.no_member()
+    raise self._no_member()
 
 
-def _refusing(service: type) -> Any:
-    """Return a base class that refuses all calls of a service, including calls that are added to the service later."""
-    calls = [name for name in vars(service) if not name.startswith("_")]
-    return type(f"Refusing{service.__name__}", (service,), dict.fromkeys(calls, _refuse))
+def _refusing(*services: type) -> Any:
+    """Return a base class that refuses all calls of these services, including calls that are added to them later."""
+    calls = [name for service in services for name in vars(service) if not name.startswith("_")]
+    return type("Refusing", services, dict.fromkeys(calls, _refuse))
 
 
-class WorkerScheduler(OwnAttemptCalls, _refusing(SchedulerServicer)):  # type: ignore[misc]  # made at runtime
-    """Answers calls from tasks on this worker, and sends the output of its tasks to clients.
+class WorkerCalls(OwnAttemptCalls, _refusing(SchedulerServicer, AdminServicer, BlobsServicer)):  # type: ignore[misc]
+    """All services of a worker. ``members`` knows the members and the leader."""
 
-    Refuses all other calls and names the leader.
-    """
+    def __init__(self, node: ServingNode, members: Discovery) -> None:
+        super().__init__(node)
+        self._node = node
+        self._members = members
 
-    def __init__(self, worker: ServingWorker) -> None:
-        super().__init__(worker)
-        self._worker = worker
+    async def is_running(self, attempt: AttemptId) -> bool:
+        """See ``raftd.services.client_port.AttemptCheck``."""
+        if not self._node.executor.slots.is_running(attempt.token):
+            # The attempt may run on another node. Only members know that, so the error tells the client to ask one.
+            raise self._no_member()
+        return True
+
+    def _no_member(self) -> NotLeader:
+        """Return the error for a call that only a member can answer."""
+        leader, address = self._members.leader() or ("", "")
+        return NotLeader(
+            f"{self._node.local.name} is a worker and has no log",
+            try_=f"ask {leader} at {address}" if leader else "ask a member of the cluster",
+            leader=leader,
+            address=address,
+        )
 
     @served
     async def Logs(
@@ -68,31 +66,17 @@ class WorkerScheduler(OwnAttemptCalls, _refusing(SchedulerServicer)):  # type: i
         """Yield the output of an attempt that ran here. The request must contain the attempt's number."""
         if not request.attempt:
             # The client wants the last attempt. Only members know which one that is.
-            raise self._worker.no_member()
-        output = self._worker.executor.logs.open(parse_id(request.task_id, "t"), request.attempt)
-        async for response in answer(output, self._worker.local.name, request.attempt, request):
+            raise self._no_member()
+        output = self._node.executor.logs.open(parse_id(request.task_id, "t"), request.attempt)
+        async for response in answer(output, self._node.local.name, request.attempt, request):
             yield response
-
-
-class WorkerBlobs(_refusing(BlobsServicer)):  # type: ignore[misc]  # as above
-    """Refuses all calls about blobs and names the leader: only members hold blobs for others."""
-
-    def __init__(self, worker: ServingWorker) -> None:
-        self._worker = worker
-
-
-class WorkerAdmin(_refusing(AdminServicer)):  # type: ignore[misc]  # as above
-    """Answers operators on one worker."""
-
-    def __init__(self, worker: ServingWorker) -> None:
-        self._worker = worker
 
     @served
     async def NodeInfo(
         self, request: admin_pb2.NodeInfoRequest, context: Context
     ) -> admin_pb2.NodeInfoResponse:
         """Return what this worker knows about itself."""
-        info, members = self._worker.node_info(), self._worker.members
+        info, members = self._node.node_info(), self._members
         info.role = info.membership = "worker"
         info.leader, info.term = members.leader_name, members.term
         if (remote := members.remote(members.leader_name)) is not None:
@@ -110,6 +94,6 @@ class WorkerAdmin(_refusing(AdminServicer)):  # type: ignore[misc]  # as above
                     address=member.address,
                     voter=member.voter,
                 )
-                for member in self._worker.members.members()
+                for member in self._members.members()
             ]
         )

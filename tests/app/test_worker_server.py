@@ -105,7 +105,7 @@ def test_a_worker_runs_tasks_and_its_output_is_read_from_any_member(tmp_path: Pa
         member = founded(tmp_path, 1, allow=("shell",), slots=1)
         config = worker_config(tmp_path, member.listen, allow=("shell",))
         async with running(member) as (server, stub), working(config) as worker:
-            await eventually(lambda: worker.slots_ready, 30, "its slot")
+            await eventually(lambda: worker.node.slots_ready, 30, "its slot")
             await eventually(lambda: worker.members.leader_known, 30, "its leader")
             # The member's slot is busy, so the next task runs on the worker.
             held = pb.Submission(kind="sleep", args=["60"])
@@ -172,7 +172,7 @@ def test_a_worker_reads_blobs_from_members_and_stores_results_there(tmp_path: Pa
             working(config) as worker,
             channel_to(member.listen) as channel,
         ):
-            await eventually(lambda: worker.slots_ready, 30, "its slot")
+            await eventually(lambda: worker.node.slots_ready, 30, "its slot")
             content = b"scene" * 10_000
             header = blobs_pb2.PutHeader(size_bytes=len(content))
 
@@ -264,7 +264,7 @@ def test_a_certificate_without_end_follows_the_signing_key(tmp_path: Path, days:
         member = founded(tmp_path, 1, one_machine=True)
         config = worker_config(tmp_path, member.listen)
         async with running(member), working(config) as worker:
-            await eventually(lambda: worker.slots_ready, 30, "its slot")
+            await eventually(lambda: worker.node.slots_ready, 30, "its slot")
         now, own = datetime.now(UTC), read(member.join_file)
         keys = valid_keys(now, own.signer, create_signer(CLUSTER, now - timedelta(days=days)))
         certificates = keys.certificate.decode()
@@ -277,6 +277,6 @@ def test_a_certificate_without_end_follows_the_signing_key(tmp_path: Path, days:
             await eventually(
                 lambda: read_trusted(str(config.data_dir)) == keys.certificate, 30, "the new key"
             )
-            await eventually(lambda: worker.slots_ready, 30, "its slot")
+            await eventually(lambda: worker.node.slots_ready, 30, "its slot")
 
     run(scenario())
