@@ -24,6 +24,8 @@ from raftd.transport.member_calls import StartReport, ask_latest_start
 _FIRST_PAUSE_S = 0.02
 _LONGEST_PAUSE_S = 0.3
 _ANSWER_S = 5.0
+_GRACE_S = 0.5
+"""How long calls may take to end when the server stops. Another member may be waiting for its answer."""
 
 
 async def ask_members(
@@ -40,8 +42,6 @@ async def ask_members(
     """Return when all members have answered. Until then, ask again and again.
 
     Args:
-        config: the settings of the node.
-        local: this node.
         members: the members that are known, this node included. Members that they name are asked, too.
         removed_stores: the stores that are known to be removed. They are not asked, and neither are those that an
             answer calls removed: a node that was down during a removal still names the removed member.
@@ -88,7 +88,7 @@ async def ask_members(
             await asyncio.sleep(pause_s if reasons else 0)
             pause_s = min(1.3 * pause_s, _LONGEST_PAUSE_S)
     finally:
-        await server.stop()
+        await server.stop(_GRACE_S)
         await caller.close()
 
 

@@ -26,8 +26,8 @@ InvitationCheck: TypeAlias = Callable[[str], Awaitable[bool]]
 this node cannot know it."""
 
 
-async def accept_no_invitation(_: str) -> bool:
-    """See ``InvitationCheck``. This is for servers that answer no persons."""
+async def accept_none(_: object) -> bool:
+    """The ``AttemptCheck`` or ``InvitationCheck`` of a server that accepts no such tokens."""
     return False
 
 
@@ -38,9 +38,7 @@ class ClientInterceptor(grpc.aio.ServerInterceptor):
     only tokens of the attempts that it runs.
     """
 
-    def __init__(
-        self, local: LocalNode, is_running: AttemptCheck, is_invited: InvitationCheck = accept_no_invitation
-    ) -> None:
+    def __init__(self, local: LocalNode, is_running: AttemptCheck, is_invited: InvitationCheck) -> None:
         self._cluster_token = local.token.encode()
         self._strangers = StrangerLimits()
         self._attempts = AttemptTokens(local)

@@ -56,7 +56,7 @@ class ConsensusService(MemberService, ConsensusServicer):
     ) -> None:
         """Receive batches until the stream ends; see consensus.proto."""
         sender = proved_caller()
-        self._identity.note(sender.node, sender.store_id)
+        self._identity.note(sender.node, sender.store_id, self._member.members.store_of(sender.node))
         # Read the known start first. The sender creates its headers later, from its data directory. So a header lacks
         # this start only if the directory is an old copy, and not because the header was delayed.
         known = self._latest_start(sender.node, sender.store_id)

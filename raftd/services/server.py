@@ -23,7 +23,7 @@ from raftd.pb.blobs_pb2_grpc import BlobsServicer, add_BlobsServicer_to_server
 from raftd.pb.consensus_pb2_grpc import ConsensusServicer, add_ConsensusServicer_to_server
 from raftd.pb.scheduler_pb2_grpc import SchedulerServicer, add_SchedulerServicer_to_server
 from raftd.security.encryption import Encryption, node_address
-from raftd.services.client_port import AttemptCheck, ClientInterceptor, InvitationCheck, accept_no_invitation
+from raftd.services.client_port import AttemptCheck, ClientInterceptor, InvitationCheck, accept_none
 from raftd.services.node_port import NodeInterceptor
 from raftd.transport.admission import Stores
 from raftd.transport.channels import MAX_MESSAGE_BYTES, LocalNode
@@ -96,7 +96,7 @@ class Services:
     stores: Stores
     is_running: AttemptCheck
     consensus: ConsensusServicer | None = None
-    is_invited: InvitationCheck = accept_no_invitation
+    is_invited: InvitationCheck = accept_none
 
 
 class Ports:

@@ -9,23 +9,19 @@ import grpc
 
 from raftd.errors import Unavailable
 from raftd.pb import consensus_pb2 as pb
-from raftd.services.client_port import ClientInterceptor
+from raftd.services.client_port import ClientInterceptor, accept_none
 from raftd.services.consensus_calls import latest_start_response
 from raftd.services.grpc_status import Context, abort_with
 from raftd.services.node_port import NodeInterceptor
 from raftd.services.proved_caller import proved_caller
 from raftd.services.server import Ports
-from raftd.services.tokens import AttemptId
 from raftd.storage.starts import Start
 from raftd.transport.channels import LocalNode, RemoteNode
 from raftd.transport.cuts import FaultTable
 from raftd.transport.member_calls import LATEST_START
 
-GRACE_S = 0.5
-"""How long calls may take to end when the server stops. Another member may be waiting for its answer."""
 
-
-class WaitingServer:
+class WaitingServer(Ports):
     """Answers which starts of other stores this node knows. It refuses all other calls, so that callers try again.
 
     Args:
@@ -59,29 +55,17 @@ class WaitingServer:
         self._refusal = refusal
         self.was_called_by_itself = False
         handlers = (_Handlers(self._answer, self._refuse),)
-        self._ports = Ports(
+        super().__init__(
             listen,
             local.encryption,
             lambda server: server.add_generic_rpc_handlers(handlers),
-            ClientInterceptor(local, _no_attempt_runs),
+            ClientInterceptor(local, accept_none, accept_none),
             NodeInterceptor(local, faults, self),
         )
-
-    async def start(self) -> None:
-        """Start to answer calls."""
-        await self._ports.start()
-
-    async def stop(self) -> None:
-        """Stop, and release the port."""
-        await self._ports.stop(GRACE_S)
 
     def name_of(self, store_id: int) -> str:
         """See ``Stores``."""
         return next((one.name for one in self._members() if one.store_id == store_id), "")
-
-    def store_of(self, name: str) -> int:
-        """See ``Stores``."""
-        return next((one.store_id for one in self._members() if one.name == name), 0)
 
     def is_removed(self, store_id: int) -> bool:
         """See ``Stores``."""
@@ -105,7 +89,3 @@ class _Handlers(grpc.GenericRpcHandler):
     def service(self, handler_call_details: grpc.HandlerCallDetails) -> Any:
         """See ``grpc.GenericRpcHandler``."""
         return self._answer if handler_call_details.method == LATEST_START else self._refuse
-
-
-async def _no_attempt_runs(_: AttemptId) -> bool:
-    return False

@@ -30,9 +30,6 @@ class Stores(Protocol):
     def name_of(self, store_id: NodeId) -> str:
         """Return the name of the member with this store id; empty if there is none."""
 
-    def store_of(self, name: str) -> NodeId:
-        """Return the store id of the member with this name; 0 if there is none."""
-
     def is_removed(self, store_id: NodeId) -> bool:
         """Return whether the store was removed from the cluster; it can never come back."""
 
@@ -54,23 +51,17 @@ class LogOnce:
 
 
 class Identity:
-    """Checks the senders of calls.
-
-    Args:
-        local: this node.
-        stores: the members and the removed stores.
-    """
+    """Checks the senders of calls."""
 
     def __init__(self, local: LocalNode, stores: Stores) -> None:
         self._local = local
         self._stores = stores
         self._log = LogOnce()
 
-    def check(self, sender: CallerIdentity, *, means_store: bool = True) -> None:
+    def check(self, sender: CallerIdentity, *, means_store: bool) -> None:
         """Refuse a sender that does not belong to the cluster.
 
         Args:
-            sender: the identity in the call.
             means_store: whether the call must contain this node's store id. The id may be missing in a call that is
                 meant for the leader, whichever node leads.
 
@@ -106,11 +97,10 @@ class Identity:
         if member and member != name:
             self.refuse(f"{name} uses store {hex_id(store_id)}, which is the store of {member}")
 
-    def note(self, name: str, store_id: NodeId) -> None:
-        """Log once if the sender's data directory (store) belongs to no member that this node knows."""
+    def note(self, name: str, store_id: NodeId, known: NodeId) -> None:
+        """Log once if the sender's store belongs to no known member. ``known`` is that of the member of this name."""
         if self._stores.name_of(store_id):
             return
-        known = self._stores.store_of(name)
         also = f"; the member of that name is store {hex_id(known)}" if known else ""
         self._log.once(
             logging.WARNING if known else logging.INFO,

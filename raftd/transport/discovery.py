@@ -134,10 +134,6 @@ class Discovery:
         """Return the name of the member with this store id, or an empty string."""
         return next((member.name for member in self._members if member.store_id == store_id), "")
 
-    def store_of(self, name: str) -> int:
-        """Return the store id of the member with this name, or 0."""
-        return next((member.store_id for member in self._members if member.name == name), 0)
-
     def is_removed(self, store_id: int) -> bool:
         """Return whether this store was removed from the cluster."""
         return store_id in self._removed_stores

@@ -81,7 +81,7 @@ async def serving(*members: WaitingServer) -> AsyncIterator[None]:
         yield
     finally:
         for member in members:
-            await member.stop()
+            await member.stop(0.5)
 
 
 @pytest.fixture

@@ -28,7 +28,7 @@ from raftd.pb.blobs_pb2_grpc import BlobsServicer
 from raftd.pb.consensus_pb2_grpc import ConsensusServicer
 from raftd.pb.scheduler_pb2_grpc import SchedulerServicer
 from raftd.security.encryption import cluster_name
-from raftd.services.client_port import AttemptCheck, InvitationCheck, accept_no_invitation
+from raftd.services.client_port import AttemptCheck, InvitationCheck, accept_none
 from raftd.services.forwarding import Forwarder
 from raftd.services.grpc_status import own_call, remaining_s, served
 from raftd.services.server import ServerHost, Services
@@ -253,7 +253,7 @@ def make_host(
     scheduler: type[FakeScheduler] = FakeScheduler,
     blobs: Callable[[LocalNode, Forwarder, Caller, dict[int, RemoteNode]], BlobsServicer] | None = None,
     is_running: AttemptCheck = no_attempt,
-    is_invited: InvitationCheck = accept_no_invitation,
+    is_invited: InvitationCheck = accept_none,
 ) -> Host:
     """Create ``local``, or node ``n<number>`` with that store id. Its ports are bound, but it is not started."""
     local = replace(

@@ -115,7 +115,6 @@ def test_it_asks_the_configured_members_and_stores_the_ones_it_learns_about() ->
         assert (world.found.leader_name, world.found.term) == ("a", 3)
         assert list(world.found.voters()) == ["a", "b", "c"]
         assert world.found.name_of(3) == "c"
-        assert world.found.store_of("c") == 3
         assert world.found.is_removed(9)
         assert not world.found.is_removed(1)
         assert world.kept == [(A, B, C)]
