@@ -8,6 +8,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Sequence
 from contextlib import suppress
+from functools import partial
 
 from raftd.app.credentials import follow_signing_key, keep_renewed, renew_worker
 from raftd.app.parts import Fatal, Parts
@@ -22,7 +23,7 @@ from raftd.services.serving import ServingNode
 from raftd.services.worker_calls import WorkerCalls
 from raftd.storage.directory import WorkerDirectory
 from raftd.transport.discovery import Discovery
-from raftd.transport.member_calls import GrpcMemberReports
+from raftd.transport.member_calls import member_reports
 from raftd.transport.peer_blobs import GrpcPeerBlobs
 
 
@@ -43,7 +44,7 @@ class WorkerServer:
         self._parts = parts = Parts(config, directory, fatal)
         self._joined = read(config.join_file)
         self.members = Discovery(
-            GrpcMemberReports(parts.caller), self._addresses, directory.nodes(), directory.remember
+            partial(member_reports, parts.caller), self._addresses, directory.nodes(), directory.remember
         )
         peers = GrpcPeerBlobs(parts.caller, self.members.remote)
         asked = RemoteDirectory(self.members, peers)

@@ -278,13 +278,16 @@ class Caller:
     async def unary_on_new_connection(
         self, remote: RemoteNode, method: str, request: bytes, timeout: float
     ) -> bytes:
-        """Like ``unary``, but on a new connection.
+        """Like ``unary``, but on a new connection, and all errors are a ``RaftdError``.
 
         After a failure, gRPC waits before it connects to the same address again. A new connection does not wait, so it
         reaches a node that has just started.
         """
         async with self.connection(remote, timeout) as channel:
-            return await self._ask(channel, remote, method, request, timeout)
+            try:
+                return await self._ask(channel, remote, method, request, timeout)
+            except CallFailed as failed:
+                raise failed.error() from None
 
     async def _ask(
         self,

@@ -15,14 +15,14 @@ from __future__ import annotations
 import asyncio
 import logging
 import random
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import AsyncGenerator, Callable, Iterable, Sequence
 from contextlib import aclosing
 
 from raftd.base.pauses import GrowingPause
 from raftd.errors import RaftdError
 from raftd.scheduler.members import Member
 from raftd.transport.channels import RemoteNode
-from raftd.transport.member_calls import GrpcMemberReports, MemberReport
+from raftd.transport.member_calls import MemberReport
 
 log = logging.getLogger(__name__)
 
@@ -41,7 +41,7 @@ class Discovery:
     """The members and the leader, as reported by members.
 
     Args:
-        sources: asks a member for the leader and the members.
+        reports: asks a member for the leader and the members (``member_calls.member_reports``).
         join: returns the addresses of members that the join file contains now.
         known: members that were stored during an earlier run.
         remember: stores the members for the next run; may block.
@@ -49,12 +49,12 @@ class Discovery:
 
     def __init__(
         self,
-        sources: GrpcMemberReports,
+        reports: Callable[[RemoteNode], AsyncGenerator[MemberReport, None]],
         join: Callable[[], Sequence[str]],
         known: Iterable[Member],
         remember: Callable[[Sequence[Member]], None],
     ) -> None:
-        self._sources = sources
+        self._reports = reports
         self._join = join
         self._members = tuple(known)
         self._remember = remember
@@ -146,23 +146,23 @@ class Discovery:
         while True:
             for one in self._to_ask():
                 # Skip a member that was removed while others were asked.
-                if one in self._to_ask() and await self._listen(*one):
+                if one in self._to_ask() and await self._listen(one):
                     pause.reset()
             await asyncio.sleep(pause.take() * random.uniform(0.5, 1.0))
 
-    def _to_ask(self) -> list[tuple[str, int, str]]:
+    def _to_ask(self) -> list[RemoteNode]:
         """Return all members in random order, with the leader last.
 
         ``run`` listens to the first member that knows the leader. This should not be the leader itself: if the leader
         fails, another member must report the new one.
         """
-        found = [(member.name, member.store_id, member.address) for member in self._members]
-        known = {address for _, _, address in found}
+        found = [RemoteNode(member.name, member.store_id, member.address) for member in self._members]
+        known = {one.address for one in found}
         random.shuffle(found)
-        found.sort(key=lambda one: self._leader is not None and one[0] == self._leader[0])
-        return found + [("", 0, address) for address in self._join() if address not in known]
+        found.sort(key=lambda one: self._leader is not None and one.name == self._leader[0])
+        return found + [RemoteNode("", 0, address) for address in self._join() if address not in known]
 
-    async def _listen(self, name: str, store_id: int, address: str) -> bool:
+    async def _listen(self, remote: RemoteNode) -> bool:
         """Read the reports of one member until it fails or names no usable leader for ``NO_LEADER_TIMEOUT_S``.
 
         Return whether it has named a usable leader.
@@ -171,7 +171,7 @@ class Discovery:
         self._mark_uncertain()
         self._wake.clear()
         was_certain = False
-        reader = asyncio.create_task(self._read(name, store_id, address), name=f"guide {name or address}")
+        reader = asyncio.create_task(self._read(remote), name=f"ask {remote.name or remote.address}")
         reader.add_done_callback(lambda _: self._wake.set())
         loop = asyncio.get_running_loop()
         try:
@@ -194,18 +194,17 @@ class Discovery:
             self._mark_uncertain()
         return was_certain
 
-    async def _read(self, name: str, store_id: int, address: str) -> None:
+    async def _read(self, remote: RemoteNode) -> None:
+        asked = f"{remote.name or 'the node'} at {remote.address}"
         try:
-            async with aclosing(self._sources.reports(name, store_id, address)) as reports:
+            async with aclosing(self._reports(remote)) as reports:
                 async for report in reports:
                     await self._handle(report)
         except RaftdError as error:
-            log.debug("%s at %s did not name the leader: %s", name or "the node", address, error.message)
+            log.debug("%s did not name the leader: %s", asked, error.message)
         except Exception:
             # A bug in the code for one member must not end the search. Log it, and try the next member.
-            log.exception(
-                "unexpected error while asking %s at %s for the leader", name or "the node", address
-            )
+            log.exception("unexpected error while asking %s for the leader", asked)
 
     async def _handle(self, report: MemberReport) -> None:
         self._removed_stores = report.removed_stores

@@ -33,7 +33,6 @@ class PeerCalls:
     """Calls other members (``raftd.node.protocols.MemberCalls``).
 
     Args:
-        caller: calls other nodes.
         remote: returns the node of a store id, or None if it is not known.
     """
 
@@ -80,9 +79,6 @@ class PeerCalls:
         except PeerUnreachable as error:
             hint = error.try_ or f"start {remote.name} first: raftd run --join-file FILE"
             raise PeerUnreachable(error.message, try_=hint) from None
-        except CallFailed as failed:
-            # The other node also compares the identities in the call's metadata. Its refusal says what is wrong.
-            raise failed.error() from None
         found = admin_pb2.NodeInfoResponse.FromString(answer)
         wanted = (remote.name, hex_id(remote.store_id), hex_id(self._caller.local.cluster_id))
         if (found.name, found.store_id, found.cluster_id) != wanted:
@@ -122,10 +118,7 @@ async def ask_latest_start(caller: Caller, remote: RemoteNode, timeout_s: float)
         RaftdError: it does not answer, or refuses.
     """
     request = consensus_pb2.LatestStartRequest(store_id=caller.local.store_id).SerializeToString()
-    try:
-        answer = await caller.unary_on_new_connection(remote, LATEST_START, request, timeout_s)
-    except CallFailed as failed:
-        raise failed.error() from None
+    answer = await caller.unary_on_new_connection(remote, LATEST_START, request, timeout_s)
     found = consensus_pb2.LatestStartResponse.FromString(answer)
     members = tuple(RemoteNode(one.name, one.store_id, one.address) for one in found.members)
     return StartReport(found.incarnation, found.start, members, frozenset(found.removed_stores))
@@ -143,10 +136,7 @@ async def share_keys(caller: Caller, remote: RemoteNode, keys: bytes, certificat
         RaftdError: it does not answer, or cannot store them.
     """
     request = consensus_pb2.ShareKeysRequest(keys=keys, certificates=certificates).SerializeToString()
-    try:
-        await caller.unary_on_new_connection(remote, SHARE_KEYS, request, ASK_TIMEOUT_S)
-    except CallFailed as failed:
-        raise failed.error() from None
+    await caller.unary_on_new_connection(remote, SHARE_KEYS, request, ASK_TIMEOUT_S)
 
 
 @dataclass(frozen=True, slots=True)
@@ -168,40 +158,25 @@ class MemberReport:
     removed_stores: frozenset[int]
 
 
-class GrpcMemberReports:
-    """Asks members for the leader, on a worker.
+async def member_reports(caller: Caller, remote: RemoteNode) -> AsyncGenerator[MemberReport, None]:
+    """Yield what a member knows about the leader and the members, at once and after every change.
 
-    Args:
-        caller: calls other nodes.
+    Raises:
+        PeerUnreachable: no node answers there, or the network is cut (fault injection).
+        RaftdError: the member refuses.
     """
-
-    def __init__(self, caller: Caller) -> None:
-        self._caller = caller
-
-    async def reports(self, name: str, store_id: int, address: str) -> AsyncGenerator[MemberReport, None]:
-        """Yield what a member knows about the leader and the members, at once and after every change.
-
-        Args:
-            name: empty if only the address is known.
-            store_id: 0 if only the address is known.
-
-        Raises:
-            PeerUnreachable: no node answers there, or the network is cut (fault injection).
-            RaftdError: the member refuses.
-        """
-        remote = RemoteNode(name, store_id, address)
-        async with self._caller.connection(remote, CONNECT_TIMEOUT_S) as channel:
-            call = AdminStub(channel).WatchMembers(
-                admin_pb2.WatchMembersRequest(), metadata=self._caller.metadata(remote)
-            )
-            try:
-                async for response in call:
-                    self._caller.check(RemoteNode(response.node, store_id, address))
-                    yield _report(response)
-            except grpc.aio.AioRpcError as error:
-                raise call_failed(error).error() from None
-            finally:
-                call.cancel()
+    async with caller.connection(remote, CONNECT_TIMEOUT_S) as channel:
+        call = AdminStub(channel).WatchMembers(
+            admin_pb2.WatchMembersRequest(), metadata=caller.metadata(remote)
+        )
+        try:
+            async for response in call:
+                caller.check(RemoteNode(response.node, remote.store_id, remote.address))
+                yield _report(response)
+        except grpc.aio.AioRpcError as error:
+            raise call_failed(error).error() from None
+        finally:
+            call.cancel()
 
 
 JOIN = "/raftd.v1.Admin/Join"

@@ -4,13 +4,13 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncGenerator, Awaitable, Callable, Sequence
-from typing import Any, cast
 
 import pytest
 
 from raftd.errors import PeerUnreachable, StorageError
 from raftd.scheduler.members import Member
 from raftd.transport import discovery
+from raftd.transport.channels import RemoteNode
 from raftd.transport.discovery import Discovery
 from raftd.transport.member_calls import MemberReport
 from tests.support import eventually
@@ -28,7 +28,8 @@ class FakeSources:
         """The last report of each member. Every stream begins with it, as on a real node."""
         self.listened_to: list[str] = []
 
-    async def reports(self, name: str, store_id: int, address: str) -> AsyncGenerator[MemberReport, None]:
+    async def reports(self, remote: RemoteNode) -> AsyncGenerator[MemberReport, None]:
+        address = remote.address
         self.listened_to.append(address)
         if address not in self.up:
             raise PeerUnreachable(f"no node answers at {address}")
@@ -66,7 +67,7 @@ class World:
         self.sources = sources
         self.kept: list[tuple[Member, ...]] = []
         self.found = Discovery(
-            cast("Any", sources), lambda: join, known, lambda members: self.kept.append(tuple(members))
+            sources.reports, lambda: join, known, lambda members: self.kept.append(tuple(members))
         )
 
     async def listening(self, *to: Member, other_than: str = "") -> Member:
@@ -220,7 +221,7 @@ def test_members_are_known_even_if_they_cannot_be_stored() -> None:
     class Full(World):
         def __init__(self) -> None:
             super().__init__(FakeSources(A))
-            self.found = Discovery(cast("Any", self.sources), lambda: [A.address], (), self._refuse)
+            self.found = Discovery(self.sources.reports, lambda: [A.address], (), self._refuse)
 
         def _refuse(self, _: Sequence[Member]) -> None:
             raise StorageError("no room")
