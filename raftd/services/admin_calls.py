@@ -33,11 +33,7 @@ HEARTBEAT_S = 5.0
 """While a node prepares the next piece of a backup, it sends an empty one this often. Before it sends a large result,
 it may have to fetch and verify gigabytes, and the client would give up."""
 
-_ELIGIBILITY = {
-    "ready": Eligibility.READY,
-    "cordoned": Eligibility.CORDONED,
-    "draining": Eligibility.DRAINING,
-}
+_ELIGIBILITY = {eligibility.name.lower(): eligibility for eligibility in Eligibility}
 
 
 class AdminService(InvitationCalls, RaftCalls, AdminServicer):

@@ -5,13 +5,14 @@ from __future__ import annotations
 import os
 
 from raftd.codec.api import TOKEN, encode_explanation, encode_page, job_name, task_name
+from raftd.node.member_views import MemberView
 from raftd.pb import scheduler_pb2 as pb
 from raftd.raft.ready import Status
 from raftd.raft.types import Role
 from raftd.scheduler import queries
 from raftd.scheduler.job_progress import unfinished
-from raftd.scheduler.model import Eligibility, Health, NodeRole, Task
 from raftd.scheduler.model import Node as Executor
+from raftd.scheduler.model import Task
 from raftd.scheduler.queries import explain
 from raftd.scheduler.state import State
 from raftd.scheduler.values import task_title
@@ -20,16 +21,8 @@ from raftd.services.serving_member import MemberService
 LIST_BYTES = 1024 * 1024
 """The maximum size of each list of tasks in a Status, so that the answer fits into a message."""
 
-_NODE_ROLES = {NodeRole.VOTER: "voter", NodeRole.LEARNER: "learner", NodeRole.WORKER: "worker"}
 REMOVED = "removed"
 """The role of a removed node until its lease has expired and its record is deleted."""
-
-_HEALTH = {health: health.name.lower() for health in Health}
-_ELIGIBILITY = {
-    Eligibility.READY: "ready",
-    Eligibility.CORDONED: "cordoned",
-    Eligibility.DRAINING: "draining",
-}
 
 
 class ClusterView(MemberService):
@@ -150,7 +143,7 @@ class ClusterView(MemberService):
         return [
             pb.FreeNodeRow(
                 node=node.name,
-                role=_NODE_ROLES[node.role],
+                role=node.role.name.lower(),
                 slots_free=node.slots_free,
                 slots=node.slots,
                 last_seen_ms=self._member.leadership.sessions.silence_ms(node.name),
@@ -160,50 +153,41 @@ class ClusterView(MemberService):
 
     def _nodes(self, state: State, status: Status) -> list[pb.NodeRow]:
         reachable = self._reachable(status)
-        rows = []
         members = {member.name: member for member in self._member.members.all()}
-        for name in sorted({*members, *state.nodes}, key=natural):
-            member, node = members.get(name), state.nodes.get(name)
-            store_id = member.store_id if member is not None else node.store_id if node is not None else 0
-            rows.append(self._node(name, store_id, member is not None, node, status, store_id in reachable))
-        return rows
+        names = sorted({*members, *state.nodes}, key=natural)
+        return [self._node(name, members.get(name), status, reachable) for name in names]
 
     def _node(
-        self,
-        name: str,
-        store_id: int,
-        is_member: bool,
-        node: Executor | None,
-        status: Status,
-        reachable: bool,
+        self, name: str, member: MemberView | None, status: Status, reachable: frozenset[int]
     ) -> pb.NodeRow:
+        node = self._member.state.nodes.get(name)
+        store_id = member.store_id if member is not None else node.store_id if node is not None else 0
         raft_role = "unknown"
         if store_id == status.id:
             raft_role = str(status.role)
         elif store_id == status.leader:
             raft_role = "leader"
-        elif is_member and status.role is Role.LEADER and reachable:
+        elif member is not None and status.role is Role.LEADER and store_id in reachable:
             raft_role = "follower"
         row = pb.NodeRow(
             name=name,
             store_id=f"{store_id:016x}",
-            role="voter" if is_member else "worker",
+            role="worker",
             raft_role=raft_role,
             health="unregistered",
             pid=os.getpid() if store_id == status.id else 0,
             last_seen_ms=self._member.leadership.sessions.silence_ms(name),
-            reachable=reachable,
+            reachable=store_id in reachable,
         )
-        member = self._member.members.by_name(name) if is_member else None
         if member is not None:
             row.address = member.address
             row.role = "voter" if member.voter else "learner"
         if node is not None:
             row.role = (
-                REMOVED if node.store_id in self._member.state.removed_stores else _NODE_ROLES[node.role]
+                REMOVED if node.store_id in self._member.state.removed_stores else node.role.name.lower()
             )
-            row.health = _HEALTH[node.health]
-            row.eligibility = _ELIGIBILITY[node.eligibility]
+            row.health = node.health.name.lower()
+            row.eligibility = node.eligibility.name.lower()
             row.address = node.address
             row.incarnation = node.incarnation
             row.slots = node.slots
