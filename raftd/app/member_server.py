@@ -97,8 +97,9 @@ class Server:
         self._own_membership = OwnMembership(member, directory, self._network.set_members)
         self._measured = Measurements(member)
         self.member: ServingMember = self._add_duties(member)
+        self._blob_calls = BlobsService(self.member)
         self._subscribe()
-        self._host = ServerHost(config.listen, parts.local, parts.faults, member.node, _services(self.member))
+        self._host = ServerHost(config.listen, parts.local, parts.faults, member.node, self._services())
 
     def _make_member(self) -> Member:
         config, parts, members, clock = self._config, self._parts, self._members, SystemClock()
@@ -160,6 +161,18 @@ class Server:
             signing_keys=SigningKeys(config, joined, parts.caller, member.members.remotes),
         )
 
+    def _services(self) -> Services:
+        scheduler, admin = SchedulerService(self.member), AdminService(self.member)
+        return Services(
+            scheduler=scheduler,
+            admin=admin,
+            consensus=ConsensusService(self.member),
+            blobs=self._blob_calls,
+            stores=self._members,
+            is_running=scheduler.is_running,
+            is_invited=admin.is_invited,
+        )
+
     def _subscribe(self) -> None:
         """Let the network and the applier call the parts that were made after them."""
         member = self.member
@@ -193,7 +206,7 @@ class Server:
                 self._own_membership.run(),
                 member.membership.run(),
                 self._upkeep.run(),
-                Cleanup(member, BlobsService(member).write_barrier).run(),
+                Cleanup(member, self._blob_calls.write_barrier).run(),
                 member.comparison.run(),
                 member.comparison.propose(),
                 network.find_moved(moved, lambda: not member.node.leader),
@@ -251,7 +264,7 @@ class Server:
         self.member.node.storage_full(full)
 
     async def _enter_blob(self, ref: BlobRef, holders: Sequence[str], task_id: int) -> None:
-        await BlobsService(self.member).enter(ref, holders, task_id)
+        await self._blob_calls.enter(ref, holders, task_id)
 
     def _on_peer_ended(self, store_id: NodeId) -> None:
         self._raft_events.on_peer_ended(store_id)
@@ -273,16 +286,3 @@ class Server:
         known = {member.store_id: member.name for member in self._initial.members}
         known[self._parts.local.store_id] = self._parts.local.name
         return self._members.name_of(store_id) or known.get(store_id, "")
-
-
-def _services(member: ServingMember) -> Services:
-    scheduler, admin = SchedulerService(member), AdminService(member)
-    return Services(
-        scheduler=scheduler,
-        admin=admin,
-        consensus=ConsensusService(member),
-        blobs=BlobsService(member),
-        stores=member.members,
-        is_running=scheduler.is_running,
-        is_invited=admin.is_invited,
-    )

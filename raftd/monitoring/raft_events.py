@@ -14,17 +14,14 @@ from collections import Counter, deque
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass, replace
 from enum import StrEnum
-from typing import TypeAlias
 
 from raftd.raft.messages import Message, RequestVoteReply
 from raftd.raft.ready import Transition
 from raftd.raft.types import NO_NODE, Configuration, Event, NodeId, Role
+from raftd.transport.cuts import Cut
 
 EVENTS_KEPT = 2_000
 """How many events a node keeps. An election causes about five on each node."""
-
-Cut: TypeAlias = tuple[str, str]
-"""A simulated network failure: messages from the first node to the second are dropped."""
 
 
 class RaftEventKind(StrEnum):

@@ -6,6 +6,7 @@ from dataclasses import dataclass
 
 from raftd.base.config import Config
 from raftd.blobs.cluster import Blobs
+from raftd.executor.executor_config import Leader
 from raftd.node.applier import Applier
 from raftd.node.clock import Clock, ClusterClock
 from raftd.node.member_views import Members
@@ -48,10 +49,6 @@ class Member:
     def state(self) -> State:
         """The applied state. Do not keep it across an ``await``: a snapshot replaces it by another object."""
         return self.applier.machine.state
-
-
-Leader = tuple[str, str]
-"""A leader's name and its address."""
 
 
 class MemberLeaderWatch:

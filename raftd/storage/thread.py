@@ -23,6 +23,7 @@ from typing import Protocol
 from raftd.base.histogram import LATENCIES_S, Histogram
 from raftd.raft.types import Entry, HardState, Snapshot, entry_bytes
 from raftd.storage.refusals import StorageFull
+from raftd.storage.snapshot_files import SnapshotWriter
 
 MAX_GROUP_BYTES = 8 * 1024 * 1024
 """When a group has reached this size, further submissions go into the next one. So no submission waits too long."""
@@ -97,20 +98,13 @@ class StorageMetrics:
     fsync_max_ms: float
 
 
-class Installable(Protocol):
-    """The file of a received snapshot (``snapshot_files.SnapshotWriter``)."""
-
-    def publish(self) -> Snapshot:
-        """Give the file its final name, durably. Idempotent."""
-
-
 @dataclass(slots=True)
 class _Submission:
     number: int
     hard_state: HardState | None
     entries: Sequence[Entry]
     must_sync: bool
-    install: Installable | None = None
+    install: SnapshotWriter | None = None
     acknowledges: bool = False
 
 
@@ -182,7 +176,7 @@ class StorageThread:
         hard_state: HardState | None,
         entries: Sequence[Entry],
         must_sync: bool,
-        install: Installable | None = None,
+        install: SnapshotWriter | None = None,
         acknowledges: bool = False,
     ) -> None:
         """Queue the writes of one Ready (a batch of work from the Raft core). Does not block.

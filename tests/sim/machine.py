@@ -44,7 +44,7 @@ from raftd.storage.replay import Recovered
 from raftd.storage.segment import parse_segment_name
 from raftd.storage.snapshot_files import SnapshotReader, SnapshotWriter
 from raftd.storage.snapshot_files import SnapshotStore as Store
-from raftd.storage.thread import Installable, LogStore
+from raftd.storage.thread import LogStore
 from raftd.transport.channels import RemoteNode
 from tests.certificates import simulated_node
 from tests.sim.blobs import BlobDisk, NodeBlobs
@@ -132,7 +132,7 @@ class WatchedStorage(SteppedStorage):
         hard_state: HardState | None,
         entries: Sequence[Entry],
         must_sync: bool,
-        install: Installable | None = None,
+        install: SnapshotWriter | None = None,
         acknowledges: bool = False,
     ) -> None:
         if not self.host.process.fenced:

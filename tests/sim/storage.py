@@ -14,7 +14,8 @@ from raftd.errors import StorageError
 from raftd.raft.types import Entry, HardState, Snapshot
 from raftd.storage.refusals import StorageFull
 from raftd.storage.replay import Recovered
-from raftd.storage.thread import FULL_RETRY_S, IDLE_FLUSH_S, DurableLog, Installable, StorageThread
+from raftd.storage.snapshot_files import SnapshotWriter
+from raftd.storage.thread import FULL_RETRY_S, IDLE_FLUSH_S, DurableLog, StorageThread
 from raftd.storage.wal import Wal
 from tests.sim.disk import SimulatedCrash, SimulatedDisk
 from tests.sim.loop import Process
@@ -234,7 +235,7 @@ class SteppedStorage(StorageThread):
         hard_state: HardState | None,
         entries: Sequence[Entry],
         must_sync: bool,
-        install: Installable | None = None,
+        install: SnapshotWriter | None = None,
         acknowledges: bool = False,
     ) -> None:
         if self._process.fenced or self._failed:
