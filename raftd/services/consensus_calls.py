@@ -141,12 +141,6 @@ class ConsensusService(MemberService, ConsensusServicer):
                 _check_chunk(chunk, offset, size_bytes)
                 await intake.write(chunk.data)
                 offset += len(chunk.data)
-            if self._member.faults.drops_from(sender.node):
-                # While a test cuts the network, this node drops the messages of the stream, but still sees its end. So
-                # the snapshot may be incomplete.
-                raise PeerUnreachable(
-                    f"{sender.node} was cut off from this node before it had sent its snapshot"
-                )
             if offset != size_bytes:
                 raise InvalidRequest(f"the stream ends after {offset} of {size_bytes} bytes of a snapshot")
             await intake.finish()

@@ -76,7 +76,7 @@ class NodeInterceptor(grpc.aio.ServerInterceptor):
             set_proved_caller(ProvedCaller(user, sender.name, sender.store_id))
 
             async def unless_cut(response: Any) -> Any:
-                if self._faults.drops_to(sender.name):
+                if self._faults.separates(sender.name):
                     await abort_with(context, self._cut(sender.name))
                 return response
 
@@ -97,7 +97,7 @@ class NodeInterceptor(grpc.aio.ServerInterceptor):
         self, requests: AsyncIterator[Any], peer: str, context: Context
     ) -> AsyncIterator[Any]:
         async for request in requests:
-            if self._faults.drops_from(peer):
+            if self._faults.separates(peer):
                 await abort_with(context, self._cut(peer))
             yield request
 

@@ -1,7 +1,7 @@
 """Calls to other nodes: forwarded calls, blobs, logs, and the Attach stream.
 
 Each purpose has a connection of its own. Failed calls become typed errors. If a test has cut the network between two
-nodes (``cuts``), calls between them fail here. A forwarded call is passed on as bytes and is not decoded.
+nodes (``cuts``), no call between them begins. A forwarded call is passed on as bytes and is not decoded.
 """
 
 from __future__ import annotations
@@ -119,12 +119,7 @@ def call_failed(error: grpc.aio.AioRpcError) -> CallFailed:
 
 
 class Caller:
-    """Calls other nodes.
-
-    Args:
-        local: this node.
-        faults: the injected network faults. A *cut* drops everything that one node sends to another one.
-    """
+    """Calls other nodes."""
 
     def __init__(self, local: LocalNode, faults: FaultTable) -> None:
         self._local = local
@@ -163,13 +158,8 @@ class Caller:
         """Return the metadata of a call to ``remote``."""
         return (*call_metadata(self._local, remote), *more)
 
-    def check(self, remote: RemoteNode) -> None:
-        """Raise an error if the network between this node and the other one is cut (fault injection).
-
-        Raises:
-            PeerUnreachable: one direction is cut, so the request or its answer would be lost.
-        """
-        if self._faults.drops_to(remote.name) or self._faults.drops_from(remote.name):
+    def _refuse_if_cut(self, remote: RemoteNode) -> None:
+        if self._faults.separates(remote.name):
             raise PeerUnreachable(
                 f"{self._local.name} cannot reach {remote.name}: the network between them is cut"
             )
@@ -183,7 +173,7 @@ class Caller:
         Raises:
             PeerUnreachable: the node does not answer, or the network is cut. Nothing was sent.
         """
-        self.check(remote)
+        self._refuse_if_cut(remote)
         channel = await self._channel(purpose, remote)
         await self._until_connected(channel, remote, timeout)
         return channel
@@ -207,7 +197,7 @@ class Caller:
         self, remote: RemoteNode, timeout: float = CONNECT_TIMEOUT_S, *, bulk: bool = False
     ) -> grpc.aio.Channel:
         """Return a channel with a new connection, which the caller must close. Raises the errors of ``connect``."""
-        self.check(remote)
+        self._refuse_if_cut(remote)
         channel = self.open(remote, bulk=bulk)
         try:
             await self._until_connected(channel, remote, timeout)
@@ -260,9 +250,7 @@ class Caller:
         """Send one request and return the serialized answer.
 
         Args:
-            remote: the node to ask.
             method: the full method name, ``/raftd.v1.Scheduler/Submit``.
-            request: the serialized request.
             timeout: seconds.
             purpose: selects the connection.
             user: who makes the call (``USER_KEY``); empty if it is this node.
@@ -300,7 +288,7 @@ class Caller:
     ) -> bytes:
         ask: grpc.aio.UnaryUnaryMultiCallable[bytes, bytes] = channel.unary_unary(method)
         try:
-            response = await ask(
+            return await ask(
                 request,
                 timeout=timeout,
                 metadata=self.metadata(remote, (FORWARDED_KEY, self._local.name), *more),
@@ -309,8 +297,6 @@ class Caller:
             raise call_failed(error) from None
         except grpc.aio.UsageError as error:
             raise CallFailed(grpc.StatusCode.CANCELLED, str(error)) from None
-        self._check_answer(remote)
-        return response
 
     async def stream(
         self, remote: RemoteNode, method: str, request: bytes, purpose: Purpose, timeout: float | None
@@ -323,24 +309,11 @@ class Caller:
         )
         try:
             async for response in call:
-                self._check_answer(remote)
                 yield response
         except grpc.aio.AioRpcError as error:
             raise call_failed(error) from None
         finally:
             call.cancel()
-
-    def _check_answer(self, remote: RemoteNode) -> None:
-        """Raise an error if the network was cut after the request had been sent.
-
-        The error is not ``PeerUnreachable``, because the other node may have executed the request.
-        """
-        try:
-            self.check(remote)
-        except PeerUnreachable as error:
-            raise CallFailed(
-                grpc.StatusCode.UNAVAILABLE, error.message, ((ERROR_KEY, PeerUnreachable.code),)
-            ) from None
 
     async def close(self) -> None:
         """Close every channel."""

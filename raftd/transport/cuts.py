@@ -3,6 +3,10 @@
 A *cut* is a pair of node names: everything that the first node sends to the second one is dropped.
 All nodes of a local cluster read the same file of cuts, a JSON list of such pairs, which ``raftctl`` writes. So a cut
 also reaches nodes that are down or paused, and a restart does not end a partition.
+
+A cut drops the messages of Raft one by one (``raft_sender``, ``raftd.services.consensus_calls``). It ends all other
+calls: the caller does not begin one (``caller``), and the other node ends those that are open
+(``raftd.services.node_port``, ``raftd.services.attach_stream``).
 """
 
 from __future__ import annotations
@@ -60,6 +64,10 @@ class FaultTable:
         """Return whether messages from ``peer`` to this node are dropped."""
         self.refresh()
         return (peer, self._local) in self._cuts
+
+    def separates(self, peer: str) -> bool:
+        """Return whether one of the two directions is cut. Like a real connection, a call needs both."""
+        return self.drops_to(peer) or self.drops_from(peer)
 
     def on_change(self, listener: Callable[[], None]) -> None:
         """Call ``listener`` whenever a lookup has found that the cuts have changed."""

@@ -171,7 +171,6 @@ async def member_reports(caller: Caller, remote: RemoteNode) -> AsyncGenerator[M
         )
         try:
             async for response in call:
-                caller.check(RemoteNode(response.node, remote.store_id, remote.address))
                 yield _report(response)
         except grpc.aio.AioRpcError as error:
             raise call_failed(error).error() from None

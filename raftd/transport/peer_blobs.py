@@ -78,7 +78,6 @@ class GrpcPeerBlobs:
             raise _failure(node, error) from None
         except grpc.aio.UsageError:
             raise PeerUnreachable(f"{node} was lost before it had the blobs") from None
-        self._caller.check(remote)
 
     async def _stream(
         self, channel: grpc.aio.Channel, remote: RemoteNode, first: Piece, others: AsyncIterator[Piece]
@@ -91,7 +90,6 @@ class GrpcPeerBlobs:
                 # If the node refused the blob during a further write, gRPC would not report the reason.
                 if (await call.initial_metadata()).get(ACCEPTED_KEY) is not None:
                     async for piece in others:
-                        self._caller.check(remote)
                         await call.write(encode_piece(piece))
                     await call.done_writing()
             await call
@@ -109,7 +107,6 @@ class GrpcPeerBlobs:
             raise PeerUnreachable(f"the connection to {node} was closed") from None
         try:
             async for response in call:
-                self._caller.check(remote)
                 yield decode_piece(response)
         except grpc.aio.AioRpcError as error:
             raise _failure(node, error) from None

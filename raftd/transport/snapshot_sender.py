@@ -40,7 +40,6 @@ class SnapshotSender:
     """Sends snapshots (``raftd.node.snapshotting.SnapshotTransport``).
 
     Args:
-        caller: calls other nodes.
         incarnation: returns the latest incarnation of this node.
         remote: returns the node of a store id, or None if it is not known.
         stall_s: how long a receiver may accept no data.
@@ -64,9 +63,6 @@ class SnapshotSender:
     async def send(self, announcement: InstallSnapshot, chunks: AsyncIterator[bytes]) -> None:
         """Send one snapshot. Return when the receiver has it on disk and has passed it to its Raft core.
 
-        Args:
-            announcement: sent before the data.
-            chunks: the snapshot's bytes.
 
         Raises:
             PeerUnreachable: the receiver cannot be reached, or stopped accepting data.
@@ -88,10 +84,9 @@ class SnapshotSender:
         call: SnapshotCall = ConsensusStub(channel).InstallSnapshot(metadata=self._caller.metadata(remote))
         ending = StreamEnd(call)
         try:
-            await self._write_all(call, remote, announcement, chunks)
+            await self._write_all(call, announcement, chunks)
             async with asyncio.timeout(self._finish_s):
                 await call
-            self._caller.check(remote)
         except (grpc.aio.AioRpcError, asyncio.InvalidStateError, grpc.aio.BaseError):
             raise call_failed(await ending.status()).error() from None
         except TimeoutError:
@@ -100,11 +95,7 @@ class SnapshotSender:
             call.cancel()
 
     async def _write_all(
-        self,
-        call: SnapshotCall,
-        remote: RemoteNode,
-        announcement: InstallSnapshot,
-        chunks: AsyncIterator[bytes],
+        self, call: SnapshotCall, announcement: InstallSnapshot, chunks: AsyncIterator[bytes]
     ) -> None:
         header = peer_header(self._caller.local, self._incarnation())
         await self._write(
@@ -112,7 +103,6 @@ class SnapshotSender:
         )
         offset = 0
         async for data in chunks:
-            self._caller.check(remote)
             for start in range(0, len(data), CHUNK_BYTES):
                 piece = data[start : start + CHUNK_BYTES]
                 await self._write(call, pb.SnapshotChunk(offset=offset, data=piece, crc32=crc32(piece)))

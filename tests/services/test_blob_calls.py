@@ -451,12 +451,9 @@ def test_a_cut_ends_a_push_and_a_pull(tmp_path: Path) -> None:
                 with pytest.raises(errors.PeerUnreachable):
                     await anext(n1.peers.pull("n2", [DIGEST]))
             n1.host.faults.change([], [], heal=True)
-            pull = n1.peers.pull("n2", [DIGEST])
-            await anext(pull)
-            n1.host.faults.change([("n2", "n1")], [], heal=True)
+            n2.host.faults.change([("n2", "n1")], [], heal=True)
             with pytest.raises(errors.PeerUnreachable):
-                await anext(pull)
-            n1.host.faults.change([], [], heal=True)
+                await anext(n1.peers.pull("n2", [DIGEST]))
             n2.host.faults.change([("n1", "n2")], [], heal=True)
             with pytest.raises(errors.PeerUnreachable):
                 await n1.push("n2", DIGEST)

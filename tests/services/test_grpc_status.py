@@ -241,7 +241,7 @@ def test_a_cut_ends_a_stream_from_another_node(tmp_path: Path) -> None:
             other.scheduler.hold.clear()
             responses = host.caller.stream(other.remote, "/raftd.v1.Scheduler/Watch", b"", Purpose.LOGS, 10)
             await anext(responses)
-            host.faults.change([("n2", "n1")], [], heal=True)
+            other.faults.change([("n2", "n1")], [], heal=True)
             other.scheduler.hold.set()
             with pytest.raises(CallFailed) as caught:
                 await anext(responses)

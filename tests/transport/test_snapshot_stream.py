@@ -125,10 +125,7 @@ class Interruptions:
         self.sending: asyncio.Task[None] | None = None
         self._stopped: asyncio.Task[None] | None = None
 
-    def cut_at_the_sender(self) -> None:
-        self.ends.sender.faults.change([("n1", "n2")], [], heal=False)
-
-    def cut_at_the_receiver(self) -> None:
+    def cut(self) -> None:
         self.ends.receiver.faults.change([("n1", "n2")], [], heal=False)
 
     def answer_cut(self) -> None:
@@ -148,8 +145,7 @@ class Interruptions:
         raise StorageError("no room")
 
     async def undo(self) -> None:
-        for faults in (self.ends.sender.faults, self.ends.receiver.faults):
-            faults.change([], [], heal=True)
+        self.ends.receiver.faults.change([], [], heal=True)
         if self._stopped is not None:
             await self._stopped
             await self.ends.receiver.start()
@@ -165,8 +161,7 @@ FAILURES: dict[Callable[[Interruptions], None], type[BaseException]] = {
 @pytest.mark.parametrize(
     "how",
     [
-        Interruptions.cut_at_the_sender,
-        Interruptions.cut_at_the_receiver,
+        Interruptions.cut,
         Interruptions.answer_cut,
         Interruptions.sender_gives_up,
         Interruptions.receiver_ends,
@@ -188,16 +183,10 @@ def test_a_snapshot_that_is_interrupted_at_any_chunk_can_be_sent_again(
             lambda: intake.aborted or intake.finished, 10, "the transfer was cancelled or is complete"
         )
         ends.receiver.on_chunk = lambda _: None
-        if how is Interruptions.cut_at_the_receiver and at == len(PIECES):
-            assert failure is None, "the transfer had already ended"
-        else:
-            assert isinstance(failure, FAILURES.get(how, PeerUnreachable))
+        assert isinstance(failure, FAILURES.get(how, PeerUnreachable))
         # If only the answer was lost, the receiver has the whole snapshot. Sending it again changes nothing.
         assert intake.data == WHOLE if intake.finished else intake.aborted
-        if how not in (Interruptions.cut_at_the_sender, Interruptions.answer_cut):
-            assert at == len(PIECES) or len(intake.data) <= sum(map(len, PIECES[: at + 1])), (
-                "nothing is accepted after it"
-            )
+        assert len(intake.data) <= sum(map(len, PIECES[: at + 1])), "nothing is accepted after it"
         await interruptions.undo()
         await ends.snapshots.send(ANNOUNCEMENT, pieces())
         assert ends.receiver.intakes[-1].finished
@@ -319,7 +308,7 @@ def test_a_cut_ends_a_transfer(tmp_path: Path, cut: tuple[str, str]) -> None:
                 yield bytes(100_000)
 
         ends.receiver.on_chunk = lambda number: (
-            ends.sender.faults.change([cut], [], heal=False) if number == 20 else None
+            ends.receiver.faults.change([cut], [], heal=False) if number == 20 else None
         )
         failure = await asyncio.wait_for(ends.failure(announcing(1 << 40), endless()), 20)
         assert isinstance(failure, PeerUnreachable)
