@@ -34,7 +34,10 @@ def _refusing(*services: type) -> Any:
     return type("Refusing", services, dict.fromkeys(calls, _refuse))
 
 
-class WorkerCalls(OwnAttemptCalls, _refusing(SchedulerServicer, AdminServicer, BlobsServicer)):  # type: ignore[misc]
+_RefusingServices = _refusing(SchedulerServicer, AdminServicer, BlobsServicer)
+
+
+class WorkerCalls(OwnAttemptCalls, _RefusingServices):  # type: ignore[misc, valid-type]  # made at runtime
     """All services of a worker. ``members`` knows the members and the leader."""
 
     def __init__(self, node: ServingNode, members: Discovery) -> None:

@@ -137,7 +137,7 @@ class WatchedStorage(SteppedStorage):
     ) -> None:
         if not self.host.process.fenced:
             if install is not None:
-                place = cast("SnapshotWriter", install).snapshot
+                place = install.snapshot
                 self.host.world.checks.installs(self.host, place.index)
             if entries:
                 self.host.world.checks.taken(self.host, entries)

@@ -6,11 +6,13 @@ import errno
 import threading
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
+from typing import cast
 
 import pytest
 
 from raftd.raft.types import Configuration, Entry, HardState, Snapshot
 from raftd.storage.refusals import StorageFailed, StorageFull
+from raftd.storage.snapshot_files import SnapshotWriter
 from raftd.storage.thread import DurableLog, StorageThread
 from tests.sim.disk import SimulatedDisk
 from tests.storage.logs import FIRST, GENESIS, SEGMENT_BYTES, content, entry, make_log, reopen
@@ -267,7 +269,9 @@ def test_a_snapshot_is_installed_in_order_and_in_its_own_group() -> None:
         thread.submit(1, None, [entry(2)], True)
         assert log.writing.acquire(timeout=10)
         thread.submit(2, None, [entry(3)], True)
-        thread.submit(3, HardState(2, 0, 9), [entry(10, 2)], True, install=InstallableFile(log))
+        thread.submit(
+            3, HardState(2, 0, 9), [entry(10, 2)], True, install=cast("SnapshotWriter", InstallableFile(log))
+        )
         thread.submit(4, None, [entry(11, 2)], True)
         thread.submit(5, None, [entry(12, 2)], True)
         thread.compact(10)
