@@ -55,4 +55,5 @@ class AttachTransport:
     async def connect(self, leader_name: str, address: str) -> AttachStream:
         """Open a stream to the leader. Raises ``PeerUnreachable`` if it cannot be reached."""
         leader = RemoteNode(leader_name, 0, address)
-        return AttachStream(await self._caller.open_connected(leader), self._caller.metadata(leader))
+        channel = await self._caller.open_connected(leader, bulk=False)
+        return AttachStream(channel, self._caller.metadata(leader))

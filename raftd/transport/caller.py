@@ -7,8 +7,7 @@ nodes (``cuts``), no call between them begins. A forwarded call is passed on as 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncGenerator, AsyncIterator
-from contextlib import asynccontextmanager
+from collections.abc import AsyncGenerator
 from enum import StrEnum
 from urllib.parse import quote
 
@@ -122,19 +121,14 @@ class Caller:
     """Calls other nodes."""
 
     def __init__(self, local: LocalNode, faults: FaultTable) -> None:
-        self._local = local
+        self.local = local
         self._faults = faults
         self._channels: dict[tuple[Purpose, RemoteNode], tuple[grpc.aio.Channel, bytes]] = {}
         """For each purpose and node: the channel, and the certificate of this node with which it was opened."""
 
-    @property
-    def local(self) -> LocalNode:
-        """This node."""
-        return self._local
-
     async def _channel(self, purpose: Purpose, remote: RemoteNode) -> grpc.aio.Channel:
         """Return the shared channel for this purpose and node."""
-        own = self._local.encryption.own
+        own = self.local.encryption.own
         kept = self._channels.get((purpose, remote))
         # A channel keeps the certificate with which it was opened, and connects again with it, even if it has expired.
         # An open connection continues to work. After it was lost, no call is left that needs the old channel.
@@ -148,20 +142,20 @@ class Caller:
 
     def open(self, remote: RemoteNode, *, bulk: bool = False) -> grpc.aio.Channel:
         """Open a channel for one use, which the caller must close. ``bulk``: see ``channel_options``."""
-        return open_channel(remote.address, self._local.encryption, remote.store_id, bulk=bulk)
+        return open_channel(remote.address, self.local.encryption, remote.store_id, bulk=bulk)
 
     def with_encryption(self, encryption: Encryption) -> Caller:
         """Return a caller for the same node that shows another certificate."""
-        return Caller(replace(self._local, encryption=encryption), self._faults)
+        return Caller(replace(self.local, encryption=encryption), self._faults)
 
     def metadata(self, remote: RemoteNode, *more: tuple[str, str]) -> Metadata:
         """Return the metadata of a call to ``remote``."""
-        return (*call_metadata(self._local, remote), *more)
+        return (*call_metadata(self.local, remote), *more)
 
     def _refuse_if_cut(self, remote: RemoteNode) -> None:
         if self._faults.separates(remote.name):
             raise PeerUnreachable(
-                f"{self._local.name} cannot reach {remote.name}: the network between them is cut"
+                f"{self.local.name} cannot reach {remote.name}: the network between them is cut"
             )
 
     async def connect(self, remote: RemoteNode, purpose: Purpose, timeout: float) -> grpc.aio.Channel:
@@ -178,25 +172,14 @@ class Caller:
         await self._until_connected(channel, remote, timeout)
         return channel
 
-    @asynccontextmanager
-    async def connection(self, remote: RemoteNode, timeout: float) -> AsyncIterator[grpc.aio.Channel]:
-        """Open a connection for one use, also for large transfers, and close it at the end.
-
-        If a transfer fails, the next attempt has a new connection, which the failure cannot affect.
-
-        Raises:
-            PeerUnreachable: as ``connect``.
-        """
-        channel = await self.open_connected(remote, timeout, bulk=True)
-        try:
-            yield channel
-        finally:
-            await channel.close()
-
     async def open_connected(
-        self, remote: RemoteNode, timeout: float = CONNECT_TIMEOUT_S, *, bulk: bool = False
+        self, remote: RemoteNode, timeout: float = CONNECT_TIMEOUT_S, *, bulk: bool = True
     ) -> grpc.aio.Channel:
-        """Return a channel with a new connection, which the caller must close. Raises the errors of ``connect``."""
+        """Return a channel with a new connection, which the caller must close. Raises the errors of ``connect``.
+
+        Args:
+            bulk: see ``channel_options``.
+        """
         self._refuse_if_cut(remote)
         channel = self.open(remote, bulk=bulk)
         try:
@@ -227,7 +210,7 @@ class Caller:
             call: grpc.aio.UnaryUnaryMultiCallable[bytes, bytes] = channel.unary_unary("/")
             await call(b"", timeout=EXPLAIN_S)
         except grpc.aio.AioRpcError as failed:
-            if why := explain_refusal(failed.details() or "", self._local.encryption):
+            if why := explain_refusal(failed.details() or "", self.local.encryption):
                 return PeerUnreachable(f"{error.message}: {remote.name} {why[0]}", try_=why[1])
         except grpc.aio.UsageError:
             pass  # the channel is closed
@@ -235,7 +218,7 @@ class Caller:
 
     def _unreachable(self, remote: RemoteNode) -> PeerUnreachable:
         address = node_address(remote.address)
-        return PeerUnreachable(f"{self._local.name} cannot reach {remote.name} at {address}")
+        return PeerUnreachable(f"{self.local.name} cannot reach {remote.name} at {address}")
 
     async def unary(
         self,
@@ -271,7 +254,7 @@ class Caller:
         After a failure, gRPC waits before it connects to the same address again. A new connection does not wait, so it
         reaches a node that has just started.
         """
-        async with self.connection(remote, timeout) as channel:
+        async with await self.open_connected(remote, timeout) as channel:
             try:
                 return await self._ask(channel, remote, method, request, timeout)
             except CallFailed as failed:
@@ -291,7 +274,7 @@ class Caller:
             return await ask(
                 request,
                 timeout=timeout,
-                metadata=self.metadata(remote, (FORWARDED_KEY, self._local.name), *more),
+                metadata=self.metadata(remote, (FORWARDED_KEY, self.local.name), *more),
             )
         except grpc.aio.AioRpcError as error:
             raise call_failed(error) from None
@@ -304,9 +287,7 @@ class Caller:
         """Send one request and yield the answers as bytes. Raises the errors of ``unary``."""
         channel = await self.connect(remote, purpose, CONNECT_TIMEOUT_S if timeout is None else timeout)
         ask: grpc.aio.UnaryStreamMultiCallable[bytes, bytes] = channel.unary_stream(method)
-        call = ask(
-            request, timeout=timeout, metadata=self.metadata(remote, (FORWARDED_KEY, self._local.name))
-        )
+        call = ask(request, timeout=timeout, metadata=self.metadata(remote, (FORWARDED_KEY, self.local.name)))
         try:
             async for response in call:
                 yield response

@@ -19,7 +19,7 @@ from raftd.pb.admin_pb2_grpc import AdminStub
 from raftd.raft.types import NodeId
 from raftd.scheduler.members import Member
 from raftd.security.encryption import Encryption
-from raftd.transport.caller import CONNECT_TIMEOUT_S, Caller, CallFailed, call_failed
+from raftd.transport.caller import Caller, CallFailed, call_failed
 from raftd.transport.channels import RemoteNode, hex_id, open_channel
 
 NODE_INFO = "/raftd.v1.Admin/NodeInfo"
@@ -165,7 +165,7 @@ async def member_reports(caller: Caller, remote: RemoteNode) -> AsyncGenerator[M
         PeerUnreachable: no node answers there, or the network is cut (fault injection).
         RaftdError: the member refuses.
     """
-    async with caller.connection(remote, CONNECT_TIMEOUT_S) as channel:
+    async with await caller.open_connected(remote) as channel:
         call = AdminStub(channel).WatchMembers(
             admin_pb2.WatchMembersRequest(), metadata=caller.metadata(remote)
         )

@@ -19,7 +19,7 @@ from raftd.pb import consensus_pb2 as pb
 from raftd.pb.consensus_pb2_grpc import ConsensusStub
 from raftd.raft.messages import InstallSnapshot
 from raftd.raft.types import NodeId
-from raftd.transport.caller import CONNECT_TIMEOUT_S, Caller, call_failed
+from raftd.transport.caller import Caller, call_failed
 from raftd.transport.channels import RemoteNode
 from raftd.transport.raft_sender import peer_header
 from raftd.transport.stream import StreamEnd
@@ -71,7 +71,7 @@ class SnapshotSender:
         remote = self._remote(announcement.receiver)
         if remote is None:
             raise PeerUnreachable(f"the address of store {announcement.receiver:016x} is not known")
-        async with self._caller.connection(remote, CONNECT_TIMEOUT_S) as channel:
+        async with await self._caller.open_connected(remote) as channel:
             await self._send(channel, remote, announcement, chunks)
 
     async def _send(
