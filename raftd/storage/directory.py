@@ -3,7 +3,7 @@
 ::
 
     DATA/lock               locked with flock by the process that uses the directory; contains its pid
-    DATA/identity.json      cluster, store id and name of the node; written last by init
+    DATA/identity.json      cluster, store id and name of the node; written last at the first start
     DATA/incarnation.json   how often the store was started, in which directory, and whether it was stopped normally;
                             the store cannot be started without this file
     DATA/own-starts.json    the random numbers of all starts of this store
@@ -13,16 +13,15 @@
     DATA/log-end            where the log ended when this node last acknowledged something; if the log ends earlier at
                             the next start, the disk has lost data, and the start is refused
     DATA/snapshots/         the newest snapshot; it replaces the older entries, which are deleted from the log
-    DATA/initialising       exists until init is complete. If init was interrupted, this file allows it to run again.
-                            Without this file, init refuses a directory that is not empty: it may be a store whose
+    DATA/initialising       exists while the first start creates the store, so that it can begin again after a crash.
+                            Without this file, a directory that is not empty is refused: it may be a store whose
                             identity file was deleted
 
 A worker's directory has a lock, an identity and an incarnation, but no log: a worker does not vote and acknowledges no
-entries. So a worker, unlike a member, may create its own directory when it is first started. Such a directory also
-contains::
+entries. Such a directory also contains::
 
-    DATA/nodes.json         members of the cluster; the worker asks them for the leader if the members that it was
-                            started with are gone
+    DATA/nodes.json         members of the cluster; the worker asks them for the leader if the members in its
+                            join file are gone
 """
 
 from __future__ import annotations
@@ -95,7 +94,7 @@ def init_directory(
     """Create a store: its identity, its incarnation and the beginning of its log. It is durable on return.
 
     Args:
-        path: a new or empty directory, or one with the files of an interrupted init.
+        path: a new or empty directory, or one with the files of an interrupted first start.
         identity: the identity of the new store. Its store id must never have been used before.
         hard_state: the first term, vote and commit index.
         entries: the first entries of a new cluster's log, from index 1; empty if the store will join a cluster.
@@ -147,12 +146,26 @@ def _creating_store(fs: FileSystem, path: str, identity: Identity) -> Iterator[N
         raise StorageFailed(f"initialising {path}", error) from error
 
 
+@contextmanager
+def _opening_store(fs: FileSystem, path: str) -> Iterator[tuple[Lock, Identity]]:
+    """Lock a store, and yield the lock and its identity. The store stays locked unless the block raises an error."""
+    try:
+        check_initialised(fs, path)
+        check_version(fs, path)  # before the lock, which writes to the directory
+        with ExitStack() as unless_opened:
+            lock = take_lock(fs, path)
+            unless_opened.callback(lock.release)
+            check_initialised(fs, path)
+            yield lock, read_identity(fs, path)
+            unless_opened.pop_all()
+    except OSError as error:
+        raise StorageFailed(f"opening {path}", error) from error
+
+
 class OpenDirectory:
     """The common part of a member's and a worker's open data directory.
 
     Attributes:
-        path: the path of the directory.
-        identity: the identity of the node.
         incarnation: the current incarnation (a number that grows with each start).
         start: the random number of this start.
     """
@@ -232,9 +245,6 @@ class DataDirectory(OpenDirectory):
     """The open data directory of a member, created by ``open``.
 
     Attributes:
-        path: the path of the directory.
-        identity: the identity of the node.
-        incarnation: the incarnation of this start; increased and synced before ``open`` returned.
         recovered: the content of the log.
         log: the log on disk, for the storage thread.
         snapshots: the snapshots on disk. The newest one replaces the entries that were deleted from the log.
@@ -278,7 +288,6 @@ class DataDirectory(OpenDirectory):
         """Lock the directory, read its log and increase its incarnation.
 
         Args:
-            path: the data directory.
             name, cluster_id, store_id: the node that the directory must belong to; None accepts every value.
             fs: the file system; None for the one of this machine.
             segment_bytes: the size of new segments.
@@ -294,64 +303,37 @@ class DataDirectory(OpenDirectory):
         """
         fs = fs or RealFileSystem()
         path = path.rstrip("/") or "/"
-        try:
-            check_initialised(fs, path)
-            check_version(fs, path)  # before the lock, which writes to the directory
+        with _opening_store(fs, path) as (lock, identity):
+            check_identity(identity, path, name=name, cluster_id=cluster_id, store_id=store_id)
+            check_condemned(fs, path)
+            if fs.exists(f"{path}/{INITIALISING_FILE}"):
+                fs.unlink(f"{path}/{INITIALISING_FILE}")
+            last = read_incarnation(fs, path, identity.store_id)
+            copied = is_copy(fs, path, identity, last, moved=moved)
+            # Open the snapshots first. This verifies the newest one. Then opening the log may delete entries that
+            # this snapshot replaces.
+            snapshots = open_snapshots(fs, f"{path}/{SNAPSHOT_DIRECTORY}", identity.cluster_id)
+            log, recovered = open_log(
+                fs,
+                f"{path}/{LOG_DIRECTORY}",
+                cluster_id=identity.cluster_id,
+                store_id=identity.store_id,
+                segment_bytes=segment_bytes,
+                mark_path=f"{path}/{LOG_END_FILE}",
+            )
             with ExitStack() as unless_opened:
-                lock = take_lock(fs, path)
-                unless_opened.callback(lock.release)
-                check_initialised(fs, path)
-                identity = read_identity(fs, path)
-                check_identity(identity, path, name=name, cluster_id=cluster_id, store_id=store_id)
-                opened = cls._open_locked(
-                    fs, path, lock, identity, segment_bytes, kept_entries, kept_bytes, moved
-                )
+                unless_opened.callback(log.close)
+                recovered = _reconcile(f"{path}/{LOG_DIRECTORY}", log, recovered, snapshots)
+                opened = cls(fs, path, lock, identity, last.number, log, recovered, snapshots)
+                if kept_entries is not None:
+                    opened._compact(kept_entries, kept_bytes)
+                log.allocate_mark()
+                if copied:
+                    # If this process ends now, the directory is still a copy that must be confirmed.
+                    opened.is_unconfirmed = True
+                else:
+                    opened.begin()
                 unless_opened.pop_all()
-                return opened
-        except OSError as error:
-            raise StorageFailed(f"opening {path}", error) from error
-
-    @classmethod
-    def _open_locked(
-        cls,
-        fs: FileSystem,
-        path: str,
-        lock: Lock,
-        identity: Identity,
-        segment_bytes: int,
-        kept_entries: int | None,
-        kept_bytes: int,
-        moved: bool,
-    ) -> DataDirectory:
-        check_condemned(fs, path)
-        if fs.exists(f"{path}/{INITIALISING_FILE}"):
-            fs.unlink(f"{path}/{INITIALISING_FILE}")
-        last = read_incarnation(fs, path, identity.store_id)
-        copied = is_copy(fs, path, identity, last, moved=moved)
-        # Open the snapshots first. This verifies the newest one. Then opening the log may delete entries that this
-        # snapshot replaces.
-        snapshots = open_snapshots(fs, f"{path}/{SNAPSHOT_DIRECTORY}", identity.cluster_id)
-        log, recovered = open_log(
-            fs,
-            f"{path}/{LOG_DIRECTORY}",
-            cluster_id=identity.cluster_id,
-            store_id=identity.store_id,
-            segment_bytes=segment_bytes,
-            mark_path=f"{path}/{LOG_END_FILE}",
-        )
-        with ExitStack() as unless_opened:
-            unless_opened.callback(log.close)
-            recovered = _reconcile(f"{path}/{LOG_DIRECTORY}", log, recovered, snapshots)
-            opened = cls(fs, path, lock, identity, last.number, log, recovered, snapshots)
-            if kept_entries is not None:
-                opened._compact(kept_entries, kept_bytes)
-            log.allocate_mark()
-            if copied:
-                # If this process ends now, the directory is still a copy that must be confirmed.
-                opened.is_unconfirmed = True
-            else:
-                opened.begin()
-            unless_opened.pop_all()
         return opened
 
     def begin(self) -> None:
@@ -431,7 +413,7 @@ def make_directories(fs: FileSystem, path: str) -> None:
         make_directories(fs, parent)
         with suppress(FileExistsError):  # another node on this machine has just created it
             fs.mkdir(path)
-    # Sync even if the directory exists: an earlier ``init`` may have created it and crashed before the sync.
+    # Sync even if the directory exists: an earlier start may have created it and crashed before the sync.
     fs.fsync_dir(parent)
 
 
@@ -471,7 +453,7 @@ def check_initialised(fs: FileSystem, path: str) -> None:
 
 
 def _clear_remains(fs: FileSystem, path: str) -> None:
-    """Remove the files of an interrupted init, and leave an empty log directory."""
+    """Remove the files of an interrupted first start, and leave an empty log directory."""
     for name in (f"{INCARNATION_FILE}.tmp", f"{IDENTITY_FILE}.tmp", INCARNATION_FILE):
         if fs.exists(f"{path}/{name}"):
             fs.unlink(f"{path}/{name}")
@@ -526,13 +508,7 @@ def init_worker(path: str, identity: Identity, key: bytes) -> None:
 
 
 class WorkerDirectory(OpenDirectory):
-    """An open store of a worker, created by ``open``.
-
-    Attributes:
-        path: the path of the directory.
-        identity: the identity of the worker.
-        incarnation: the incarnation of this start; increased and synced before ``open`` returned.
-    """
+    """An open store of a worker, created by ``open``."""
 
     @classmethod
     def open(
@@ -541,7 +517,6 @@ class WorkerDirectory(OpenDirectory):
         """Lock the directory and increase its incarnation.
 
         Args:
-            path: the data directory.
             name: the name of the worker that the directory must belong to; None accepts every name.
             cluster_id: the cluster that the directory must belong to; None accepts every cluster.
             moved: as for ``DataDirectory.open``.
@@ -550,22 +525,13 @@ class WorkerDirectory(OpenDirectory):
         ``CopiedDirectory``, ``UnknownFormat``, ``DamagedLog``, ``StorageFailed``.
         """
         fs = RealFileSystem()
-        try:
-            check_initialised(fs, path)
-            check_version(fs, path)  # before the lock, which writes to the directory
-            with ExitStack() as undo:
-                lock = take_lock(fs, path)
-                undo.callback(lock.release)
-                identity = read_identity(fs, path)
-                check_identity(identity, path, name=name, cluster_id=cluster_id, worker=True)
-                check_condemned(fs, path)
-                last = read_incarnation(fs, path, identity.store_id)
-                is_copy(fs, path, identity, last, moved=moved)
-                opened = cls(fs, path, lock, identity, last.number)
-                opened.next_incarnation()
-                undo.pop_all()
-        except OSError as error:
-            raise StorageFailed(f"opening {path}", error) from error
+        with _opening_store(fs, path) as (lock, identity):
+            check_identity(identity, path, name=name, cluster_id=cluster_id, worker=True)
+            check_condemned(fs, path)
+            last = read_incarnation(fs, path, identity.store_id)
+            is_copy(fs, path, identity, last, moved=moved)
+            opened = cls(fs, path, lock, identity, last.number)
+            opened.next_incarnation()
         return opened
 
     def nodes(self) -> tuple[Member, ...]:
