@@ -12,23 +12,6 @@ from collections.abc import Iterator
 from raftd.errors import BlobNotFound, InvalidArguments, InvalidRequest, PayloadTooLarge, Unavailable
 from raftd.scheduler.model import BlobRef
 
-__all__ = [
-    "DEFAULT_MAX_BLOB_BYTES",
-    "FRAME_BYTES",
-    "BadBlobName",
-    "BadDigest",
-    "BlobCorrupt",
-    "BlobRef",
-    "ContentMismatch",
-    "NotEnoughReplicas",
-    "check_blob_name",
-    "check_content",
-    "check_digest",
-    "check_size",
-    "frames_of",
-    "ref_of",
-]
-
 FRAME_BYTES = 256 * 1024
 """The largest size of a frame. Blobs are sent and hashed in frames."""
 DEFAULT_MAX_BLOB_BYTES = 4 * 1024**3
@@ -105,9 +88,7 @@ def check_content(ref: BlobRef, digest: str | None, size_bytes: int | None) -> N
     """Compare received bytes with what was announced. Raises ``ContentMismatch``.
 
     Args:
-        ref: the digest and the size of the received bytes.
-        digest: the announced digest, if any.
-        size_bytes: the announced size, if any.
+        digest, size_bytes: what was announced; None if it was not.
     """
     if size_bytes not in (None, ref.size_bytes):
         raise ContentMismatch(f"received {ref.size_bytes} bytes instead of the announced {size_bytes}")

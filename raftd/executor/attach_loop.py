@@ -194,8 +194,6 @@ class AttachLoop:
         while True:
             try:
                 await self._attach()
-            except (NameTaken, StoreRemoved, VersionTooOld):
-                raise
             except (OldCopy, StoreTwice):
                 # There are two copies of this data directory. Do not register again: that needs a new incarnation, with
                 # which the cluster could no longer detect the copy.

@@ -57,13 +57,13 @@ class Applier:
     """Applies entries to the state machine.
 
     Args:
-        machine: the replicated state machine, in the state after ``applied``.
+        machine: the replicated state machine, in the state after ``applied``. Other parts only read it.
         clock: receives the cluster time of each entry.
         applied: the index and term of the last entry that the machine has applied; (0, 0) for none.
     """
 
     def __init__(self, machine: StateMachine, clock: ClusterClock, applied: tuple[int, int] = (0, 0)) -> None:
-        self._machine = machine
+        self.machine = machine
         self._clock = clock
         self._listeners: list[EffectsListener] = []
         self._restored: list[Callable[[], None]] = []
@@ -75,11 +75,6 @@ class Applier:
     def bind(self, core: Core) -> None:
         """Set the core, which receives every change of the configuration."""
         self._core = core
-
-    @property
-    def machine(self) -> StateMachine:
-        """The state machine. Other parts only read it."""
-        return self._machine
 
     def on_effects(self, listener: EffectsListener) -> None:
         """Call ``listener`` after every entry that has changed something, with the changes (effects)."""
@@ -98,7 +93,7 @@ class Applier:
 
     def restore(self, state: State, index: int, term: int) -> None:
         """Replace the applied state by that of a snapshot."""
-        self._machine.state = state
+        self.machine.state = state
         self._clock.observe(state.cluster_time_ms)
         self.last_applied = index
         self.last_applied_term = term
@@ -119,10 +114,10 @@ class Applier:
         elif entry.type is EntryType.CONF_CHANGE:
             effects = self._apply_conf_change(entry)
         elif not entry.data:
-            self._machine.apply_noop(entry.index)
+            self.machine.apply_noop(entry.index)
         else:
             batch = decode_batch(entry.data)
-            outcome = self._machine.apply(entry.index, batch)
+            outcome = self.machine.apply(entry.index, batch)
             replies, effects = outcome.replies, outcome.effects
             self._clock.observe(batch.header.cluster_time_ms)
         self.last_applied = entry.index
@@ -141,14 +136,14 @@ class Applier:
             # A founding node has this configuration since its start. A node that joins learns it only now.
             voters = tuple(member.store_id for member in genesis.members if member.voter)
             self._core.apply_configuration(Configuration(voters))
-        return self._machine.apply_genesis(entry.index, genesis).effects
+        return self.machine.apply_genesis(entry.index, genesis).effects
 
     def _apply_conf_change(self, entry: Entry) -> Sequence[Effect]:
         changes = decode_conf_change(entry.data) if entry.data else ()
         if self._core is None:
             raise RuntimeError("a change of the membership was committed, but the applier has no core")
         now = self._core.apply_conf_change(to_core(changes) if changes else LEAVE_JOINT)
-        outcome = self._machine.apply_conf_change(
+        outcome = self.machine.apply_conf_change(
             entry.index, changes, frozenset(now.voters), frozenset(now.learners), frozenset(now.outgoing)
         )
         return outcome.effects

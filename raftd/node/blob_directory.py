@@ -60,7 +60,7 @@ class Directory:
 
     def voters(self) -> Sequence[str]:
         """Return the names of the voters, in the order of the membership."""
-        return [member.name for member in self._members.voters()]
+        return [member.name for member in self._members.all() if member.voter]
 
     def is_up(self, node: str) -> bool:
         """Return whether the node is up, as far as the cluster knows. A node that has never registered counts as up."""

@@ -116,10 +116,6 @@ class Members:
             (member.name for member in self._machine.state.members if member.store_id == store_id), ""
         )
 
-    def voters(self) -> tuple[MemberView, ...]:
-        """Return the voters."""
-        return tuple(member for member in self.all() if member.voter)
-
     def store_of(self, name: str) -> NodeId:
         """Return the store id of the member with this name, or 0."""
         member = self.by_name(name)

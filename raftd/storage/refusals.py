@@ -33,11 +33,7 @@ START_MOVED = "start it with --moved"
 
 
 class NotInitialised(StorageError):
-    """The directory contains no store, or only the files of an interrupted first start.
-
-    Attributes:
-        path: the data directory.
-    """
+    """The directory contains no store, or only the files of an interrupted first start."""
 
     code = "not_initialised"
 
@@ -46,28 +42,21 @@ class NotInitialised(StorageError):
             f"{path} is not an initialised data directory: {found}",
             try_="check the path. If the files of a node are lost, replace it: raftctl node replace NODE",
         )
-        self.path = path
 
 
 class AlreadyInitialised(StorageError):
-    """The first start refuses a directory that is not empty, because it never overwrites anything.
-
-    Attributes:
-        path: the data directory.
-    """
+    """The first start refuses a directory that is not empty, because it never overwrites anything."""
 
     code = "already_initialised"
 
     def __init__(self, path: str, found: str) -> None:
         super().__init__(f"{path} cannot be initialised: {found}", try_="choose an empty or a new directory")
-        self.path = path
 
 
 class DataDirectoryLocked(StorageError):
     """Another process has this data directory open.
 
     Attributes:
-        path: the lock file.
         pid: the process that holds the lock, 0 if unknown.
     """
 
@@ -76,7 +65,6 @@ class DataDirectoryLocked(StorageError):
     def __init__(self, path: str, pid: int) -> None:
         holder = f"process {pid}" if pid else "another process"
         super().__init__(f"{path} is locked: {holder} uses this data directory", try_=f"stop {holder} first")
-        self.path = path
         self.pid = pid
 
 
@@ -84,9 +72,6 @@ class NoFileLocks(StorageError):
     """The disk of the data directory has no file locks, so two processes could use the directory at once.
 
     Some network disks have none.
-
-    Attributes:
-        path: the data directory.
     """
 
     code = "no_file_locks"
@@ -96,7 +81,6 @@ class NoFileLocks(StorageError):
             f"{path} is on a disk without file locks ({found})",
             try_="choose a directory on a local disk with --data-dir",
         )
-        self.path = path
 
 
 class OldDirectory(StorageError):
@@ -120,25 +104,18 @@ class Condemned(StorageError):
 
     Without this record, the store could be started again. Each start increases its incarnation. If two copies of a
     store run, other nodes refuse the one with the lower incarnation, so they could now accept this one.
-
-    Attributes:
-        path: the data directory.
     """
 
     code = "condemned"
 
     def __init__(self, path: str, reason: str) -> None:
         super().__init__(f"{path} must not be used any more: {reason}", try_=REPLACE_STORE)
-        self.path = path
 
 
 class CopiedDirectory(StorageError):
     """The store was last started in another directory, of which this one is a copy.
 
     The original may still run, or may have voted and acknowledged entries after the copy was made.
-
-    Attributes:
-        path: the data directory.
     """
 
     code = "copied_directory"
@@ -157,7 +134,6 @@ class CopiedDirectory(StorageError):
                 try_="start the node in the original directory. If that is gone, replace the node: "
                 "raftctl node replace NODE",
             )
-        self.path = path
 
 
 class LostStore(StorageError):

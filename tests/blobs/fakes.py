@@ -23,10 +23,10 @@ from raftd.blobs.cluster import Blobs
 from raftd.blobs.disk import DiskBlobs
 from raftd.blobs.local import LocalBlobs, Piece
 from raftd.blobs.packs import Packs
-from raftd.blobs.ref import BlobRef, ref_of
+from raftd.blobs.ref import ref_of
 from raftd.errors import PeerUnreachable, RaftdError
 from raftd.scheduler.commands import Command, RecordBlob
-from raftd.scheduler.model import BlobRecord
+from raftd.scheduler.model import BlobRecord, BlobRef
 from raftd.scheduler.replies import Reply
 from raftd.scheduler.state import State
 from tests.scheduler.world import World

@@ -11,9 +11,9 @@ import pytest
 
 from raftd.blobs import cluster
 from raftd.blobs.cluster import Blobs
-from raftd.blobs.ref import FRAME_BYTES, BadDigest, BlobRef, ref_of
+from raftd.blobs.ref import FRAME_BYTES, BadDigest, ref_of
 from raftd.errors import BlobNotFound, DiskFull, PeerUnreachable
-from raftd.scheduler.model import BlobRecord
+from raftd.scheduler.model import BlobRecord, BlobRef
 from tests.blobs.fakes import FakeDirectory, FakeNetwork, hold
 from tests.support import eventually
 

@@ -17,10 +17,10 @@ from raftctl.client.futures import Future
 from raftctl.client.models import Submission
 from raftctl.client.parts import NO_CALL
 from raftctl.endpoints import Endpoints
-from raftd.blobs.ref import BlobRef, ref_of
+from raftd.blobs.ref import ref_of
 from raftd.errors import Overloaded
 from raftd.pb import scheduler_pb2 as pb
-from raftd.scheduler.model import AttemptOutcome
+from raftd.scheduler.model import AttemptOutcome, BlobRef
 from raftd.services import run_stream, submissions
 from raftd.services.grpc_status import Context
 from raftd.transport.stream import Stream

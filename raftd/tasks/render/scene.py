@@ -19,7 +19,6 @@ from typing import Any, Final
 SceneDict = dict[str, Any]
 """The argument of Mitsuba's ``load_dict``: nested dictionaries of numbers, text and lists."""
 
-SPHERE_COUNT: Final = 485
 MAX_DEPTH: Final = 16
 """The maximum number of bounces. Glass spheres in front of glass spheres need more than a matt scene."""
 
