@@ -39,7 +39,7 @@ from raftd.storage.key_files import (
 )
 from raftd.transport.caller import Caller
 from raftd.transport.channels import LocalNode, RemoteNode, hex_id
-from raftd.transport.member_calls import Admission, join_cluster, renew_certificate
+from raftd.transport.member_calls import WorkerCredentials, join_cluster, renew_certificate
 
 log = logging.getLogger(__name__)
 
@@ -126,13 +126,13 @@ async def _join(data_dir: str, own: bytes, invitation: JoinFile) -> None:
     while time.monotonic() < deadline:
         for address in addresses:
             try:
-                admission = await join_cluster(address, encryption, invitation.token, public_key(own))
+                credentials = await join_cluster(address, encryption, invitation.token, public_key(own))
             except Unavailable as error:
                 reason = error.message
             else:
                 # The certificate comes last: after a crash, a worker without one asks again.
-                write_attempt_key(RealFileSystem(), data_dir, admission.attempt_key)
-                _store_certificate(data_dir, own, admission)
+                write_attempt_key(RealFileSystem(), data_dir, credentials.attempt_key)
+                _store_certificate(data_dir, own, credentials)
                 return
         await asyncio.sleep(JOIN_PAUSE_S)
     raise Unavailable(
@@ -148,11 +148,11 @@ async def renew_worker(data_dir: str, caller: Caller, members: Sequence[Member])
     for one in members:
         remote = RemoteNode(one.name, one.store_id, one.address)
         try:
-            admission = await renew_certificate(caller, remote, public_key(encryption.own))
+            credentials = await renew_certificate(caller, remote, public_key(encryption.own))
         except RaftdError as error:
             failure = error
         else:
-            encryption.renew(_store_certificate(data_dir, encryption.own, admission), admission.trusted)
+            encryption.renew(_store_certificate(data_dir, encryption.own, credentials), credentials.trusted)
             return
     raise failure
 
@@ -191,11 +191,11 @@ async def follow_signing_key(
         await asyncio.sleep(KEY_CHECK_S)
 
 
-def _store_certificate(data_dir: str, own: bytes, admission: Admission) -> bytes:
+def _store_certificate(data_dir: str, own: bytes, credentials: WorkerCredentials) -> bytes:
     """Store the new certificate of a worker. Return it with the private key in ``own``, as one PEM text."""
     key = private_key(own)
-    write_certificate(RealFileSystem(), data_dir, key, admission.certificate, admission.trusted)
-    return key + admission.certificate
+    write_certificate(RealFileSystem(), data_dir, key, credentials.certificate, credentials.trusted)
+    return key + credentials.certificate
 
 
 async def keep_renewed(encryption: Encryption, renew: Callable[[], Awaitable[None]]) -> None:

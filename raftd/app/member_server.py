@@ -15,13 +15,13 @@ from raftd.base.config import Config, parse_member
 from raftd.blobs.cluster import Blobs
 from raftd.leader.blob_upkeep import Upkeep
 from raftd.leader.leadership import Leadership
-from raftd.leader.member_changes import Membership
+from raftd.leader.member_changes import MemberChanges
 from raftd.monitoring.measurements import Measurements
 from raftd.monitoring.raft_events import RaftEvents
 from raftd.monitoring.trace import TraceWriter
 from raftd.node.applier import Applier
 from raftd.node.blob_cleanup import Cleanup
-from raftd.node.blob_directory import ASK_TIMEOUT_S, Directory
+from raftd.node.blob_directory import ASK_TIMEOUT_S, AppliedDirectory
 from raftd.node.clock import ClusterClock, SystemClock
 from raftd.node.comparison import Comparison
 from raftd.node.history import AwaitedTasks, History
@@ -66,7 +66,7 @@ The node waits for that before it ends. A node that knows about the removal refu
 """
 
 
-class Server:
+class MemberServer:
     """A member: a node that has the log and executes tasks. Call ``start`` and ``stop`` once each, on one event loop.
 
     Args:
@@ -120,7 +120,7 @@ class Server:
             leader_reads=calls,
         )
         peer_blobs = GrpcPeerBlobs(parts.caller, members.remote_named)
-        blob_directory = Directory(self._machine, members, node)
+        blob_directory = AppliedDirectory(self._machine, members, node)
         return Member(
             config=config,
             local=parts.local,
@@ -150,7 +150,7 @@ class Server:
             network=self._network,
             forwarder=Forwarder(member.node, member.members, parts.caller),
             leadership=Leadership(member),
-            membership=Membership(member, self._upkeep),
+            membership=MemberChanges(member, self._upkeep),
             comparison=Comparison(member),
             snapshots=Snapshots(self._directory.snapshots, sender, member.applier, member.node, config),
             backups=Backups(lambda: member.state, refresh, member.blobs.open_group, config.one_machine),

@@ -36,7 +36,7 @@ from raftd.slot.kernel import leave_out_sleep
 from raftd.storage.directory import DataDirectory, WorkerDirectory
 
 if TYPE_CHECKING:
-    from raftd.app.member_server import Server
+    from raftd.app.member_server import MemberServer
     from raftd.app.worker_server import WorkerServer
 
 log = logging.getLogger("raftd")
@@ -76,16 +76,18 @@ def serve(config: Config, joined: JoinFile, *, moved: bool = False) -> int:
             raise
 
 
-def build(config: Config, directory: DataDirectory | WorkerDirectory, fatal: Fatal) -> Server | WorkerServer:
+def build(
+    config: Config, directory: DataDirectory | WorkerDirectory, fatal: Fatal
+) -> MemberServer | WorkerServer:
     """Build a member or a worker without starting it."""
     # Import only what this node needs: the Raft core and the scheduler would slow down the start of a worker.
     if isinstance(directory, WorkerDirectory):
         from raftd.app.worker_server import WorkerServer
 
         return WorkerServer(config, directory, fatal)
-    from raftd.app.member_server import Server
+    from raftd.app.member_server import MemberServer
 
-    return Server(config, directory, fatal)
+    return MemberServer(config, directory, fatal)
 
 
 async def _serve(config: Config, directory: DataDirectory | WorkerDirectory) -> int:

@@ -272,7 +272,7 @@ def replaced_by_join_file(what: str) -> ConfigError:
     return ConfigError(f"{what} does not exist any more: the join file says who a node is", try_=HOW_TO_JOIN)
 
 
-def hex_id(source: str, value: object) -> int:
+def parse_hex_id(source: str, value: object) -> int:
     """Parse the id of a cluster or a store. ``source`` is the name of the flag or setting, for the error.
 
     Raises:
@@ -329,7 +329,7 @@ def parse_member(source: str, text: str) -> tuple[str, int, str]:
             f"{source} {text} does not tell other nodes which address to call",
             try_=f"replace {host} by the name or an address of the machine of {match['name']}",
         )
-    return match["name"], hex_id("store id", match["store"]), match["address"]
+    return match["name"], parse_hex_id("store id", match["store"]), match["address"]
 
 
 def is_loopback(host: str) -> bool:

@@ -29,7 +29,7 @@ from raftd.executor.memory import OomMonitor
 from raftd.executor.slot_link import Results
 from raftd.executor.slot_pool import SlotPool
 from raftd.executor.supervisor_client import SupervisorClient
-from raftd.output.streams import LogStore
+from raftd.output.streams import OutputStore
 from raftd.slot.kernel import boottime_ms
 from raftd.slot.work_dirs import remove_trees
 
@@ -75,7 +75,7 @@ class Executor:
     ) -> None:
         self.config = config
         self._fatal = fatal
-        self.logs = LogStore(
+        self.logs = OutputStore(
             config.node.data_dir / "attempts",
             config.node.output_limit_bytes,
             unread_limit_bytes=config.node.unread_output_bytes,

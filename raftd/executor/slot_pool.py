@@ -21,7 +21,7 @@ from raftd.executor.slot_states import Attempt
 from raftd.executor.stalls import StallWatch
 from raftd.executor.supervisor import Cause
 from raftd.executor.supervisor_client import SlotPipes
-from raftd.output.streams import STDERR, STDOUT, AttemptOutput, LogStore, last_line, last_lines
+from raftd.output.streams import STDERR, STDOUT, AttemptOutput, OutputStore, last_line, last_lines
 from raftd.scheduler.attach import AttemptEnded
 from raftd.scheduler.file_names import SURROUNDINGS
 from raftd.scheduler.model import AttemptOutcome
@@ -82,7 +82,7 @@ class SlotPool(SlotPort):
     """
 
     def __init__(
-        self, config: ExecutorConfig, clock: Clock, results: Results, logs: LogStore, memory: OomMonitor
+        self, config: ExecutorConfig, clock: Clock, results: Results, logs: OutputStore, memory: OomMonitor
     ) -> None:
         self._config = config
         self._clock = clock

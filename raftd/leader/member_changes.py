@@ -40,7 +40,7 @@ The member may be dead already, so it is replaced even if the copy fails.
 """
 
 
-class Membership:
+class MemberChanges:
     """Adds, promotes and removes members, and transfers the leadership.
 
     Args:

@@ -37,7 +37,7 @@ async def select(state: State, is_wanted: Callable[[BlobRecord], bool]) -> Async
         yield part
 
 
-class Directory:
+class AppliedDirectory:
     """The blob directory of a member, read from the applied state (``raftd.blobs.cluster.BlobDirectory``)."""
 
     def __init__(self, machine: StateMachine, members: Members, node: Node) -> None:

@@ -20,7 +20,7 @@ from typing import NamedTuple
 import msgspec
 
 from raftd.errors import InvalidRequest, LogsGone
-from raftd.output.streams import KEPT_BYTES, KEPT_COUNT, AttemptLogs, Key, LogStore, Segment
+from raftd.output.streams import KEPT_BYTES, KEPT_COUNT, AttemptLogs, Key, OutputStore, Segment
 
 PIECE_BYTES = 256 * 1024
 BATCH_BYTES = 1024 * 1024
@@ -91,7 +91,7 @@ class Outbox:
         logs: the output of the attempts of this node.
     """
 
-    def __init__(self, logs: LogStore) -> None:
+    def __init__(self, logs: OutputStore) -> None:
         self._logs = logs
         self._copied: dict[int, int] = {}
 

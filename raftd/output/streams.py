@@ -4,12 +4,12 @@ A stream is cut into segments. The first segment stays. Of the others only the n
 its middle. An attempt that writes nothing has no files.
 
 There is no index: it would cost another write for each attempt, and after a crash it could disagree with the files.
-So the files themselves record all that must survive a restart, and ``LogStore.load`` reads it from the directory:
+So the files themselves record all that must survive a restart, and ``OutputStore.load`` reads it from the directory:
 
     fact                                     where it is recorded
     ---------------------------------------  ------------------------------------------------------------------------
-    the position of a segment in its stream  the name of its file: ``t17.2.stdout.524288`` (``LogStore.path``)
-    the attempt has ended                    the last file of each stream is read-only (``LogStore._add``)
+    the position of a segment in its stream  the name of its file: ``t17.2.stdout.524288`` (``OutputStore.path``)
+    the attempt has ended                    the last file of each stream is read-only (``OutputStore._add``)
     the order in which the attempts ended    the modification time of these files, which only rises (``Ended``)
     a client still needs all of the output   a stream has more than three segments, and no file is read-only
     what another node has a copy of          the modification time of ``copied-to-STORE_ID`` (``batches.Outbox``)
@@ -225,7 +225,7 @@ class Ended(NamedTuple):
 
 
 class AttemptOutput:
-    """The output of a running attempt; ``LogStore.begin`` creates it. It costs little until something is written."""
+    """The output of a running attempt; ``OutputStore.begin`` creates it. It costs little until something is written."""
 
     __slots__ = (
         "_failed",
@@ -240,7 +240,7 @@ class AttemptOutput:
         "key",
     )
 
-    def __init__(self, store: LogStore, key: Key, limit_bytes: int) -> None:
+    def __init__(self, store: OutputStore, key: Key, limit_bytes: int) -> None:
         self.key = key
         self.ended = False
         self._store = store
@@ -366,7 +366,7 @@ class CompleteOutput(AttemptOutput):
     )
 
     def __init__(
-        self, store: LogStore, key: Key, limit_bytes: int, found: Kept = MappingProxyType({})
+        self, store: OutputStore, key: Key, limit_bytes: int, found: Kept = MappingProxyType({})
     ) -> None:
         super().__init__(store, key, limit_bytes)
         self._confirmed = dict.fromkeys(STREAMS, 0)
@@ -496,7 +496,7 @@ Place = Callable[[str, int], tuple[Path, int]]
 
 
 class AttemptLogs:
-    """Reads the output of one attempt, also while it runs; ``LogStore.open`` creates it."""
+    """Reads the output of one attempt, also while it runs; ``OutputStore.open`` creates it."""
 
     def __init__(self, key: Key, kept: Kept, place: Place, output: AttemptOutput | None) -> None:
         self._key = key
@@ -558,7 +558,7 @@ class AttemptLogs:
             await self._output.changed()
 
 
-class LogStore:
+class OutputStore:
     """The output of attempts, in the files of one directory.
 
     Args:

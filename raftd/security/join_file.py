@@ -39,8 +39,8 @@ from raftd.base.addresses import DEFAULT_PORT, node_port
 from raftd.base.config import (
     ALLOW_ALL,
     check_name,
-    hex_id,
     is_loopback,
+    parse_hex_id,
     parse_member,
     split_reachable_address,
 )
@@ -334,7 +334,7 @@ def read(path: Path) -> JoinFile:
 def _check(content: JoinFile) -> None:
     """Raise ``ConfigError`` if a value is not valid."""
     check_name("cluster", content.cluster)
-    hex_id("cluster_id", content.cluster_id)
+    parse_hex_id("cluster_id", content.cluster_id)
     check_name("name", content.name)
     if content.role not in (MEMBER, *INVITED_ROLES):
         raise ConfigError(f"there is no role {content.role!r}")

@@ -11,8 +11,7 @@ from contextlib import aclosing
 
 from msgspec.structs import fields
 
-from raftd.base.config import hex_id as parse_hex_id
-from raftd.base.config import split_reachable_address
+from raftd.base.config import parse_hex_id, split_reachable_address
 from raftd.errors import DeadlinePassed, InvalidRequest, NodeNotFound
 from raftd.pb import admin_pb2 as pb
 from raftd.pb.admin_pb2_grpc import AdminServicer

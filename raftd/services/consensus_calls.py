@@ -28,7 +28,7 @@ from raftd.services.proved_caller import ProvedCaller, proved_caller
 from raftd.services.serving_member import MemberService, ServingMember
 from raftd.storage.refusals import StorageFailed
 from raftd.storage.starts import Start
-from raftd.transport.admission import Identity
+from raftd.transport.admission import Admission
 from raftd.transport.channels import RemoteNode, hex_id
 from raftd.transport.snapshot_sender import CHUNK_BYTES
 from raftd.transport.stream import respond
@@ -46,7 +46,7 @@ class ConsensusService(MemberService, ConsensusServicer):
     def __init__(self, member: ServingMember) -> None:
         super().__init__(member)
         self._starts = member.directory.starts
-        self._identity = Identity(member.local, member.members)
+        self._admission = Admission(member.local, member.members)
         self._in_log = registered_incarnations(member.directory.recovered.entries)
         """The highest incarnation of each store in the log at this node's start. The log is applied only later."""
 
@@ -56,7 +56,7 @@ class ConsensusService(MemberService, ConsensusServicer):
     ) -> None:
         """Receive batches until the stream ends; see consensus.proto."""
         sender = proved_caller()
-        self._identity.note(sender.node, sender.store_id, self._member.members.store_of(sender.node))
+        self._admission.note(sender.node, sender.store_id, self._member.members.store_of(sender.node))
         # Read the known start first. The sender creates its headers later, from its data directory. So a header lacks
         # this start only if the directory is an old copy, and not because the header was delayed.
         known = self._latest_start(sender.node, sender.store_id)
@@ -67,7 +67,7 @@ class ConsensusService(MemberService, ConsensusServicer):
                     return
                 self._take(sender, batch)
                 # A stream stays open for days, and the sender may have been removed since it was opened.
-                self._identity.check_store(sender.node, sender.store_id)
+                self._admission.check_store(sender.node, sender.store_id)
                 # The member list may have an old address. A member that has moved cannot register its new address
                 # before it knows the leader, and the leader cannot reach it at the old address.
                 self._member.network.learn(RemoteNode(sender.node, sender.store_id, batch.header.address))
@@ -92,12 +92,12 @@ class ConsensusService(MemberService, ConsensusServicer):
             known: the start that the sender had to show: the latest one when the call began.
         """
         if sender.store_id == self._member.local.store_id:
-            self._identity.refuse(
+            self._admission.refuse(
                 f"{sender.node} uses the same store as this node, {hex_id(sender.store_id)}: one of the two data "
                 "directories is a copy"
             )
         if _lacks(header, known):
-            self._identity.refuse_copy(
+            self._admission.refuse_copy(
                 f"the data directory of {_describe(sender)} at {header.address} is an old copy, or was created again: "
                 f"it lacks a start that {self._member.local.name} knows (incarnation {known.incarnation})"
             )

@@ -26,7 +26,7 @@ from raftd.services.handlers import (
     write_answers,
 )
 from raftd.services.proved_caller import ProvedCaller, named_user, set_proved_caller
-from raftd.transport.admission import Identity, Stores
+from raftd.transport.admission import Admission, Stores
 from raftd.transport.caller import PEER_REFUSED_KEY
 from raftd.transport.channels import CallerIdentity, LocalNode, caller_identity, hex_id
 from raftd.transport.cuts import FaultTable
@@ -43,7 +43,7 @@ class NodeInterceptor(grpc.aio.ServerInterceptor):
     def __init__(self, local: LocalNode, faults: FaultTable, stores: Stores) -> None:
         self._local = local
         self._faults = faults
-        self._identity = Identity(local, stores)
+        self._admission = Admission(local, stores)
 
     async def intercept_service(
         self, continuation: Continuation, handler_call_details: grpc.HandlerCallDetails
@@ -53,7 +53,7 @@ class NodeInterceptor(grpc.aio.ServerInterceptor):
         method, metadata = handler_call_details.method, dict(handler_call_details.invocation_metadata)
         sender = caller_identity(metadata)
         try:
-            self._identity.check(sender, means_store=method.startswith(rights.CONSENSUS_SERVICE))
+            self._admission.check(sender, means_store=method.startswith(rights.CONSENSUS_SERVICE))
         except RaftdError as error:
             return refusing(error, _PEER_REFUSED)
         # A real partition does not end Raft's stream either. Its messages are dropped instead.

@@ -47,7 +47,7 @@ LONGEST_PAUSE_S = 0.5
 """How long to wait before looking again for the output of an attempt that has not begun. The pause doubles."""
 
 
-class LogsControl(MemberService):
+class OutputCalls(MemberService):
     """Answers the calls ``Logs`` and ``StoreLogs`` on one member."""
 
     async def store(self, request: pb.StoreLogsRequest, sender: NodeId) -> pb.StoreLogsResponse:

@@ -12,7 +12,7 @@ from google.protobuf.message import Message
 from raftd.backup.make import Backups
 from raftd.errors import from_code
 from raftd.leader.leadership import Leadership
-from raftd.leader.member_changes import Membership
+from raftd.leader.member_changes import MemberChanges
 from raftd.monitoring.raft_events import RaftEvents
 from raftd.node.comparison import Comparison
 from raftd.node.history import AwaitedTasks, History
@@ -51,7 +51,7 @@ class ServingMember(Member, ServingNode):
     network: Network
     forwarder: Forwarder
     leadership: Leadership
-    membership: Membership
+    membership: MemberChanges
     comparison: Comparison
     snapshots: Snapshots
     backups: Backups

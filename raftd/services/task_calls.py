@@ -44,7 +44,7 @@ from raftd.services.attempt_calls import AttemptCalls
 from raftd.services.attempt_list import list_attempts
 from raftd.services.cluster_view import ClusterView
 from raftd.services.grpc_status import Context, remaining_s, served
-from raftd.services.output_calls import LogsControl
+from raftd.services.output_calls import OutputCalls
 from raftd.services.proved_caller import proved_caller
 from raftd.services.run_stream import Runs
 from raftd.services.serving_member import ServingMember, on_leader
@@ -70,7 +70,7 @@ class SchedulerService(AttemptCalls, SchedulerServicer):
     def __init__(self, member: ServingMember) -> None:
         super().__init__(member)
         self._view = ClusterView(member)
-        self._logs = LogsControl(member)
+        self._logs = OutputCalls(member)
         self._submissions = Submissions(member)
         self._runs = Runs(member, self._submissions)
 

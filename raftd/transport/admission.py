@@ -50,7 +50,7 @@ class LogOnce:
         log.log(level, "%s", reason)
 
 
-class Identity:
+class Admission:
     """Checks the senders of calls."""
 
     def __init__(self, local: LocalNode, stores: Stores) -> None:

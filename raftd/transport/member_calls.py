@@ -182,7 +182,7 @@ JOIN = "/raftd.v1.Admin/Join"
 
 
 @dataclass(frozen=True, slots=True, repr=False)
-class Admission:
+class WorkerCredentials:
     """What a worker gets when it joins; see ``JoinResponse`` in admin.proto."""
 
     attempt_key: str
@@ -190,7 +190,9 @@ class Admission:
     trusted: bytes
 
 
-async def join_cluster(address: str, encryption: Encryption, token: str, public_key: bytes) -> Admission:
+async def join_cluster(
+    address: str, encryption: Encryption, token: str, public_key: bytes
+) -> WorkerCredentials:
     """Let a worker join with the token of its invitation. It has no certificate yet, so it calls like a client.
 
     Raises:
@@ -203,10 +205,10 @@ async def join_cluster(address: str, encryption: Encryption, token: str, public_
             answer = await AdminStub(channel).Join(request, metadata=metadata, timeout=ASK_TIMEOUT_S)
         except grpc.aio.AioRpcError as error:
             raise call_failed(error).error() from None
-    return Admission(answer.attempt_key, answer.certificate, answer.trusted)
+    return WorkerCredentials(answer.attempt_key, answer.certificate, answer.trusted)
 
 
-async def renew_certificate(caller: Caller, remote: RemoteNode, public_key: bytes) -> Admission:
+async def renew_certificate(caller: Caller, remote: RemoteNode, public_key: bytes) -> WorkerCredentials:
     """Let a member sign a new certificate for this worker, which still has a valid one.
 
     Raises:
@@ -218,7 +220,7 @@ async def renew_certificate(caller: Caller, remote: RemoteNode, public_key: byte
     except CallFailed as failed:
         raise failed.error() from None
     found = admin_pb2.JoinResponse.FromString(answer)
-    return Admission(found.attempt_key, found.certificate, found.trusted)
+    return WorkerCredentials(found.attempt_key, found.certificate, found.trusted)
 
 
 def _report(response: admin_pb2.WatchMembersResponse) -> MemberReport:

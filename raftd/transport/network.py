@@ -1,4 +1,4 @@
-"""The peers of this node: their addresses, and a ``PeerSender`` for each.
+"""The peers of this node: their addresses, and a ``RaftSender`` for each.
 
 The node's loop sends all Raft messages with ``Network``. A message to a node whose address is not known is dropped.
 Raft sends it again if that is necessary.
@@ -23,7 +23,7 @@ from raftd.raft.types import NodeId
 from raftd.transport.caller import CONNECT_TIMEOUT_S
 from raftd.transport.channels import LocalNode, RemoteNode
 from raftd.transport.cuts import FaultTable
-from raftd.transport.raft_sender import PeerSender
+from raftd.transport.raft_sender import RaftSender
 
 LEARNED_KEPT = 16
 """This node remembers the addresses of this many senders that it does not know as members, so that it can answer them.
@@ -59,7 +59,7 @@ class Network:
         self._incarnation = incarnation
         self._faults = faults
         self._linger_s = linger_s
-        self._senders: dict[NodeId, PeerSender] = {}
+        self._senders: dict[NodeId, RaftSender] = {}
         self._remotes: dict[NodeId, RemoteNode] = {}
         self._recorded: dict[NodeId, RemoteNode] = {}
         """The members as in the last call of `set_members`."""
@@ -119,7 +119,7 @@ class Network:
             self._end(oldest)
 
     def _ensure_sender(self, remote: RemoteNode) -> bool:
-        """Make sure that there is a ``PeerSender`` for this peer and address. Return whether it is new."""
+        """Make sure that there is a ``RaftSender`` for this peer and address. Return whether it is new."""
         store_id = remote.store_id
         leaving = self._leaving.pop(store_id, None)
         if leaving is not None:
@@ -130,13 +130,13 @@ class Network:
             sender = None
         if sender is not None:
             return False
-        self._senders[store_id] = PeerSender(
+        self._senders[store_id] = RaftSender(
             self._local, self._incarnation, remote, self._faults, self._unreachable, self._refused
         )
         return True
 
     def _end(self, store_id: NodeId) -> None:
-        """Close the ``PeerSender`` of this peer."""
+        """Close the ``RaftSender`` of this peer."""
         self._leaving.pop(store_id, None)
         task = asyncio.ensure_future(self._senders.pop(store_id).close())
         self._closing.add(task)
@@ -213,7 +213,7 @@ class Network:
             leaving.cancel()
         for store_id in tuple(self._senders):
             self._end(store_id)
-        # `_end` closes each ``PeerSender`` in an asyncio task. Wait for these tasks, because a ``PeerSender`` that is
+        # `_end` closes each ``RaftSender`` in an asyncio task. Wait for these tasks, because a ``RaftSender`` that is
         # not closed tries to connect for ever.
         await asyncio.gather(*self._closing)
 

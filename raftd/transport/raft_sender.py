@@ -55,7 +55,7 @@ def peer_header(local: LocalNode, incarnation: int, known_start: int = 0) -> pb.
     )
 
 
-class PeerSender:
+class RaftSender:
     """Sends Raft's messages to one peer, until ``close`` is called.
 
     Args:

@@ -15,7 +15,7 @@ from pathlib import Path
 from typing import NoReturn
 
 from raftd.app.founding import create_founder_dir
-from raftd.app.member_server import Server
+from raftd.app.member_server import MemberServer
 from raftd.base.config import Config
 from raftd.node import proposals
 from raftd.scheduler.commands import Cancel
@@ -37,7 +37,7 @@ async def main(directory: Path, listen: str, entries: int) -> None:
     config = Config(directory, listen=listen, join_file=directory.with_suffix(".join"))
     join_file.write(config.join_file, joined, replace=True)
     create_founder_dir(directory, joined.name, joined.cluster_id, joined.members, config.segment_bytes)
-    server = Server(config, DataDirectory.open(str(directory)), _end)
+    server = MemberServer(config, DataDirectory.open(str(directory)), _end)
     await server.start()
     while not server.member.node.leads:
         await server.member.node.leader_changed()

@@ -18,7 +18,7 @@ import pytest
 
 from raftd.app.credentials import keep_renewed
 from raftd.app.founding import create_founder_dir, create_joining_dir
-from raftd.app.member_server import Server
+from raftd.app.member_server import MemberServer
 from raftd.app.parts import Parts
 from raftd.base.config import Config
 from raftd.base.formats import FORMAT
@@ -73,8 +73,8 @@ def opened(config: Config) -> DataDirectory:
 
 
 @asynccontextmanager
-async def running(config: Config) -> AsyncIterator[tuple[Server, SchedulerStub]]:
-    server = Server(config, opened(config), fatal)
+async def running(config: Config) -> AsyncIterator[tuple[MemberServer, SchedulerStub]]:
+    server = MemberServer(config, opened(config), fatal)
     await server.start()
     try:
         async with channel_to(config.listen) as channel:
@@ -187,7 +187,7 @@ def test_the_started_parts_are_stopped_if_another_part_fails_to_start(
 
     async def scenario() -> None:
         config = founded(tmp_path, 1)
-        server = Server(config, opened(config), fatal)
+        server = MemberServer(config, opened(config), fatal)
         with monkeypatch.context() as patch:
             patch.setattr(Executor, "start", cannot)
             with pytest.raises(Unavailable, match="the supervisor does not start"):
@@ -308,7 +308,7 @@ def test_an_old_copy_of_a_data_directory_ends_itself(tmp_path: Path) -> None:
         counter.write_bytes(old)
         put_back(shutil.copytree(config.data_dir, tmp_path / "saved"), config.data_dir)
         ended: list[BaseException] = []
-        server = Server(config, opened(config), ended.append)
+        server = MemberServer(config, opened(config), ended.append)
         await server.start()
         await eventually(lambda: bool(ended), 30, "it notices")
         await asyncio.wait_for(server.stop(), 30)
@@ -377,7 +377,7 @@ def test_a_copy_that_is_one_start_old_ends_and_cannot_start_again(tmp_path: Path
                 await eventually(lambda: newcomer.member.slots_ready, 30, "the next start")
             put_back(tmp_path / "saved", second.data_dir)
             ended: list[BaseException] = []
-            server = Server(second, opened(second), ended.append)
+            server = MemberServer(second, opened(second), ended.append)
             await server.start()
             await eventually(lambda: ended, 30, "it is refused")
             await asyncio.wait_for(server.stop(), 30)
@@ -410,7 +410,7 @@ def test_an_unknown_kind_in_allow_is_refused_at_startup(tmp_path: Path) -> None:
             with pytest.raises(
                 ConfigError, match="--allow render: this is not one of the kinds that need --allow"
             ):
-                Server(config, directory, fatal)
+                MemberServer(config, directory, fatal)
         finally:
             directory.close()
 

@@ -16,7 +16,7 @@ from msgspec.structs import replace
 from raftd.app import credentials
 from raftd.app.credentials import accept_invitation
 from raftd.app.founding import create_worker_dir
-from raftd.app.member_server import Server
+from raftd.app.member_server import MemberServer
 from raftd.app.process import build
 from raftd.app.worker_server import WorkerServer
 from raftd.base.config import Config
@@ -62,7 +62,7 @@ async def working(config: Config, on_fatal: Any = fatal) -> AsyncIterator[Worker
         await asyncio.wait_for(worker.stop(), 30)
 
 
-async def ask(member: Server, config: Config, method: str, request: Message) -> bytes:
+async def ask(member: MemberServer, config: Config, method: str, request: Message) -> bytes:
     """Let the member call a worker. Clients cannot do this, because they send their tokens only to members."""
     store_id = read_identity(RealFileSystem(), str(config.data_dir)).store_id
     remote = RemoteNode(config.data_dir.name, store_id, config.listen)

@@ -10,7 +10,7 @@ from typing import cast
 import pytest
 
 from raftd.leader.blob_upkeep import Upkeep
-from raftd.leader.member_changes import Membership
+from raftd.leader.member_changes import MemberChanges
 from raftd.node.member import Member
 from raftd.node.member_views import Members
 from raftd.raft.ready import ProgressStatus, Status
@@ -66,7 +66,7 @@ def promoted_after(*answers: Status) -> int:
     state.members = (MemberRecord("n4", 4, "h:4", Standing.LEARNER),)
     node = ToldNode(*answers)
     member = SimpleNamespace(node=node, members=Members(StateMachine(state), 1), calls=None)
-    membership = Membership(cast("Member", member), cast("Upkeep", NothingToCopy()))
+    membership = MemberChanges(cast("Member", member), cast("Upkeep", NothingToCopy()))
 
     async def scenario() -> None:
         assert await membership.promote("n4", timeout=30) == 99

@@ -21,7 +21,7 @@ from raftd.codec.snapshot import decode_snapshot
 from raftd.errors import PeerUnreachable
 from raftd.leader.blob_upkeep import Upkeep
 from raftd.leader.leadership import Leadership
-from raftd.leader.member_changes import Membership
+from raftd.leader.member_changes import MemberChanges
 from raftd.node.applier import Applier
 from raftd.node.clock import ClusterClock, SystemClock
 from raftd.node.comparison import Comparison
@@ -231,7 +231,7 @@ class Member:
         self.snapshots = Snapshots(
             cast("SnapshotFiles", files), wire.streams, self.applier, self.node, snapshot_config
         )
-        self.membership = Membership(self.parts, cast("Upkeep", NothingToCopy()))
+        self.membership = MemberChanges(self.parts, cast("Upkeep", NothingToCopy()))
         self._promoting: asyncio.Task[None] | None = None
 
     def _on_effects(self, _index: int, effects: Sequence[Effect]) -> None:

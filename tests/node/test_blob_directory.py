@@ -8,7 +8,7 @@ from collections.abc import Awaitable
 import pytest
 
 from raftd.errors import Unavailable
-from raftd.node.blob_directory import Directory
+from raftd.node.blob_directory import AppliedDirectory
 from raftd.scheduler.commands import RecordBlob
 from raftd.scheduler.model import BlobRef
 from tests.node.cluster import Cluster
@@ -23,7 +23,7 @@ def test_a_follower_finds_a_blob_whose_entry_it_has_not_applied_yet() -> None:
             leader = await cluster.leader()
             await cluster.agree()
             follower = next(member for member in cluster.members if member is not leader)
-            directory = Directory(follower.machine, follower.parts.members, follower.node)
+            directory = AppliedDirectory(follower.machine, follower.parts.members, follower.node)
             cluster.wire.isolate(follower.store_id)
             await leader.node.propose([RecordBlob(REF, ("n1", "n2"))], timeout=10)
             assert directory.record(REF.digest) is None

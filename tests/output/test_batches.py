@@ -8,14 +8,14 @@ import pytest
 
 from raftd.errors import InvalidRequest, LogsGone
 from raftd.output.batches import BATCH_BYTES, Batch, CopyStore, Outbox
-from raftd.output.streams import AttemptLogs, LogStore
+from raftd.output.streams import AttemptLogs, OutputStore
 
 OTHER = 0xB
 LIMIT = 2 * BATCH_BYTES
 
 
-def own_logs(directory: Path) -> LogStore:
-    logs = LogStore(directory / "own", LIMIT)
+def own_logs(directory: Path) -> OutputStore:
+    logs = OutputStore(directory / "own", LIMIT)
     logs.load()
     return logs
 
@@ -26,7 +26,7 @@ def copy_store(directory: Path, kept_count: int = 1000) -> CopyStore:
     return copies
 
 
-def write(logs: LogStore, task_id: int, text: bytes, stream: str = "stdout") -> None:
+def write(logs: OutputStore, task_id: int, text: bytes, stream: str = "stdout") -> None:
     output = logs.begin(task_id, 1)
     output.write(stream, text)
     output.end()
@@ -156,7 +156,7 @@ async def test_a_copy_counts_even_if_its_sender_gives_up(
 
 
 def test_output_that_was_removed_before_it_was_copied_is_left_out(tmp_path: Path) -> None:
-    logs = LogStore(tmp_path / "own", LIMIT, kept_count=1)
+    logs = OutputStore(tmp_path / "own", LIMIT, kept_count=1)
     logs.load()
     write(logs, 1, b"one\n")
     (batch,) = Outbox(logs).batches(0)

@@ -9,7 +9,7 @@ from msgspec.structs import replace
 
 from raftd.errors import InvalidRequest, NotRunning
 from raftd.output import streams as logs_module
-from raftd.output.streams import AttemptLogs, AttemptOutput, LogStore
+from raftd.output.streams import AttemptLogs, AttemptOutput, OutputStore
 from raftd.scheduler.model import AttemptOutcome
 from tests.executor.fakes import Rig, assignment, token
 from tests.support import eventually
@@ -27,9 +27,9 @@ class Disk:
     free_bytes: int = 1 << 40
     room: list[str] = field(default_factory=list)
 
-    def store(self, client_timeout_s: float = 60, kept_bytes: int = 1_000_000) -> LogStore:
+    def store(self, client_timeout_s: float = 60, kept_bytes: int = 1_000_000) -> OutputStore:
         """Return the output that is on this disk, as after a restart."""
-        store = LogStore(
+        store = OutputStore(
             self.directory,
             LIMIT,
             100,
@@ -65,7 +65,7 @@ def read(logs: AttemptLogs, offset: int = 0) -> tuple[bytes, int]:
     return data, missing
 
 
-def confirm(store: LogStore, stdout_bytes: int, task_id: int = 1) -> None:
+def confirm(store: OutputStore, stdout_bytes: int, task_id: int = 1) -> None:
     store.confirm(task_id, 1, stdout_bytes, 0)
 
 

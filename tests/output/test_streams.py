@@ -12,15 +12,15 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from raftd.errors import LogsGone
-from raftd.output.streams import AttemptLogs, LogStore, last_line, last_lines
+from raftd.output.streams import AttemptLogs, OutputStore, last_line, last_lines
 from raftd.pb import scheduler_pb2 as pb
 from raftd.services.own_attempts import read_kept
 
 LIMIT = 2048
 
 
-def log_store(directory: Path, limit: int = LIMIT, count: int = 100, size: int = 1_000_000) -> LogStore:
-    store = LogStore(directory, limit, count, size)
+def log_store(directory: Path, limit: int = LIMIT, count: int = 100, size: int = 1_000_000) -> OutputStore:
+    store = OutputStore(directory, limit, count, size)
     store.load()
     return store
 

@@ -21,7 +21,7 @@ from raftd.executor.executor import Executor
 from raftd.monitoring.raft_events import RaftEvents
 from raftd.node.comparison import Comparison
 from raftd.output.batches import CopyStore
-from raftd.output.streams import LogStore
+from raftd.output.streams import OutputStore
 from raftd.pb.admin_pb2_grpc import AdminStub
 from raftd.pb.scheduler_pb2_grpc import SchedulerStub
 from raftd.scheduler.model import FencingToken
@@ -49,7 +49,7 @@ from tests.transport.cuts import OwnFaults
 STARTED_AT_MS = 1_700_000_000_000
 
 
-class RecordedLogs(LogStore):
+class RecordedLogs(OutputStore):
     """The output of a node. What clients confirm and release is only appended to ``calls``."""
 
     def __init__(self, path: Path, calls: list[tuple[object, ...]]) -> None:

@@ -9,7 +9,7 @@ from typing import Any, cast
 import grpc
 from msgspec.structs import replace
 
-from raftd.output.streams import CompleteOutput, LogStore
+from raftd.output.streams import CompleteOutput, OutputStore
 from raftd.pb import scheduler_pb2 as pb
 from raftd.pb.scheduler_pb2_grpc import SchedulerStub, add_SchedulerServicer_to_server
 from raftd.services.worker_calls import WorkerCalls
@@ -54,7 +54,7 @@ def test_signals_and_confirmations_reach_the_node_that_runs_the_task(tmp_path: P
 
 def test_a_node_knows_whether_the_client_of_a_complete_output_is_there(tmp_path: Path) -> None:
     async def scenario() -> None:
-        store = LogStore(tmp_path, 2048)
+        store = OutputStore(tmp_path, 2048)
         output = cast("CompleteOutput", store.begin(1, 1, complete=True))
         output.write("stdout", b"hello")
         server = grpc.aio.server()

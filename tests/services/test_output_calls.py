@@ -16,13 +16,13 @@ from raftd.errors import LogsGone, PeerUnreachable, RaftdError, Refused
 from raftd.node.member_views import Members, MemberView
 from raftd.output.batches import CopyStore, Outbox
 from raftd.output.copier import STORE_LOGS, OutputCopier, choose_holders
-from raftd.output.streams import LogStore
+from raftd.output.streams import OutputStore
 from raftd.pb import scheduler_pb2 as pb
 from raftd.scheduler.machine import StateMachine
 from raftd.scheduler.model import AttemptOutcome
 from raftd.services import output_calls as logs_module
 from raftd.services.grpc_status import OwnCall, status_code, trailing_metadata
-from raftd.services.output_calls import LogsControl
+from raftd.services.output_calls import OutputCalls
 from raftd.transport.caller import Caller, CallFailed
 from raftd.transport.channels import RemoteNode
 from tests.scheduler.world import World
@@ -68,7 +68,7 @@ class Net:
         """Bring the state up to date."""
         self.catch_up()
 
-    async def reach(self, node: str) -> LogsControl:
+    async def reach(self, node: str) -> OutputCalls:
         """Return the service of a node."""
         self.calls[node] += 1
         if node in self.down:
@@ -120,7 +120,7 @@ class OneNode:
     """A node with its output, its copies and its services."""
 
     def __init__(self, net: Net, path: Path, name: str) -> None:
-        self.own = LogStore(path / "own", 2048)
+        self.own = OutputStore(path / "own", 2048)
         self.own.load()
         self.copies = CopyStore(path / "copies")
         self.copies.load()
@@ -134,7 +134,7 @@ class OneNode:
             copies=self.copies,
             caller=caller,
         )
-        self.control = LogsControl(cast("Any", member))
+        self.control = OutputCalls(cast("Any", member))
         self.copier = OutputCopier(
             Outbox(self.own),
             lambda: [one.remote for one in members.all() if one.voter],

@@ -18,7 +18,7 @@ from raftd.blobs.packs import SMALL_BYTES, Packs
 from raftd.errors import NoLeader, Unavailable
 from raftd.leader.blob_upkeep import Upkeep
 from raftd.node.blob_cleanup import Cleanup
-from raftd.node.blob_directory import ASK_TIMEOUT_S, Directory
+from raftd.node.blob_directory import ASK_TIMEOUT_S, AppliedDirectory
 from raftd.node.member import Member
 from raftd.scheduler.commands import Command, ForgetBlobs, RecordBlob
 from raftd.scheduler.indexes import blob_key
@@ -75,7 +75,7 @@ class NodeBlobs:
     def __init__(self, host: SimulatedNode) -> None:
         self._host = host
         self.local = host.machine.blob_disk.open()
-        directory = Directory(host.state_machine, host.members, host.node)
+        directory = AppliedDirectory(host.state_machine, host.members, host.node)
         self.cluster = Blobs(
             host.name, self.local, self, directory, self._enter, hedge_s=0.2, timeout_s=STORE_TIMEOUT_S
         )

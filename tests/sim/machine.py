@@ -20,7 +20,7 @@ from raftd.errors import RaftdError, ShuttingDown, StorageError, Unavailable
 from raftd.executor.attach_loop import AttachLoop
 from raftd.executor.executor_config import ExecutorConfig
 from raftd.leader.leadership import Leadership
-from raftd.leader.member_changes import Membership
+from raftd.leader.member_changes import MemberChanges
 from raftd.node.applier import Applier
 from raftd.node.clock import ClusterClock
 from raftd.node.comparison import Comparison
@@ -309,7 +309,7 @@ class SimulatedNode:
         )
         self.comparison = Comparison(self.member)
         self.upkeep, self.cleanup = self.blobs.duties(self.member)
-        self.membership = Membership(self.member, self.upkeep)
+        self.membership = MemberChanges(self.member, self.upkeep)
         self.own_membership = OwnMembership(self.member, self.directory, self._set_peers)
         self.leadership = Leadership(self.member)
         self.sessions = self.leadership.sessions

@@ -18,7 +18,7 @@ from raftd.executor.slot_core import SlotCore
 from raftd.executor.slot_link import Results, SlotLink
 from raftd.executor.slot_pool import SlotPool
 from raftd.executor.slot_states import Attempt
-from raftd.output.streams import LogStore
+from raftd.output.streams import OutputStore
 from raftd.scheduler.attach import Assignment, AttemptEnded
 from raftd.scheduler.model import AttemptOutcome, BlobRef, FencingToken
 from raftd.slot.frames import Frame, RunRequest
@@ -170,7 +170,7 @@ class SimulatedPool(SlotPool):
             config,
             supervisor.clock.boottime_ms,
             SimulatedResults(blobs, supervisor.random),
-            LogStore(config.node.data_dir, 0),
+            OutputStore(config.node.data_dir, 0),
             EnoughMemory(),
         )
         self.process = process
