@@ -1,8 +1,8 @@
 """The ports of local clusters.
 
-A node has three ports: one for gRPC, and the next two (`ports_of`). In this module, the port of a node is the first. A
-node keeps its ports as long as no other program takes one. Ports are chosen outside of the range that the system uses
-for outgoing connections: while a cluster is stopped, any connection could take a port of that range.
+A node has three ports: for clients, for other nodes, and for metrics (`ports_of`). In this module, the port of a node
+is the first. A node keeps its ports as long as no other program takes one. Ports are chosen outside of the range that
+the system uses for outgoing connections: while a cluster is stopped, any connection could take a port of that range.
 """
 
 import errno

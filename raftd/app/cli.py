@@ -25,6 +25,7 @@ from typing import Annotated, Any, NoReturn
 import typer
 from typer.core import TyperCommand, TyperOption
 
+from raftd import __version__
 from raftd.base.config import HOW_TO_JOIN, IN_JOIN_FILE, SETTINGS, load, replaced_by_join_file
 from raftd.errors import (
     ConfigError,
@@ -180,7 +181,6 @@ def recover(
 @app.command()
 def version() -> None:
     """Print the version."""
-    from raftd import __version__
 
     typer.echo(f"raftd {__version__}")
 

@@ -80,7 +80,7 @@ def build(
     config: Config, directory: DataDirectory | WorkerDirectory, fatal: Fatal
 ) -> MemberServer | WorkerServer:
     """Build a member or a worker without starting it."""
-    # Import only what this node needs: the Raft core and the scheduler would slow down the start of a worker.
+    # Import only what this node needs: the services of a member would slow down the start of a worker.
     if isinstance(directory, WorkerDirectory):
         from raftd.app.worker_server import WorkerServer
 

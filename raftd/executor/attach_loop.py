@@ -70,13 +70,6 @@ class AttachLoop:
     """Keeps one stream to the leader open, and carries out the leader's requests.
 
     Args:
-        config: the executor's settings.
-        incarnation: the node's current incarnation.
-        next_incarnation: raises the incarnation and makes it durable.
-        leaders: knows the current leader.
-        transport: opens streams to leaders.
-        attempts: starts and stops attempts in the slots of this node.
-        clock: measures the lease.
         set_lease: passes a deadline to the supervisor, in milliseconds since the machine was booted.
         out_of_memory: returns whether the kernel has just killed processes on this machine for lack of memory.
 

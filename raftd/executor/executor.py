@@ -46,12 +46,8 @@ class Executor:
     """Runs the attempts that the leader assigns to this node.
 
     Args:
-        config: the settings.
         incarnation: the incarnation of this run of the node; it must be durable already.
         next_incarnation: is called when the lease is lost, before the executor registers again.
-        leaders: knows the current leader.
-        transport: opens streams to leaders.
-        blobs: reads and stores blobs for tasks.
         fatal: is called if the node must stop: its data directory is an old copy, its disk fails, or the cluster will
             never accept this worker.
 

@@ -34,7 +34,7 @@ class ExecutorConfig:
             and fails. Kinds that are not listed may wait for any time.
         inline_result_bytes: the limit for kinds whose results must be in the record of the task.
         reported_result_bytes: results up to this size are sent with the end of the attempt. The executor stores larger
-            ones itself, in the result store.
+            ones itself, as blobs.
         result_limit_bytes: an attempt with a larger result fails.
         heartbeat_ms, lease_ms: used until a leader has sent its own values.
         fetch_timeout_ms: how long to retry the transfer of a blob while no node that has it can be reached.

@@ -88,7 +88,6 @@ class Upkeep:
         """Copy the blobs of a member that will leave, so that enough of the other members have them.
 
         Args:
-            name: the member.
             timeout: in seconds.
 
         Raises:

@@ -66,9 +66,6 @@ class MemberChanges:
         """Add a store as a learner. Without ``learner``, it becomes a voter as soon as it has the whole log.
 
         Args:
-            name: the name of the new node.
-            store_id: the id that was created with its data directory.
-            address: where it serves.
             learner: whether the node stays a learner.
             replaces: the name of the voter to remove when the new node becomes a voter; empty for none.
             timeout: seconds.
@@ -126,7 +123,6 @@ class MemberChanges:
         """Remove a member. Return the index of the entry that removed it. Its store can never join again.
 
         Args:
-            name: the member.
             force: remove it even if it has data that no other node has.
             timeout: seconds.
             by: who has sent the request (``commands.Cancel``).

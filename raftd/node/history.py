@@ -204,10 +204,9 @@ class Waiter(Protocol):
 
 
 class AwaitedTasks:
-    """The single tasks for which clients wait, by request id. Tasks of jobs are not included: they share a request id.
+    """The single tasks for which clients wait, by request id.
 
-    Args:
-        applier: reports what each entry has changed.
+    Tasks of jobs are not included: they share a request id.
     """
 
     def __init__(self, applier: Applier) -> None:

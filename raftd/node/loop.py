@@ -54,14 +54,9 @@ class Loop:
     """Runs the Raft core. The subclass ``raftd.node.node.Node`` adds calls such as ``propose``.
 
     Args:
-        raw: the core.
         storage: writes the log and the hard state.
         view: a copy in memory of the log entries that are on disk. The core reads this copy.
-        peers: sends messages.
-        applier: applies committed entries.
-        clock: monotonic time.
         cluster_clock: the time for new entries.
-        tick_ms: the length of a tick.
         on_fatal: called once if the loop cannot continue; the process must end.
         leader_reads: asks the leader for a read index.
         random_u64: the random number for new entries; a simulator passes its own.

@@ -33,7 +33,6 @@ class OwnMembership:
     """Watches the members in the applied state: connects this node to them, and notices if this node was removed.
 
     Args:
-        directory: this node's data directory.
         set_peers: connects to the given nodes, and closes the connections to all others.
     """
 

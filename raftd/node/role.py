@@ -119,9 +119,6 @@ class DiskFailover:
 
     If the disk is stalled and no other node takes over, the core steps down after ``Config.disk_stall_ticks``. If the
     disk is full, the core does nothing, because it does not know about that.
-
-    Args:
-        raw: the core.
     """
 
     def __init__(self, raw: RawNode) -> None:

@@ -205,7 +205,6 @@ def remaining_s(context: Context, default_s: float = DEFAULT_DEADLINE_S) -> floa
     """Return how many seconds the work for a call may take, so that the answer arrives before the caller's deadline.
 
     Args:
-        context: the context of the call.
         default_s: the result if the call has no deadline.
 
     Raises:

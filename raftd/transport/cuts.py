@@ -32,7 +32,7 @@ class FaultTable:
     file means that nothing is cut. While the file cannot be read, the cuts stay as they were.
 
     Args:
-        local: this node's name.
+        local: the name of this node.
         file: the file of cuts; None turns fault injection off.
     """
 

@@ -46,9 +46,7 @@ class Network:
     """Sends Raft's messages.
 
     Args:
-        local: this node.
         incarnation: returns the latest incarnation of this node.
-        faults: the injected network faults.
         linger_s: how long queued messages are still sent to a removed peer.
     """
 

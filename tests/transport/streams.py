@@ -59,7 +59,7 @@ class CountingFaults(OwnFaults):
 
 
 class HeldIntake:
-    """A snapshot that is being received, and its outcome (``raftd.services.consensus_calls.Intake``).
+    """A snapshot that is being received, and its outcome (``raftd.node.snapshotting.IncomingSnapshot``).
 
     `on_chunk` is called before each chunk is accepted. While `may_continue` is cleared, the transfer waits.
     """
