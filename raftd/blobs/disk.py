@@ -36,7 +36,6 @@ from raftd.blobs.ref import (
     DEFAULT_MAX_BLOB_BYTES,
     FRAME_BYTES,
     BlobCorrupt,
-    BlobRef,
     ContentMismatch,
     check_content,
     check_digest,
@@ -44,6 +43,7 @@ from raftd.blobs.ref import (
     frames_of,
 )
 from raftd.errors import BlobNotFound, DiskFull, RaftdError, StorageError, Unavailable
+from raftd.scheduler.model import BlobRef
 
 DEFAULT_CACHE_BYTES = 1024**3
 CHECKED_BYTES = 1024 * 1024

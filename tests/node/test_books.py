@@ -401,7 +401,7 @@ def test_a_member_has_the_address_with_which_it_last_registered() -> None:
     assert found is not None
     assert found.address == "h:1"
     assert (members.name_of(2), members.name_of(3)) == ("n2", "")
-    assert [m.name for m in members.voters()] == ["n1"]
+    assert [m.name for m in members.all() if m.voter] == ["n1"]
 
 
 def test_the_leader_watch_reports_the_next_leader() -> None:
