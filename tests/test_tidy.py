@@ -45,18 +45,18 @@ BUDGETS = {
     "raftd/executor": 2350,
     "raftd/leader": 1275,
     "raftd/monitoring": 675,
-    "raftd/node": 2375,
+    "raftd/node": 2350,
     "raftd/output": 800,
     "raftd/pb": 25,
     "raftd/raft": 2150,
     "raftd/scheduler": 5975,
     "raftd/security": 550,
-    "raftd/services": 3625,
+    "raftd/services": 3575,
     "raftd/slot": 2600,
-    "raftd/storage": 2275,
+    "raftd/storage": 2225,
     "raftd/tasks": 1450,
     "raftd/tasks/render": 775,
-    "raftd/transport": 1300,
+    "raftd/transport": 1250,
 }
 
 # Written in two parts, so that this file does not contain what it forbids.
