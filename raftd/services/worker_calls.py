@@ -37,7 +37,7 @@ def _refusing(*services: type) -> Any:
 _RefusingServices = _refusing(SchedulerServicer, AdminServicer, BlobsServicer)
 
 
-class WorkerCalls(OwnAttemptCalls, _RefusingServices):  # type: ignore[misc, valid-type]  # made at runtime
+class WorkerCalls(OwnAttemptCalls, _RefusingServices):  # type: ignore[misc,valid-type]  # made at runtime
     """All services of a worker. ``members`` knows the members and the leader."""
 
     def __init__(self, node: ServingNode, members: Discovery) -> None:

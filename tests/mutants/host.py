@@ -74,10 +74,10 @@ MUTANTS = (
         (
             Edit(
                 APPLIER,
-                "            outcome = self._machine.apply(entry.index, batch)\n",
-                "            self._machine.apply(entry.index, batch)\n"
-                "            self._machine.state.applied_index -= 1\n"
-                "            outcome = self._machine.apply(entry.index, batch)\n",
+                "            outcome = self.machine.apply(entry.index, batch)\n",
+                "            self.machine.apply(entry.index, batch)\n"
+                "            self.machine.state.applied_index -= 1\n"
+                "            outcome = self.machine.apply(entry.index, batch)\n",
             ),
         ),
         checks=WHERE,
