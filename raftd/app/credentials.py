@@ -211,9 +211,10 @@ async def keep_renewed(encryption: Encryption, renew: Callable[[], Awaitable[Non
         try:
             await renew()
             failure = ""
-        except (RaftdError, OSError) as error:  # OSError: there is no room for a temporary file
-            reason = error.message if isinstance(error, RaftdError) else str(error)
-            if reason != failure:
-                log.warning("cannot renew the certificate, which ends at %s: %s", validity.ends, reason)
-            failure = reason
+        except RaftdError as error:
+            if error.message != failure:
+                log.warning(
+                    "cannot renew the certificate, which ends at %s: %s", validity.ends, error.message
+                )
+            failure = error.message
             await asyncio.sleep(min(lifetime.total_seconds() / 100, LONGEST_PAUSE_S))

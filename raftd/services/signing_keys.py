@@ -178,8 +178,6 @@ class SigningKeys:
                 )
             except RaftdError as error:
                 problem = f"{error.message}; try: {error.try_}" if error.try_ else error.message
-            except OSError as error:  # there is no room for a temporary file
-                problem = str(error)
             if problem and problem != reported:
                 log.warning("%s", problem)
             reported = problem

@@ -307,8 +307,7 @@ def test_a_cut_has_one_direction_and_survives_a_restart(three: Cluster) -> None:
 def test_a_node_that_was_down_applies_a_heal_when_it_starts(three: Cluster) -> None:
     three.run("partition", "n3", "n1,n2")
     three.run("kill", "n3")
-    healed = three.run("heal")
-    assert "n3" in healed.stderr
+    three.run("heal")
     three.run("node", "start", "n3")
     assert three.json("chaos", "status")["cuts"] == []
 

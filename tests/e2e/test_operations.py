@@ -1,12 +1,8 @@
 """Rows of the table in ``docs/operations.md`` whose commands no other test types."""
 
-import shutil
-from pathlib import Path
-
 import pytest
 
 from tests.e2e.conftest import Cluster, ClusterFactory
-from tests.hosts import network
 from tests.operations import rows
 from tests.support import wait_until
 
@@ -44,28 +40,3 @@ def test_the_tasks_of_a_slow_leader_end_there(cluster: ClusterFactory, patient: 
     assert (ended["state"], len(ended["attempts"])) == ("succeeded", 1)
     assert made.leader() != slow
     assert made.nodes()[slow]["eligibility"] == "ready"
-
-
-@pytest.mark.hosts
-def test_a_certificate_is_renewed_when_the_cause_is_removed(tmp_path: Path) -> None:
-    """The node writes a temporary file for each new certificate."""
-    with network("m1", directory=tmp_path) as hosts:
-        host = hosts["m1"]
-        directory = host.home / "tmp"
-        directory.mkdir()
-        host.run("raftctl cluster prepare farm m1:7411")
-        start = "TMPDIR=tmp exec raftd run --join-file m1.join --certificate-s 20"
-        node = host.start(start)
-        host.run("raftctl --join-file m1.join cluster wait --for healthy")
-        shutil.rmtree(directory)
-
-        def is_named() -> bool:
-            return "#certificate" in host.run("raftctl --join-file m1.join doctor || true")
-
-        wait_until(is_named, 60, "doctor names the certificate")
-        assert "cannot renew" in node.text()
-        directory.mkdir()
-        node.stop()
-        host.start(start)
-        host.run("raftctl --join-file m1.join cluster wait --for healthy")
-        assert not is_named()
