@@ -436,7 +436,7 @@ def test_a_kind_that_cannot_be_loaded_is_logged_and_named_in_refusals(
     run(scenario())
 
 
-@pytest.mark.parametrize("failure", [OSError(errno.ENOSPC, "no space"), PeerUnreachable("no member answers")])
+@pytest.mark.parametrize("failure", [DiskFull("no space"), PeerUnreachable("no member answers")])
 def test_a_certificate_is_renewed_after_a_failure(failure: Exception) -> None:
     """The node must not end because a renewal has failed: there is much time left to try again."""
     signer, key = create_signer(0xC1), create_key()
