@@ -164,20 +164,21 @@ def started_with(variable: str) -> Iterator[tuple[ProcessIdentity, Mapping[str, 
 
     On systems other than Linux, yield nothing.
     """
-    prefix = f"{variable}=".encode()
-    for entry in Path("/proc").iterdir() if LINUX else ():
-        if not entry.name.isdigit():
-            continue
+    wanted = f"\0{variable}=".encode()
+    for pid in filter(str.isdigit, os.listdir("/proc") if LINUX else ()):
         try:
-            environment = (entry / "environ").read_bytes().split(b"\0")
+            with open(f"/proc/{pid}/environ", "rb", buffering=0) as file:
+                environment = b"\0" + file.read()
         except OSError:  # the process has ended, or belongs to another user
             continue
-        if not any(one.startswith(prefix) for one in environment):
+        if wanted not in environment:
             continue
-        identity = identify(int(entry.name))
+        identity = identify(int(pid))
         if identity is not None and is_alive(identity):
             pairs = (
-                one.decode(errors="surrogateescape").partition("=") for one in environment if b"=" in one
+                one.decode(errors="surrogateescape").partition("=")
+                for one in environment.split(b"\0")
+                if b"=" in one
             )
             yield identity, {name: value for name, _, value in pairs}
 
