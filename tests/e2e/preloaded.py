@@ -11,7 +11,7 @@ deferred_imports.install()
 root = importlib.import_module("raftctl.root")
 mirror = importlib.import_module("raftd.codec.mirror")
 
-for module in ("plumbum", "raftctl.app", "raftctl.sdk"):
+for module in ("grpc._channel", "plumbum", "raftctl.app", "raftctl.sdk", "raftd.security.certificates"):
     importlib.import_module(module)
 for command in root.words():
     root.command().get_command(None, command)

@@ -323,6 +323,7 @@ def test_a_failed_up_prints_the_reason_and_leaves_no_files(cluster: ClusterFacto
     assert made.directory.exists()
 
 
+@pytest.mark.nightly  # tests/raftctl/commands/test_choice.py has a faster test of this, without raftd
 def test_two_clusters_can_run_and_use_selects_the_default_one(cluster: ClusterFactory) -> None:
     one, other = cluster(1, name="one"), cluster(1, name="other")
     assert [row["name"] for row in one.json("cluster", "list")] == ["one", "other"]
@@ -362,6 +363,7 @@ def test_a_node_runs_in_its_own_session(three: Cluster) -> None:
     assert os.getsid(three.pid("n1")) == three.pid("n1")
 
 
+@pytest.mark.nightly  # tests/raftctl/commands/test_bench.py has faster tests of this, without raftd
 def test_a_benchmark_kills_the_leader_and_starts_it_again(three: Cluster) -> None:
     before = three.tasks()
     found = three.json("bench", "commit", "array", "--kill-leader", "--duration", "1s", "--timeout", "60s")

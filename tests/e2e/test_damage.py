@@ -83,6 +83,7 @@ def test_a_torn_last_record_is_removed_and_the_node_starts(
     assert not written.after_isolation & known
 
 
+@pytest.mark.nightly  # tests/raft/test_lost_entries.py has faster tests of this, without processes
 def test_a_node_that_lost_acknowledged_entries_is_refused_and_replaced(
     cluster: ClusterFactory,
 ) -> None:
@@ -126,6 +127,7 @@ def change_state(cluster: Cluster, node: str) -> None:
     files.publish(changed)
 
 
+@pytest.mark.nightly  # tests/node/test_comparison.py has faster tests of this, without processes
 def test_a_node_with_a_changed_state_ends_and_is_replaced(cluster: ClusterFactory, tmp_path: Path) -> None:
     settings = tmp_path / "settings.toml"
     settings.write_text(f"{PATIENT}comparison_s = 1\n")

@@ -180,6 +180,7 @@ def recorded(path: Path) -> tuple[list[int], set[int]]:
     return counts, {row[0] for message in messages for row in message.get("rows", ()) if row[5]}
 
 
+@pytest.mark.nightly  # it starts a second browser; tests/raftctl/dashboard has faster tests of recordings
 def test_a_recording_shows_the_same_without_a_server(three: Cluster, page: Page) -> None:
     path = three.home / "run.gz"
     with three.start("record", str(path)) as recorder, killed_at_the_end(recorder):

@@ -40,6 +40,7 @@ def test_the_directory_of_a_removed_node_is_refused(
     assert made.json("node", "add")["node"] == "n3", "the name of a removed node is not used again"
 
 
+@pytest.mark.nightly  # tests/app/test_moving.py has faster tests of this, without processes
 def test_a_cluster_that_was_moved_to_another_disk_starts_with_moved(cluster: ClusterFactory) -> None:
     made = cluster(1)
     made.run("submit", "noop", "--wait")
@@ -158,6 +159,7 @@ def test_an_old_copy_is_refused_by_a_node_that_was_restarted(
     assert made.task(kept)["state"] == "succeeded"
 
 
+@pytest.mark.nightly  # tests/transport/test_raft_sender.py has faster tests of this, without processes
 def test_a_node_is_found_after_its_address_has_changed(
     cluster: ClusterFactory, by_hand: RunByHand, tmp_path: Path
 ) -> None:
@@ -192,6 +194,7 @@ def test_tasks_run_after_the_address_of_the_leader_has_changed(
         wait_until(lambda: client.status().succeeded == 1, 30, "the task is done")
 
 
+@pytest.mark.nightly  # tests/app/test_member_server.py has a faster test of this, without processes
 def test_a_node_of_another_cluster_is_refused(cluster: ClusterFactory) -> None:
     made, (stranger,) = cluster(1), cluster(1, name="other").nodes().values()
     with Client(made.endpoints()) as client, pytest.raises(Unavailable, match="belongs to another cluster"):

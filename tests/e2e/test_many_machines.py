@@ -78,6 +78,7 @@ def test_a_cluster_moves_to_other_machines_while_it_works(tmp_path: Path) -> Non
 
 
 @pytest.mark.hosts
+@pytest.mark.nightly  # test_backup.py restores a local cluster, whose members start in the same way
 def test_three_empty_machines_begin_with_a_backup(tmp_path: Path) -> None:
     async def make_backup(path: Path) -> int:
         source = Source(tmp_path)

@@ -74,6 +74,7 @@ def test_a_cluster_grows_and_shrinks_to_one_while_a_client_writes(
     wait_until(lambda: list(made.nodes()) == [leader], 30, "removed nodes disappear when their leases expire")
 
 
+@pytest.mark.nightly  # tests/leader/test_blob_upkeep.py has faster tests of this, without processes
 def test_blobs_of_removed_nodes_are_copied_to_the_remaining_ones(
     cluster: ClusterFactory, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -95,6 +95,7 @@ def test_killing_all_nodes_after_snapshots_loses_nothing(cluster: ClusterFactory
     assert (again["duplicate"], again["task_id"]) == (True, writer.acknowledged[first])
 
 
+@pytest.mark.nightly  # test_surroundings.py asks for snapshots, too
 def test_a_snapshot_is_taken_on_request(cluster: ClusterFactory, tmp_path: Path) -> None:
     settings = tmp_path / "settings.toml"
     settings.write_text(f"{PATIENT}kept_entries = 0\n")

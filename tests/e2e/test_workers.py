@@ -74,6 +74,7 @@ def test_workers_continue_after_a_change_of_leader_and_can_be_restarted(mixed: C
     assert [one["outcome"] for one in mixed.task(lost)["attempts"]] == ["lost", "succeeded"]
 
 
+@pytest.mark.nightly  # tests/transport/test_discovery.py has faster tests of this, without processes
 def test_a_worker_finds_the_leader_after_all_its_first_members_were_replaced(
     cluster: ClusterFactory,
 ) -> None:
