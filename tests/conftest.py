@@ -28,6 +28,10 @@ if signal.getsignal(signal.SIGINT) is signal.SIG_IGN:
     # that send Ctrl-C to them would then fail.
     signal.signal(signal.SIGINT, signal.default_int_handler)
 
+# With Python's default of 700, the collector looks at large test data again and again, such as the syntax trees of
+# test_tidy.py.
+gc.set_threshold(50_000)
+
 E2E = Path(__file__).parent / "e2e"
 E2E_TIMEOUT_S = 400
 """Limit for one test and the start of its cluster: some tests run twenty commands that may take seconds each.
@@ -36,16 +40,15 @@ LONG_FILES = (
     "test_sdk",
     "test_surroundings",
     "test_cluster_lifecycle",
+    "test_workers",
     "test_tasks",
     "test_membership",
     "test_leases",
-    "test_encryption",
-    "test_directories",
-    "test_workers",
-    "test_workload",
-    "test_dashboard",
-    "test_damage",
     "test_quorum",
+    "test_encryption",
+    "test_dashboard",
+    "test_workload",
+    "test_other_users",
 )
 """The files of tests/e2e that take longest, in this order.
 

@@ -131,6 +131,14 @@ def nodes_of(path: Path) -> tuple[ast.AST, ...]:
     return tuple(ast.walk(tree_of(path)))
 
 
+@pytest.fixture(scope="module", autouse=True)
+def _forget_trees() -> Iterator[None]:
+    """Free the syntax trees after these tests. With them, each later full garbage collection would take a second."""
+    yield
+    nodes_of.cache_clear()
+    tree_of.cache_clear()
+
+
 def count_code_lines(path: Path) -> int:
     """Return how many lines of a module contain code. Comments, docstrings and blank lines do not count."""
     docstrings = {

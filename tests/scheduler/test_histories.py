@@ -193,7 +193,7 @@ def test_histories_reach_every_case_of_a_reservation() -> None:
         "cancelled, lost",
     }
     # The first seeds reach all cases. If a change of the histories makes them miss one, the others are tried.
-    for seed in (3, 37, 60, 93, 211, *range(2_000)):
+    for seed in (37, 93, 4, 11, 20, 191, *range(2_000)):
         machine, historian = founded(), Historian(seed)
         state = machine.state
         for index in range(2, 100):

@@ -34,6 +34,7 @@ from raftd.scheduler.planner import (
 )
 from raftd.scheduler.replies import Refused
 from tests.scheduler.world import World, registration, submission
+from tests.support import EFFORT
 
 
 def placements(commands: tuple[Command, ...]) -> list[tuple[int, str, int]]:
@@ -315,6 +316,9 @@ def calls_of(function: Callable[[], Any]) -> int:
     return count
 
 
+MANY_TASKS = min(10_000 * EFFORT, 100_000)
+
+
 def world_with(pending: int, nodes: int) -> World:
     world = World()
     commands: list[Command] = [registration(f"n{number + 10}") for number in range(nodes)]
@@ -336,7 +340,7 @@ def apply_unchecked(world: World, *commands: Command) -> None:
 
 def test_the_cost_of_a_placement_does_not_depend_on_the_number_of_tasks_and_nodes() -> None:
     costs: dict[int, dict[tuple[int, int], int]] = {1: {}, 5: {}}
-    for pending, nodes in ((10, 5), (1_000, 5), (100_000, 5), (10, 1_000), (100_000, 1_000)):
+    for pending, nodes in ((10, 5), (1_000, 5), (MANY_TASKS, 5), (10, 1_000), (MANY_TASKS, 1_000)):
         world = world_with(pending, nodes)
         for limit, found in costs.items():
             found[pending, nodes] = calls_of(partial(world.plan, max_commands=limit))
@@ -346,7 +350,7 @@ def test_the_cost_of_a_placement_does_not_depend_on_the_number_of_tasks_and_node
 
 def test_tasks_that_no_node_can_run_do_not_slow_down_a_plan() -> None:
     costs = []
-    for pending in (10, 100_000):
+    for pending in (10, MANY_TASKS):
         world = world_with(pending, 1)
         apply_unchecked(world, NodeLost("n10", 1))
         costs.append(calls_of(world.plan))

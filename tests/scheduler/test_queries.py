@@ -109,11 +109,11 @@ def test_a_page_examines_a_limited_number_of_records() -> None:
 
 def test_one_page_finds_rare_ends_among_many_tasks() -> None:
     world = World(["n1"])
-    for _ in range(2):
-        world.accept(submission(world.new_request_id(), TaskSpec("noop"), ArraySpec(0, 9_999)))
-    world.cancel(15_000)
+    last = queries.MAX_SCANNED + 1_000
+    world.submit_array(last)
+    world.cancel(last)
     page = queries.task_page(world.state, states=[TaskState.FAILED, TaskState.CANCELLED])
-    assert [task.id for task in page.tasks] == [15_000]
+    assert [task.id for task in page.tasks] == [last]
     assert page.next_after is None
 
 

@@ -16,7 +16,8 @@ from tests.sim.plan import plan_of
 from tests.sim.world import run
 
 ROOT = Path(__file__).parent.parent.parent
-SEEDS = range(5)
+SEEDS = (0, 1, 2, 4)
+"""Seed 3 runs in the test of determinism."""
 
 
 @pytest.mark.parametrize("seed", SEEDS)
@@ -46,4 +47,6 @@ def test_a_seed_gives_the_same_trace_in_every_process() -> None:
         cwd=ROOT,
         env={**os.environ, "PYTHONHASHSEED": "1"},
     )
-    assert ran.stdout.splitlines()[-1] == f"trace hash {run(plan_of(3)).digest}"
+    here = run(plan_of(3))
+    here.check()
+    assert ran.stdout.splitlines()[-1] == f"trace hash {here.digest}"
