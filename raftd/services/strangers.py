@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncGenerator
-from contextlib import aclosing
+from collections import Counter
+from collections.abc import AsyncGenerator, AsyncIterator
+from contextlib import aclosing, asynccontextmanager
 from typing import Any
 
 import grpc
@@ -15,8 +16,11 @@ from raftd.services.handlers import MethodHandler, behaviour_of, write_answers
 
 CHECKS_AT_ONCE = 4
 """How many short calls without a token are handled at the same time. Further ones wait."""
-WATCHES_AT_ONCE = 100
-"""How many streams without a token can be open, for example health watches. Each costs time when the leader changes."""
+OPEN_CALLS = 100
+"""How many short calls without a token can be open, and how many streams, for example health watches.
+
+gRPC receives up to 1 MiB for each call that waits, and each watch costs time when the leader changes.
+"""
 OPEN_REQUEST_BYTES = 4096
 """The largest request without a token. Those of the open services contain only the name of a service."""
 REQUEST_TIMEOUT_S = 2.0
@@ -28,7 +32,7 @@ class StrangerLimits:
 
     def __init__(self) -> None:
         self._checks = asyncio.Semaphore(CHECKS_AT_ONCE)
-        self._watch_count = 0
+        self._open: Counter[str] = Counter()
 
     def limited(self, handler: MethodHandler) -> MethodHandler:
         """Return a handler that does the same within the limits.
@@ -37,25 +41,29 @@ class StrangerLimits:
         """
 
         async def check(_: Any, context: Context) -> Any:
-            async with self._checks:
+            async with self._counted("checks", context), self._checks:
                 return await behaviour_of(handler)(await _first_request(handler, context), context)
 
         async def watch(_: Any, context: Context) -> None:
-            if self._watch_count >= WATCHES_AT_ONCE:
-                await abort_with(
-                    context, Overloaded(f"{WATCHES_AT_ONCE} streams without a token are open already")
-                )
-            self._watch_count += 1
-            try:
+            async with self._counted("streams", context):
                 streams = handler.request_streaming
                 request = _requests(handler, context) if streams else await _first_request(handler, context)
                 await write_answers(behaviour_of(handler)(request, context), context.write)
-            finally:
-                self._watch_count -= 1
 
         if handler.response_streaming:
             return grpc.stream_stream_rpc_method_handler(watch, None, handler.response_serializer)
         return grpc.stream_unary_rpc_method_handler(check, None, handler.response_serializer)
+
+    @asynccontextmanager
+    async def _counted(self, kind: str, context: Context) -> AsyncIterator[None]:
+        """Refuse a call if ``OPEN_CALLS`` of its kind are open."""
+        if self._open[kind] >= OPEN_CALLS:
+            await abort_with(context, Overloaded(f"{OPEN_CALLS} {kind} without a token are open already"))
+        self._open[kind] += 1
+        try:
+            yield
+        finally:
+            self._open[kind] -= 1
 
 
 async def _requests(handler: MethodHandler, context: Context) -> AsyncGenerator[Any, None]:

@@ -144,7 +144,7 @@ def test_a_call_without_a_token_is_refused_before_its_request_arrives(tmp_path: 
 
 
 def test_streams_without_a_token_are_limited(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(strangers, "WATCHES_AT_ONCE", 2)
+    monkeypatch.setattr(strangers, "OPEN_CALLS", 2)
 
     async def scenario() -> None:
         host = make_host(tmp_path)
@@ -171,6 +171,25 @@ def test_streams_without_a_token_are_limited(tmp_path: Path, monkeypatch: pytest
                 return opens()
 
             await eventually(opened, 20, "room for another stream")
+
+    run(scenario())
+
+
+def test_few_checks_without_a_token_can_wait(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(strangers, "OPEN_CALLS", strangers.CHECKS_AT_ONCE + 1)
+    monkeypatch.setattr(strangers, "REQUEST_TIMEOUT_S", 60)
+
+    async def scenario() -> None:
+        host = make_host(tmp_path)
+        async with serving(host), channel_to(host.address, token="") as channel:
+            check: Any = channel.stream_unary("/grpc.health.v1.Health/Check")
+            calls = [check() for _ in range(strangers.OPEN_CALLS + 1)]  # none of them sends its request
+            await eventually(lambda: any(call.done() for call in calls), 20, "a refusal")
+            assert [await call.code() for call in calls if call.done()] == [
+                grpc.StatusCode.RESOURCE_EXHAUSTED
+            ]
+            for call in calls:
+                call.cancel()
 
     run(scenario())
 
