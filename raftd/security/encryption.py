@@ -122,7 +122,9 @@ def explain_refusal(details: str, encryption: Encryption) -> tuple[str, str] | N
     Returns:
         None if the call has failed for another reason.
     """
-    if encryption.own and "failed to connect" in details and "Socket closed" in details:
+    # A node refuses a certificate by closing the connection after the handshake. If a node stops during the handshake,
+    # the text ends with "Handshake read failed (Socket closed)".
+    if encryption.own and "failed to connect" in details and details.endswith(": Socket closed"):
         return (
             "refuses the certificate of this node: it has expired, belongs to another cluster, or has an old key",
             "check the clocks, and start this node again; after cluster renew-key, see docs/many-machines.md",

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
 
@@ -13,6 +14,7 @@ from msgspec.structs import replace
 from raftctl.client import AsyncClient
 from raftctl.client.errors import NodeUnreachable
 from raftctl.endpoints import Endpoints
+from raftd.base.addresses import node_port
 from raftd.errors import PeerUnreachable
 from raftd.pb.admin_pb2 import NodeInfoRequest
 from raftd.pb.admin_pb2_grpc import AdminStub
@@ -137,6 +139,24 @@ def test_a_channel_that_is_kept_connects_again_with_the_new_certificate(tmp_path
             own.renew(node(Owner(2, CLUSTER), new).own)
             await caller.unary(remote, NODE_INFO, b"", 10)
         await caller.close()
+
+    run(scenario())
+
+
+def test_a_node_that_stops_during_the_handshake_has_not_refused_a_certificate() -> None:
+    async def stop(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        await reader.read(65536)
+        writer.close()
+
+    async def scenario() -> None:
+        port = free_port()
+        caller = Caller(member_node(CLUSTER, 2, "n2"), FaultTable("n2", None))
+        async with await asyncio.start_server(stop, "127.0.0.1", node_port(port)):
+            with pytest.raises(PeerUnreachable, match="cannot reach") as caught:
+                await caller.unary_on_new_connection(
+                    RemoteNode("n1", 1, f"127.0.0.1:{port}"), NODE_INFO, b"", 10
+                )
+        assert "certificate" not in caught.value.message
 
     run(scenario())
 
