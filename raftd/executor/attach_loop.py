@@ -57,6 +57,9 @@ MAX_ENDED_PER_MESSAGE = 256
 _MESSAGE_BYTES = 1024 * 1024
 """When the results in a message have reached this size, further ended attempts are reported in the next message. So a
 heartbeat need not wait long."""
+MAX_OPEN_REPORTS = 4
+"""While the leader has not answered this many messages with ended attempts, further ends wait, at most until the next
+heartbeat. A busy leader reads one message in a turn of its event loop, so a heartbeat would wait behind all of them."""
 _FIRST_PAUSE_MS = 20
 _MIN_SILENCE_MS = 1_000
 _SENT_LATE_MS = 20  # regular heartbeats are sent up to this long after the moment at which they are due
@@ -321,7 +324,7 @@ class AttachLoop:
                 self._leaders.worked(leader)
 
     async def _send(self, stream: AttachStream) -> None:
-        """Report each ended attempt immediately, and send heartbeats at regular intervals."""
+        """Report ended attempts as soon as the leader has room, and send heartbeats at regular intervals."""
         loop = asyncio.get_running_loop()
         beat_at = last_beat = loop.time() - self._config.progress_ms / 1000
         leaving_sent = False
@@ -336,9 +339,10 @@ class AttachLoop:
             if now >= beat_at:
                 heartbeat = Heartbeat(self._lease.next_heartbeat(), self._progress(), self._out_of_memory())
                 last_beat, beat_at = now, now + until_next_multiple_s(self._heartbeat_ms / 1000)
-            ended = self._unsent() if self._report_due or heartbeat is not None else ()
             leaving, waits = self._attempts.is_closed, self._attempts.waiting()
-            if heartbeat is not None or ended or leaving != leaving_sent or waits != waiting_sent:
+            must_send = heartbeat is not None or leaving != leaving_sent or waits != waiting_sent
+            ended = self._unsent() if must_send or self._can_report else ()
+            if must_send or ended:
                 clock_ms = self._clock() if ended else 0
                 waiting = Waiting(waits) if waits != waiting_sent else None
                 await stream.send(AttachUp(None, heartbeat, ended, leaving, clock_ms, waiting))
@@ -349,6 +353,12 @@ class AttachLoop:
                     await self._wake.wait()
             except TimeoutError:
                 continue
+
+    @property
+    def _can_report(self) -> bool:
+        """Whether ended attempts must be reported, and the leader has room for them."""
+        # The ends of one message have the same time.
+        return self._report_due and len(set(self._sent_at_ms.values())) < MAX_OPEN_REPORTS
 
     def _progress(self) -> tuple[AttemptProgress, ...]:
         self._progressed = False
@@ -414,6 +424,8 @@ class AttachLoop:
             self._unrecorded.pop(token, None)
             self._sent_at_ms.pop(token, None)
             self._changed.set()
+        if self._can_report:
+            self._wake.set()
 
     def _on_welcome(self, welcome: Welcome) -> None:
         self._lease.lease_ms = welcome.lease_ms

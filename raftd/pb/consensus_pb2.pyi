@@ -531,28 +531,28 @@ class RaftBatch(_message.Message):
 Global___RaftBatch: _TypeAlias = RaftBatch  # noqa: Y015
 
 @_typing.final
-class KnownStart(_message.Message):
+class Receipt(_message.Message):
     """Each start of a node has a random number, which the node writes into its data directory. A directory that lacks a
     start that another member knows is an old copy, and may have forgotten votes (docs/raft.md, "An old copy has no vote").
     """
 
     DESCRIPTOR: _descriptor.Descriptor
 
-    START_FIELD_NUMBER: _builtins.int
-    start: _builtins.int
-    """the caller's latest start that the receiver knows; 0 if it knows none"""
+    KNOWN_START_FIELD_NUMBER: _builtins.int
+    known_start: _builtins.int
+    """only in the first one: the caller's latest start that the receiver knows; 0 if none"""
     def __init__(
         self,
         *,
-        start: _builtins.int = ...,
+        known_start: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["start", b"start"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["known_start", b"known_start"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___KnownStart: _TypeAlias = KnownStart  # noqa: Y015
+Global___Receipt: _TypeAlias = Receipt  # noqa: Y015
 
 @_typing.final
 class PeerHeader(_message.Message):
@@ -571,7 +571,7 @@ class PeerHeader(_message.Message):
     start: _builtins.int
     """the number of this start"""
     shown_start: _builtins.int
-    """the KnownStart of this stream if the sender's data directory contains it, otherwise 0"""
+    """the known_start of this stream if the sender's data directory contains it, otherwise 0"""
     def __init__(
         self,
         *,

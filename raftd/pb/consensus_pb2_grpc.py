@@ -37,7 +37,7 @@ class ConsensusStub(object):
         self.Stream = channel.stream_stream(
                 '/raftd.v1.Consensus/Stream',
                 request_serializer=raftd_dot_pb_dot_consensus__pb2.RaftBatch.SerializeToString,
-                response_deserializer=raftd_dot_pb_dot_consensus__pb2.KnownStart.FromString,
+                response_deserializer=raftd_dot_pb_dot_consensus__pb2.Receipt.FromString,
                 _registered_method=True)
         self.InstallSnapshot = channel.stream_unary(
                 '/raftd.v1.Consensus/InstallSnapshot',
@@ -71,8 +71,9 @@ class ConsensusServicer(object):
 
     def Stream(self, request_iterator, context):
         """Carries all messages from one member to another. Each member keeps one such stream open to each other member, so
-        a reply travels on the stream in the other direction, and no request waits for its reply. The receiver sends only
-        one KnownStart, when it has accepted the stream. If it ends the stream, the status says why.
+        a reply travels on the stream in the other direction, and no request waits for its reply. The receiver sends a
+        Receipt when it has accepted the stream, and after every fourth batch. The sender waits while five batches have no
+        receipt. If the receiver ends the stream, the status says why.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -123,7 +124,7 @@ def add_ConsensusServicer_to_server(servicer, server):
             'Stream': grpc.stream_stream_rpc_method_handler(
                     servicer.Stream,
                     request_deserializer=raftd_dot_pb_dot_consensus__pb2.RaftBatch.FromString,
-                    response_serializer=raftd_dot_pb_dot_consensus__pb2.KnownStart.SerializeToString,
+                    response_serializer=raftd_dot_pb_dot_consensus__pb2.Receipt.SerializeToString,
             ),
             'InstallSnapshot': grpc.stream_unary_rpc_method_handler(
                     servicer.InstallSnapshot,
@@ -177,7 +178,7 @@ class Consensus(object):
             target,
             '/raftd.v1.Consensus/Stream',
             raftd_dot_pb_dot_consensus__pb2.RaftBatch.SerializeToString,
-            raftd_dot_pb_dot_consensus__pb2.KnownStart.FromString,
+            raftd_dot_pb_dot_consensus__pb2.Receipt.FromString,
             options,
             channel_credentials,
             insecure,

@@ -30,6 +30,7 @@ from raftd.storage.refusals import StorageFailed
 from raftd.storage.starts import Start
 from raftd.transport.admission import Admission
 from raftd.transport.channels import RemoteNode, hex_id
+from raftd.transport.raft_sender import BATCHES_PER_RECEIPT
 from raftd.transport.snapshot_sender import CHUNK_BYTES
 from raftd.transport.stream import respond
 
@@ -60,9 +61,10 @@ class ConsensusService(MemberService, ConsensusServicer):
         # Read the known start first. The sender creates its headers later, from its data directory. So a header lacks
         # this start only if the directory is an old copy, and not because the header was delayed.
         known = self._latest_start(sender.node, sender.store_id)
-        await respond(context, pb.KnownStart(start=known.number))
+        await respond(context, pb.Receipt(known_start=known.number))
+        batches = _with_receipts(request_iterator, context)
         try:
-            async for batch in request_iterator:
+            async for batch in batches:
                 if not self._accept_start(sender, batch.header, known):
                     return
                 self._take(sender, batch)
@@ -76,7 +78,7 @@ class ConsensusService(MemberService, ConsensusServicer):
             # that it was removed, and then tell another node to start an election.
             with suppress(TimeoutError):
                 async with asyncio.timeout(LEAVING_S):
-                    async for batch in request_iterator:
+                    async for batch in batches:
                         self._take(sender, batch)
             raise
         finally:
@@ -192,6 +194,18 @@ class ConsensusService(MemberService, ConsensusServicer):
         heard, node = self._starts.latest(store_id), self._member.state.nodes.get(name)
         applied = node.incarnation if node is not None and node.store_id == store_id else 0
         return Start(max(heard.incarnation, applied, self._in_log.get(store_id, 0)), heard.number)
+
+
+async def _with_receipts(
+    batches: AsyncIterator[pb.RaftBatch], context: Context
+) -> AsyncIterator[pb.RaftBatch]:
+    """Yield the batches of a stream, and send the receipts for which its sender waits."""
+    count = 0
+    async for batch in batches:
+        yield batch
+        count += 1
+        if count % BATCHES_PER_RECEIPT == 0:
+            await respond(context, pb.Receipt())
 
 
 def latest_start_response(

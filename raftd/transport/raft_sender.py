@@ -1,9 +1,9 @@
 """Sends Raft's messages to one peer, over one long gRPC stream (``Consensus.Stream``).
 
 The stream is opened again whenever it has ended and there is something to send. Messages wait in a bounded queue while
-the stream is not open, or while a write is in progress. The next write sends them as one batch of at most 1 MiB. If the
-queue is full, the oldest messages are dropped and the peer is reported as unreachable. Raft then sends again what is
-necessary.
+the stream is not open, a write is in progress, or the peer has too many batches to read. The next write sends them as
+one batch of at most 1 MiB. If the queue is full, the oldest messages are dropped and the peer is reported as
+unreachable. Raft then sends again what is necessary.
 """
 
 from __future__ import annotations
@@ -34,6 +34,13 @@ BATCH_BYTES = 1024 * 1024
 QUEUE_BYTES = 32 * 1024 * 1024
 MESSAGE_OVERHEAD_BYTES = 512
 """The approximate memory that a queued message needs in addition to its encoded size."""
+
+BATCHES_PER_RECEIPT = 4
+"""The receiver sends a receipt whenever it has read this many batches. The sender waits for it after one more.
+
+gRPC's own limit counts bytes, and allows thousands of small batches. A node reads only one of them in a turn of its
+event loop. So without receipts, the replies of followers would wait for seconds on a busy leader, and leases would end.
+"""
 
 BACKOFF_FIRST_S = 0.05
 BACKOFF_MAX_S = 0.5
@@ -140,21 +147,33 @@ class RaftSender:
         # If the stream ends while there is nothing to send, wake the loop below. Its write then raises the status.
         stream.call.add_done_callback(lambda _: self._batch_due.set())
         try:
-            known = await stream.read()
+            known_start = (await stream.read()).known_start
             self._note_connected()
+            await self._write_batch(stream, known_start)
             while True:
-                await self._batch_due.wait()
-                messages = self._take_batch()
-                if not self._queue:
-                    self._batch_due.clear()
-                # Always send the latest incarnation. If the receiver already knows a higher one, it refuses this node
-                # as an old copy of the data directory.
-                header = peer_header(self._local, self._incarnation(), known.start)
-                await stream.write(pb.RaftBatch(header=header, messages=messages))
+                # Read while writing. On a busy node, a read between two writes would delay the next heartbeat.
+                receipt = asyncio.create_task(stream.read())
+                try:
+                    for _ in range(BATCHES_PER_RECEIPT):
+                        await self._write_batch(stream, known_start)
+                    await receipt
+                finally:
+                    receipt.cancel()
         except grpc.aio.AioRpcError as error:
             return call_failed(error)
         finally:
             stream.call.cancel()
+
+    async def _write_batch(self, stream: Stream[pb.RaftBatch, pb.Receipt], known_start: int) -> None:
+        """Wait until a batch is due, and send it."""
+        await self._batch_due.wait()
+        messages = self._take_batch()
+        if not self._queue:
+            self._batch_due.clear()
+        # Always send the latest incarnation. If the receiver already knows a higher one, it refuses this node as an old
+        # copy of the data directory.
+        header = peer_header(self._local, self._incarnation(), known_start)
+        await stream.write(pb.RaftBatch(header=header, messages=messages))
 
     def _take_batch(self) -> list[pb.RaftMessage]:
         """Remove the oldest messages from the queue, up to ``BATCH_BYTES``. A larger message is taken alone."""

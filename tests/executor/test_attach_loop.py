@@ -20,7 +20,7 @@ from raftd.errors import (
     VersionTooOld,
     WrongIdentity,
 )
-from raftd.executor.attach_loop import AttachLoop
+from raftd.executor.attach_loop import MAX_OPEN_REPORTS, AttachLoop
 from raftd.executor.executor_config import ExecutorConfig
 from raftd.scheduler.attach import AttachDown, AttemptEnded, AttemptLease, Hello, Renewal
 from raftd.scheduler.model import AttemptOutcome, FencingToken
@@ -214,6 +214,23 @@ async def test_large_results_are_sent_in_several_messages() -> None:
         counts = [len(message.ended) for message in s.one.heard]
         assert sum(counts) == 20
         assert max(counts) == 4
+
+
+async def test_ends_for_a_busy_leader_share_few_messages() -> None:
+    """Otherwise a heartbeat would wait until the leader has read all of them, one at a time."""
+    async with stage() as s:
+        s.one.heartbeat_ms = 60_000
+        await s.attached()
+        await s.leased()
+        s.one.recording = False
+        for counter in range(1, 21):
+            s.clock.now_ms += 1
+            s.loop.on_ended(s.end(counter))
+            await eventually(lambda: s.one.ended, WAIT_S, "the first end")
+            await asyncio.sleep(0)
+        s.one.say(AttachDown(recorded=tuple(told(s.one))))
+        await eventually(lambda: len(told(s.one)) == 20, WAIT_S, "the other ends")
+        assert sum(bool(message.ended) for message in s.one.heard) <= MAX_OPEN_REPORTS + 1
 
 
 async def test_end_is_sent_again_without_an_answer() -> None:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import math
 import time
-from collections.abc import AsyncIterator, Callable, Collection, Mapping, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Mapping, Sequence
 from contextlib import asynccontextmanager
 from functools import partial
 from pathlib import Path
@@ -183,6 +183,7 @@ class Receiver:
         self.on_chunk: Callable[[int], None] = lambda _: None
         self.taking_none: RaftdError | None = None
         self.batches: list[Sequence[Message]] = []
+        self.busy = asyncio.Lock()  # while a test holds it, this node reads no batches
         self._server: grpc.aio.Server | None = None
         self.ended: list[int] = []
         self.port = free_port()
@@ -240,10 +241,22 @@ class Receiver:
             network=SimpleNamespace(learn=self.learned.append, connection_lost=self.ended.append),
         )
         service = ConsensusService(cast("Any", member))
+        vars(service)["Stream"] = partial(self._read_unless_busy, service.Stream)
         add_ConsensusServicer_to_server(service, self._server)
         credentials = self.local.encryption.server_credentials(for_nodes=True)
         self._server.add_secure_port(f"127.0.0.1:{node_port(self.port)}", credentials)
         await self._server.start()
+
+    async def _read_unless_busy(
+        self, serve: Callable[..., Awaitable[None]], batches: AsyncIterator[pb.RaftBatch], context: object
+    ) -> None:
+        async def held() -> AsyncIterator[pb.RaftBatch]:
+            async for batch in batches:
+                async with self.busy:
+                    pass
+                yield batch
+
+        await serve(held(), context)
 
     async def reach_by(self, detour: Detour) -> None:
         """Start a proxy in front of this node, and make it the address in `remote`."""
@@ -312,7 +325,7 @@ def channel_between(sender: Sender, receiver: Receiver) -> grpc.aio.Channel:
 
 async def open_stream(
     channel: grpc.aio.Channel, sender: Sender, receiver: Receiver
-) -> tuple[Stream[pb.RaftBatch, pb.KnownStart], int]:
+) -> tuple[Stream[pb.RaftBatch, pb.Receipt], int]:
     """Open a stream on which a test can send any batch. Return it, and the start that the receiver knows."""
     stream = Stream(ConsensusStub(channel).Stream(metadata=call_metadata(sender.local, receiver.remote)))
-    return stream, (await stream.read()).start
+    return stream, (await stream.read()).known_start

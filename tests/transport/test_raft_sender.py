@@ -16,10 +16,11 @@ from msgspec.structs import replace
 from raftd.codec.raft_messages import encode_message
 from raftd.errors import RaftdError, StoreRemoved, WrongIdentity
 from raftd.pb import consensus_pb2 as pb
+from raftd.pb.consensus_pb2_grpc import ConsensusStub
 from raftd.security.encryption import Owner
-from raftd.transport.channels import RemoteNode
+from raftd.transport.channels import RemoteNode, call_metadata
 from raftd.transport.network import LEARNED_KEPT
-from raftd.transport.raft_sender import BATCH_BYTES, QUEUE_BYTES, peer_header
+from raftd.transport.raft_sender import BATCH_BYTES, BATCHES_PER_RECEIPT, QUEUE_BYTES, peer_header
 from tests.certificates import certified, signer_of
 from tests.services.hosts import failure_of, run
 from tests.support import eventually, free_port
@@ -538,6 +539,27 @@ def test_messages_that_wait_for_a_write_share_the_next_batch(tmp_path: Path) -> 
                 sender.network.send([vote(term)])
             await eventually(lambda: len(receiver.terms) == 100, 10, "all messages")
             assert len(receiver.batches) == 2
+
+    run(scenario())
+
+
+def test_messages_for_a_busy_peer_share_few_batches(tmp_path: Path) -> None:
+    """Otherwise the reply to a heartbeat would wait until the peer has read all earlier batches, one at a time."""
+
+    async def scenario() -> None:
+        sender, receiver = Sender(tmp_path), Receiver(tmp_path)
+        async with connected(sender, receiver), channel_between(sender, receiver) as channel:
+            await eventually(lambda: receiver.batches, 10, "the stream")
+            metadata = call_metadata(sender.local, receiver.remote)
+            async with receiver.busy:
+                for term in range(1, 41):
+                    sender.network.send([vote(term)])
+                    # During this call, the sender has time to write.
+                    await ConsensusStub(channel).GetReadIndex(
+                        pb.ReadIndexRequest(), metadata=metadata, timeout=20
+                    )
+            await eventually(lambda: len(receiver.terms) == 40, 10, "all messages")
+            assert len(receiver.batches) <= BATCHES_PER_RECEIPT + 2
 
     run(scenario())
 
