@@ -272,11 +272,9 @@ class Launcher:
                         self.directory.backup_link.symlink_to(self.backup.path.absolute())
                     join_files.write_founders(self.directory, record, founders)
                     starting.start(record, record.members, deadline)
+                    self._wait_founded(record, starting, deadline)
                     record = record.completed()
                     self.directory.write(record)
-                    # Wait for this even without `wait`: a member that is stopped before it has created its data
-                    # directory could never start again.
-                    self._wait_serving(record, [node.name for node in record.members], starting, deadline)
                     self._start_workers(record, record.workers, starting, deadline)
                     seen = self._wait(record, starting, deadline) if wait else None
                 except BaseException as failure:
@@ -287,12 +285,23 @@ class Launcher:
                         if isinstance(failure, StartFailed):
                             keep_logs = "run it again with --keep-on-failure to keep the logs"
                             failure.try_ = reported_error_try(failure.message) or keep_logs
+                    else:
+                        self.directory.write(record.completed())  # so that `node logs` finds it
                     if not port_lost or attempt == CREATE_ATTEMPTS:
                         raise
                     self.progress("another program has taken a port: trying other ports")
                 else:
                     return UpOutcome(record, True, record.names, seen)
         raise AssertionError("the last attempt returns or raises")
+
+    def _wait_founded(self, record: ClusterRecord, starting: Starting, deadline: float) -> None:
+        """Wait until all members of a new cluster have data directories. Without one, a member cannot start again."""
+
+        def lacks(_: ClusterView) -> str:
+            names = [node.name for node in record.members if not self.directory.has_store(node.name)]
+            return f"no data directory yet for {', '.join(names)}" if names else ""
+
+        wait_for((), self.probe, deadline, lacks, self.progress, lambda: starting.check(record))
 
     def _start_workers(
         self, record: ClusterRecord, workers: Sequence[NodeRecord], starting: Starting, deadline: float

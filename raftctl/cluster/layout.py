@@ -117,8 +117,8 @@ class ClusterRecord(Record):
     """The contents of ``cluster.json``.
 
     Attributes:
-        complete: whether every member has been started. An incomplete cluster has never served a client and may be
-            deleted.
+        complete: whether every member has created its data directory. An incomplete cluster has never served a client
+            and may be deleted.
         numbers_given: the highest number that a node's name has ever had, such as 5 for ``n5``. A new node gets the
             next number, so no two nodes ever have the same name.
         worker_numbers_given: the same for the names of workers, such as ``w5``.

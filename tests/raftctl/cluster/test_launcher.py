@@ -84,6 +84,20 @@ def test_members_have_data_directories_even_if_up_does_not_wait(launcher: Launch
     assert launcher.start(wait=True, timeout_s=TIMEOUT_S).failures == ()
 
 
+def test_a_cluster_is_complete_only_when_its_members_have_data_directories(
+    launcher: Launcher, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """If all processes are killed earlier, the next `up` must create the cluster again, and not refuse its members."""
+    write, directory = launcher.directory.write, launcher.directory
+
+    def checked(record: ClusterRecord) -> None:
+        assert not record.complete or all(map(directory.has_store, record.names))
+        write(record)
+
+    monkeypatch.setattr(directory, "write", checked)
+    assert launcher.up(UpRequest(size=2), wait=False, timeout_s=TIMEOUT_S).record.complete
+
+
 def test_up_of_a_running_cluster_starts_nothing(launcher: Launcher, started: Started) -> None:
     up(launcher)
     before = started()
