@@ -72,8 +72,8 @@ class ConsensusServicer(object):
     def Stream(self, request_iterator, context):
         """Carries all messages from one member to another. Each member keeps one such stream open to each other member, so
         a reply travels on the stream in the other direction, and no request waits for its reply. The receiver sends a
-        Receipt when it has accepted the stream, and after every fourth batch. The sender waits while five batches have no
-        receipt. If the receiver ends the stream, the status says why.
+        Receipt when it has accepted the stream, and after every fourth batch with an AppendEntriesReply. The sender waits
+        while five such batches have no receipt. If the receiver ends the stream, the status says why.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')

@@ -22,8 +22,8 @@ class ConsensusStub:
     Stream: _aio.StreamStreamMultiCallable[_consensus_pb2.RaftBatch, _consensus_pb2.Receipt]
     """Carries all messages from one member to another. Each member keeps one such stream open to each other member, so
     a reply travels on the stream in the other direction, and no request waits for its reply. The receiver sends a
-    Receipt when it has accepted the stream, and after every fourth batch. The sender waits while five batches have no
-    receipt. If the receiver ends the stream, the status says why.
+    Receipt when it has accepted the stream, and after every fourth batch with an AppendEntriesReply. The sender waits
+    while five such batches have no receipt. If the receiver ends the stream, the status says why.
     """
     InstallSnapshot: _aio.StreamUnaryMultiCallable[_consensus_pb2.SnapshotChunk, _consensus_pb2.SnapshotReceived]
     """Sends one snapshot, on its own connection so that it does not delay heartbeats. The first chunk describes the
@@ -53,8 +53,8 @@ class ConsensusServicer(metaclass=_abc_1.ABCMeta):
     ) -> _abc.AsyncIterator[_consensus_pb2.Receipt]:
         """Carries all messages from one member to another. Each member keeps one such stream open to each other member, so
         a reply travels on the stream in the other direction, and no request waits for its reply. The receiver sends a
-        Receipt when it has accepted the stream, and after every fourth batch. The sender waits while five batches have no
-        receipt. If the receiver ends the stream, the status says why.
+        Receipt when it has accepted the stream, and after every fourth batch with an AppendEntriesReply. The sender waits
+        while five such batches have no receipt. If the receiver ends the stream, the status says why.
         """
 
     @_abc_1.abstractmethod

@@ -30,7 +30,7 @@ from raftd.storage.refusals import StorageFailed
 from raftd.storage.starts import Start
 from raftd.transport.admission import Admission
 from raftd.transport.channels import RemoteNode, hex_id
-from raftd.transport.raft_sender import BATCHES_PER_RECEIPT
+from raftd.transport.raft_sender import BATCHES_PER_RECEIPT, needs_receipt
 from raftd.transport.snapshot_sender import CHUNK_BYTES
 from raftd.transport.stream import respond
 
@@ -203,8 +203,9 @@ async def _with_receipts(
     count = 0
     async for batch in batches:
         yield batch
-        count += 1
-        if count % BATCHES_PER_RECEIPT == 0:
+        count += needs_receipt(batch.messages)
+        if count == BATCHES_PER_RECEIPT:
+            count = 0
             await respond(context, pb.Receipt())
 
 

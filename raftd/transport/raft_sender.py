@@ -36,7 +36,7 @@ MESSAGE_OVERHEAD_BYTES = 512
 """The approximate memory that a queued message needs in addition to its encoded size."""
 
 BATCHES_PER_RECEIPT = 4
-"""The receiver sends a receipt whenever it has read this many batches. The sender waits for it after one more.
+"""A leader sends a receipt after this many batches of a follower. The follower waits for it after one more.
 
 gRPC's own limit counts bytes, and allows thousands of small batches. A node reads only one of them in a turn of its
 event loop. So without receipts, the replies of followers would wait for seconds on a busy leader, and leases would end.
@@ -50,6 +50,11 @@ _TRANSIENT = frozenset({grpc.StatusCode.OK, grpc.StatusCode.UNAVAILABLE, grpc.St
 
 _CONNECTION_LOST = "connection lost"
 """Replaces gRPC's reason for a lost connection. A reason is logged only if it is new, and gRPC's text often changes."""
+
+
+def needs_receipt(messages: Iterable[pb.RaftMessage]) -> bool:
+    """Return whether a batch counts for ``BATCHES_PER_RECEIPT``. A leader's do not: its heartbeats must never wait."""
+    return any(message.HasField("append_entries_reply") for message in messages)
 
 
 def peer_header(local: LocalNode, incarnation: int, known_start: int = 0) -> pb.PeerHeader:
@@ -149,31 +154,24 @@ class RaftSender:
         try:
             known_start = (await stream.read()).known_start
             self._note_connected()
-            await self._write_batch(stream, known_start)
+            unconfirmed_count = 0
             while True:
-                # Read while writing. On a busy node, a read between two writes would delay the next heartbeat.
-                receipt = asyncio.create_task(stream.read())
-                try:
-                    for _ in range(BATCHES_PER_RECEIPT):
-                        await self._write_batch(stream, known_start)
-                    await receipt
-                finally:
-                    receipt.cancel()
+                await self._batch_due.wait()
+                messages = self._take_batch()
+                if not self._queue:
+                    self._batch_due.clear()
+                # Always send the latest incarnation. If the receiver already knows a higher one, it refuses this node
+                # as an old copy of the data directory.
+                header = peer_header(self._local, self._incarnation(), known_start)
+                await stream.write(pb.RaftBatch(header=header, messages=messages))
+                unconfirmed_count += needs_receipt(messages)
+                if unconfirmed_count > BATCHES_PER_RECEIPT:
+                    await stream.read()
+                    unconfirmed_count -= BATCHES_PER_RECEIPT
         except grpc.aio.AioRpcError as error:
             return call_failed(error)
         finally:
             stream.call.cancel()
-
-    async def _write_batch(self, stream: Stream[pb.RaftBatch, pb.Receipt], known_start: int) -> None:
-        """Wait until a batch is due, and send it."""
-        await self._batch_due.wait()
-        messages = self._take_batch()
-        if not self._queue:
-            self._batch_due.clear()
-        # Always send the latest incarnation. If the receiver already knows a higher one, it refuses this node as an old
-        # copy of the data directory.
-        header = peer_header(self._local, self._incarnation(), known_start)
-        await stream.write(pb.RaftBatch(header=header, messages=messages))
 
     def _take_batch(self) -> list[pb.RaftMessage]:
         """Remove the oldest messages from the queue, up to ``BATCH_BYTES``. A larger message is taken alone."""

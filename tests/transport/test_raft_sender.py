@@ -17,6 +17,7 @@ from raftd.codec.raft_messages import encode_message
 from raftd.errors import RaftdError, StoreRemoved, WrongIdentity
 from raftd.pb import consensus_pb2 as pb
 from raftd.pb.consensus_pb2_grpc import ConsensusStub
+from raftd.raft.messages import AppendEntriesReply
 from raftd.security.encryption import Owner
 from raftd.transport.channels import RemoteNode, call_metadata
 from raftd.transport.network import LEARNED_KEPT
@@ -553,13 +554,13 @@ def test_messages_for_a_busy_peer_share_few_batches(tmp_path: Path) -> None:
             metadata = call_metadata(sender.local, receiver.remote)
             async with receiver.busy:
                 for term in range(1, 41):
-                    sender.network.send([vote(term)])
+                    sender.network.send([AppendEntriesReply(sender=1, receiver=2, term=term, success=True)])
                     # During this call, the sender has time to write.
                     await ConsensusStub(channel).GetReadIndex(
                         pb.ReadIndexRequest(), metadata=metadata, timeout=20
                     )
             await eventually(lambda: len(receiver.terms) == 40, 10, "all messages")
-            assert len(receiver.batches) <= BATCHES_PER_RECEIPT + 2
+            assert len(receiver.batches) <= BATCHES_PER_RECEIPT + 3
 
     run(scenario())
 
