@@ -27,6 +27,7 @@ from raftd.scheduler.model import AttemptOutcome
 from raftd.slot.kernel import boottime_ms, children, descendants, process_table, send_signal
 from tests.executor.conftest import Family
 from tests.executor.fakes import Rig, assignment, token
+from tests.executor.test_slot_pool import running_on_slot
 from tests.support import eventually, wait_until
 
 TREE = str(Path(__file__).parent / "tree.py")
@@ -273,11 +274,7 @@ async def test_an_attempt_with_a_longer_lease_is_killed_later(tmp_path: Path) ->
 async def test_running_attempts_crash_with_the_supervisor(tmp_path: Path) -> None:
     async with Rig(tmp_path) as rig:
         rig.leader.start(assignment(1, "sleep", "1000"))
-        await eventually(
-            lambda: any(attempt.started_at_ms for attempt in rig.executor.slots.running()),
-            WAIT_S,
-            "the attempt to start",
-        )
+        await running_on_slot(rig, 1)  # an attempt that is still in the queue would begin on the new slot
         os.kill(rig.executor.supervisor.pid, signal.SIGKILL)
         assert (await rig.leader.end_of(token(1))).outcome is AttemptOutcome.CRASHED
         assert (await rig.run(assignment(2))).outcome is AttemptOutcome.SUCCEEDED
