@@ -11,7 +11,8 @@ acts on this reason, but gRPC for Python loses it if a write fails at the same t
 from __future__ import annotations
 
 import asyncio
-from contextlib import suppress
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
 from typing import Any, Generic, TypeVar, cast
 
 import grpc
@@ -82,17 +83,35 @@ class Stream(Generic[Request, Response]):
     async def write(self, message: Request) -> None:
         """Send a message. Wait while the node has no room for it."""
         try:
-            await self.call.write(message)
+            with _keeping_cancellation():
+                await self.call.write(message)
         except (AioRpcError, asyncio.InvalidStateError):
             raise await self._end.status() from None
 
     async def read(self) -> Response:
         """Return the next message of the node."""
-        with suppress(AioRpcError):
+        with suppress(AioRpcError), _keeping_cancellation():
             message = await self.call.read()
             if message is not grpc.aio.EOF:
                 return cast("Response", message)
         raise await self._end.status()
+
+
+@contextmanager
+def _keeping_cancellation() -> Iterator[None]:
+    """Raise ``CancelledError`` if this task was cancelled within the block.
+
+    gRPC drops a cancellation that arrives while the call starts. If the call has failed at the same time, it raises
+    only that error. The caller would then open another stream, and a node that stops would wait for it forever.
+    """
+    task = asyncio.current_task()
+    assert task is not None
+    before = task.cancelling()
+    try:
+        yield
+    finally:
+        if task.cancelling() > before:
+            raise asyncio.CancelledError
 
 
 async def respond(context: grpc.aio.ServicerContext[Any, Response], message: Response) -> None:

@@ -1,0 +1,39 @@
+"""The caller's end of a long stream."""
+
+import asyncio
+from typing import Any
+
+import grpc
+import pytest
+
+from raftd.transport.stream import Stream
+
+
+class Swallowing:
+    """A call that drops a cancellation and reports its own failure instead, as gRPC does while a call starts."""
+
+    def add_done_callback(self, _: object) -> None:
+        """Never call back."""
+
+    async def read(self, *_: object) -> None:
+        try:
+            await asyncio.Event().wait()
+        except asyncio.CancelledError:
+            none = grpc.aio.Metadata()
+            raise grpc.aio.AioRpcError(grpc.StatusCode.PERMISSION_DENIED, none, none) from None
+
+    write = read
+
+
+@pytest.mark.parametrize("reads", [True, False])
+def test_a_cancellation_is_not_lost_if_the_call_fails_at_the_same_time(reads: bool) -> None:
+    async def scenario() -> None:
+        call: Any = Swallowing()
+        stream: Stream[bytes, bytes] = Stream(call)
+        task = asyncio.create_task(stream.read() if reads else stream.write(b""))
+        await asyncio.sleep(0)
+        task.cancel()
+        await asyncio.wait([task])
+        assert task.cancelled()
+
+    asyncio.run(scenario())
