@@ -471,9 +471,11 @@ class Supervisor:
         # The orphans of a healthy slot stay below that slot, because slots adopt orphans, too.
         healthy = {slot.pid for slot in self._slots if not slot.dying}
         roots = children(os.getpid(), table) - healthy
-        to_kill = roots | descendants(roots, table)
+        # Kill parents first. Otherwise a slot could still report the death of its child as a crash of the task.
+        in_order = [*roots, *kernel.descendants_in_order(roots, table)]
+        to_kill = set(in_order)
         update_trees(self._slots, to_kill, table)
-        left = to_kill - send_signal(to_kill, signal.SIGKILL)
+        left = to_kill - send_signal(in_order, signal.SIGKILL)
         if not kernel.LINUX:
             self._kill_groups()
         if left != self._survivors:

@@ -347,16 +347,20 @@ def _ps(*columns: str) -> str:
 
 def descendants(roots: Iterable[int], table: Mapping[int, int]) -> set[int]:
     """Return all descendants of these processes, without the processes themselves."""
+    return set(descendants_in_order(roots, table))
+
+
+def descendants_in_order(roots: Iterable[int], table: Mapping[int, int]) -> list[int]:
+    """Return the same processes as ``descendants``, each after its parent."""
     children: dict[int, list[int]] = {}
     for pid, parent in table.items():
         children.setdefault(parent, []).append(pid)
-    found: set[int] = set()
+    found: list[int] = []
     queue = list(roots)
     while queue:
-        for child in children.get(queue.pop(), ()):
-            if child not in found:
-                found.add(child)
-                queue.append(child)
+        below = children.pop(queue.pop(), [])
+        found += below
+        queue += below
     return found
 
 

@@ -16,6 +16,7 @@ from raftd.scheduler.attach import Assignment
 from raftd.scheduler.model import StopReason
 from raftd.slot import kernel
 from raftd.slot.frames import BlobAnswer, Decoder, EndReport, RunRequest, encode
+from raftd.slot.kernel import descendants_in_order
 from raftd.slot.usage import Limits, describe_status
 from tests.executor.fakes import FakeClock, assignment, token
 
@@ -173,3 +174,8 @@ def test_a_sleeping_machine_uses_up_leases_only_if_others_may_take_its_tasks(
     assert (kernel.counts_sleep(), kernel.boottime_ms()) == (True, awake_ms + asleep_ms)
     kernel.leave_out_sleep()
     assert (kernel.counts_sleep(), kernel.boottime_ms()) == (False, awake_ms)
+
+
+def test_parents_are_listed_before_their_children() -> None:
+    """Processes are killed in this order, so that none sees its child die. A child can have a lower id."""
+    assert descendants_in_order([9], {1: 5, 5: 7, 7: 9, 3: 4}) == [7, 5, 1]
