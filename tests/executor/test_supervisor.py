@@ -354,8 +354,8 @@ class Processes:
         self.looks += 1
         return dict(self.table)
 
-    def send(self, pids: set[int], number: signal.Signals) -> set[int]:
-        left = {pid: parent for pid, parent in self.table.items() if pid not in pids - self.immortal}
+    def send(self, pids: list[int], number: signal.Signals) -> set[int]:
+        left = {pid: parent for pid, parent in self.table.items() if pid not in set(pids) - self.immortal}
         self.table = {pid: parent if parent in left else os.getpid() for pid, parent in left.items()}
         return set()
 
