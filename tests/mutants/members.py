@@ -114,7 +114,7 @@ MUTANTS = (
             Edit(
                 RECONFIGURATION,
                 "    install(state, configuration)\n    return configuration\n",
-                "    leads = state.role is Role.TRANSFER\n"
+                "    leads = state.role is Role.LEADER\n"
                 "    left = Configuration(configuration.voters, configuration.learners)\n"
                 "    install(state, left if leads else configuration)\n    return configuration\n",
             ),
