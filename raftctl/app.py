@@ -32,12 +32,6 @@ def main() -> None:
         signal.signal(signal.SIGINT, signal.SIG_DFL)  # Ctrl-C ends the process without a traceback
     # Each import creates many objects, so that Python would search for garbage a hundred times before a command begins.
     gc.set_threshold(100_000)
-    from raftctl import quick_imports
-
-    quick_imports.install()
-    from raftctl import deferred_imports
-
-    deferred_imports.install()
     from raftctl import interrupts, root
     from raftd.errors import ExitCode
 

@@ -185,12 +185,6 @@ class Stubs:
         await asyncio.gather(*(channel.close() for channel in self._channels))
 
 
-def _quoted(name: str) -> str:
-    """Return a name in the form that metadata can contain."""
-    # Most names need no change. Then a command need not execute `urllib.parse` (see `raftctl.deferred_imports`).
-    return name if name.isascii() and name.isalnum() else quote(name)
-
-
 def leader_hint(metadata: Iterable[tuple[str, str | bytes]] | None) -> tuple[str, str] | None:
     """Return the leader's name and address from the trailing metadata of an answer; None if they are missing."""
     for key, value in metadata or ():
@@ -271,7 +265,7 @@ class Router:
         self._token = endpoints.token
         # A function can keep its client for later calls, but the token of its attempt ends with the attempt.
         self._uses_attempts = bool(self._token) and self._token == attempt_token()
-        self._sender = (("raftd-version", __version__), ("raftd-user", _quoted(user_name())))
+        self._sender = (("raftd-version", __version__), ("raftd-user", quote(user_name())))
         self.cluster = endpoints.cluster  # the cluster's name; empty if only addresses are known
         self.wake = endpoints.wake  # returns a command for the user, like "raftctl node start n1"
         self.absent = endpoints.absent  # returns the nodes of this machine that are down or paused

@@ -203,20 +203,6 @@ def task(message: pb.Task, read: m.ReadInfo | None = None) -> m.Task:
     return _TASK.from_message(message, read=read)
 
 
-def prepare_task() -> None:
-    """Convert an example of a task. The first conversion takes a few milliseconds, because it compiles the code."""
-    task(_example_task())
-
-
-def prepare_explanation() -> None:
-    """Convert an example of an explanation, for the same reason as `prepare_task`."""
-    EXPLANATION.from_message(pb.ExplainResponse(task=_example_task(), nodes=[pb.NodeVerdict()]))
-
-
-def _example_task() -> pb.Task:
-    return pb.Task(attempts=[pb.Attempt(fencing_token=pb.FencingToken())], backoff=pb.Backoff())
-
-
 def task_end(message: pb.TaskEnd) -> m.TaskEnd:
     """Return how a task ended, without its result."""
     return _TASK_END.from_message(message)

@@ -13,12 +13,11 @@ import typer
 from msgspec.structs import replace
 
 from raftctl import output
-from raftctl.client import errors, wire
+from raftctl.client import errors
 from raftctl.client.models import AttemptOutcome
 from raftctl.commands._run_core import Reaction, RunCore
 from raftctl.commands._running import (
     caught_signals,
-    imports,
     only_timeout_s,
     stop_when_stdout_closes,
     task_group,
@@ -39,9 +38,6 @@ _ACCEPT_S = 1.0
 
 _CANCEL_S = 2.0
 """How long to wait for the answer to a cancellation if stdout has been closed."""
-
-PREPARATIONS = (wire.prepare_task, *imports("hashlib", "raftctl.commands._following"))
-"""Steps for `_running.run`. While the task is submitted, they prepare the code that prints its output."""
 
 
 async def run_program(asked: Invocation, submission: Submission) -> int:

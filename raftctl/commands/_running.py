@@ -6,14 +6,10 @@ import asyncio
 import errno
 import os
 import select
-import selectors
 import signal
 import sys
-from collections import deque
-from collections.abc import AsyncIterator, Callable, Coroutine, Iterable, Iterator
-from contextlib import asynccontextmanager, contextmanager, suppress
-from functools import partial
-from importlib import import_module
+from collections.abc import AsyncIterator, Coroutine, Iterator
+from contextlib import asynccontextmanager, contextmanager
 from typing import Any, TypeVar
 
 from raftctl import interrupts
@@ -26,17 +22,11 @@ CHECK_EVERY_S = 0.5
 CLEANUP_S = 2.0
 """If Ctrl-C has interrupted the event loop, how long the remaining asyncio tasks may take to end."""
 
-Step = Callable[[], object]
 
-
-def run(coroutine: Coroutine[Any, Any, T], *, meanwhile: Iterable[Step] = ()) -> T:
+def run(coroutine: Coroutine[Any, Any, T]) -> T:
     """Run a coroutine in a new event loop. Ctrl-C cancels it and raises KeyboardInterrupt.
 
     A second Ctrl-C also interrupts the code that cleans up.
-
-    Args:
-        meanwhile: short steps that do work in advance, such as `imports`. One of them runs whenever the coroutine waits
-            for a node. The command must also work without them: if it does not wait long enough, some do not run.
     """
     presses = 0
     main: asyncio.Task[T] | None = None
@@ -50,7 +40,7 @@ def run(coroutine: Coroutine[Any, Any, T], *, meanwhile: Iterable[Step] = ()) ->
             main.cancel()
             main.get_loop().call_soon_threadsafe(lambda: None)  # wake the loop
 
-    runner = asyncio.Runner(loop_factory=lambda: asyncio.SelectorEventLoop(_BusySelector(meanwhile)))
+    runner = asyncio.Runner()
     with interrupts.calling(interrupt), runner:
         loop = runner.get_loop()
         main = loop.create_task(coroutine)
@@ -70,30 +60,6 @@ def run(coroutine: Coroutine[Any, Any, T], *, meanwhile: Iterable[Step] = ()) ->
     if presses and not main.cancelling():  # Ctrl-C came after the coroutine had ended
         raise KeyboardInterrupt
     return result
-
-
-def imports(*modules: str) -> list[Step]:
-    """Return steps for `run` that import these modules."""
-    return [partial(import_module, name) for name in modules]
-
-
-class _BusySelector(selectors.DefaultSelector):
-    """A selector that runs one of the steps whenever the event loop would sleep."""
-
-    def __init__(self, steps: Iterable[Step]) -> None:
-        super().__init__()
-        self._steps = deque(steps)
-
-    def select(self, timeout: float | None = None) -> list[tuple[selectors.SelectorKey, int]]:
-        if not self._steps or timeout == 0:
-            return super().select(timeout)
-        if ready := super().select(0):
-            return ready
-        # An import can fail, for example if too many files are open. The command imports the module again when it needs
-        # it, and reports the error then. At this moment, `raftctl run` may not know yet whether its task was accepted.
-        with suppress(ImportError, OSError):
-            self._steps.popleft()()
-        return super().select(0)
 
 
 @asynccontextmanager

@@ -70,7 +70,7 @@ def run(
       cat words | raftctl run sort | head -3
     """
     from raftctl.commands._misunderstood import note_terminal, note_values
-    from raftctl.commands._run_program import PREPARATIONS, run_program
+    from raftctl.commands._run_program import run_program
 
     asked = invocation(ctx)
     if asked.has_format:
@@ -97,7 +97,7 @@ def run(
     note_values(asked, submission.args)
     if options.stdin is None:
         note_terminal(asked, submission.args)
-    if status := run_coroutine(run_program(asked, submission), meanwhile=PREPARATIONS):
+    if status := run_coroutine(run_program(asked, submission)):
         raise typer.Exit(status)
 
 

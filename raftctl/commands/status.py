@@ -5,7 +5,7 @@ from typing import TYPE_CHECKING, Annotated
 import typer
 
 from raftctl import output
-from raftctl.commands._running import imports, run
+from raftctl.commands._running import run
 from raftctl.context import Invocation, invocation
 from raftd.errors import ExitCode
 
@@ -16,9 +16,6 @@ if TYPE_CHECKING:
 
 
 app = typer.Typer(add_completion=False)
-
-_DRAWING = ("rich.style", "rich.segment", "rich.text", "rich.console", "rich.table", "raftctl.views.status")
-"""The modules that draw the tables. In this order, each import takes only a few milliseconds."""
 
 
 @app.command()
@@ -49,7 +46,7 @@ def status(
 
         run(watch_status(asked, stale=stale))
         return
-    view, name = run(_look(asked, stale=stale), meanwhile=() if asked.machine else imports(*_DRAWING))
+    view, name = run(_look(asked, stale=stale))
     _print(asked, view, name)
     if check and view.degraded:
         raise typer.Exit(ExitCode.DEGRADED)

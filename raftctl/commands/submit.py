@@ -136,9 +136,7 @@ def submit(
 
         submit_and_wait(asked, submission, follow=follow)
     else:
-        from raftctl.client import wire
-
-        run(submit_one(asked, submission), meanwhile=[wire.prepare_explanation])
+        run(submit_one(asked, submission))
         note_misunderstood(asked, kind, args or ())
         if kind == "shell" and submission.array is None:
             note_values(asked, submission.args)

@@ -3,13 +3,8 @@
 import gc
 import importlib
 
-from raftctl import deferred_imports, quick_imports
-
-# Install both before all other imports, as the real command does.
-quick_imports.install()
-deferred_imports.install()
-root = importlib.import_module("raftctl.root")
-mirror = importlib.import_module("raftd.codec.mirror")
+from raftctl import root
+from raftd.codec import mirror
 
 for module in ("grpc._channel", "plumbum", "raftctl.app", "raftctl.sdk", "raftd.security.certificates"):
     importlib.import_module(module)

@@ -14,11 +14,8 @@ from types import SimpleNamespace
 import pytest
 
 from raftctl import app, config, context, root
-from raftctl.deferred_imports import DEFERRED
 from raftctl.errors import UsageError
 from raftd.errors import ExitCode
-from tests.raftctl.fake_server import FakeCluster
-from tests.support import wait_until
 
 GLOBALS = (
     "--cluster",
@@ -38,14 +35,8 @@ def said(capsys: pytest.CaptureFixture[str], *words: str) -> tuple[int, str, str
     return code, captured.out, captured.err
 
 
-def test_root_help_imports_neither_grpc_nor_rich_nor_a_command() -> None:
-    heavy = "{'grpc', 'rich', 'google', 'plumbum', 'asyncio', 'raftctl.commands', 'pydantic_settings'}"
-    code = (
-        "import sys; from raftctl.app import run; code = run(['--help']); "
-        f"found = {heavy} & set(sys.modules); print(found, file=sys.stderr); sys.exit(code or len(found))"
-    )
-    ran = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, check=False)
-    assert ran.returncode == 0, ran.stderr
+def test_root_help_lists_commands_and_global_options(capsys: pytest.CaptureFixture[str]) -> None:
+    _, out, _ = said(capsys, "--help")
     for word in (
         "cluster",
         "submit",
@@ -58,77 +49,8 @@ def test_root_help_imports_neither_grpc_nor_rich_nor_a_command() -> None:
         "render",
         "version",
     ):
-        assert f"\n  {word} " in ran.stdout
-    assert all(option in ran.stdout for option in GLOBALS)
-
-
-SLOW_IMPORTS = {
-    "google.protobuf.descriptor_pb2",
-    "cryptography.x509",
-    "hmac",
-    "multiprocessing",
-    "plumbum",
-    "raftctl.client.blocking",
-    "raftctl.client.executor",
-    "raftctl.cluster.faults",
-    "raftctl.cluster.launcher",
-    "raftctl.cluster.nodes",
-    "raftctl.views.data",
-    "raftd.backup.archive",
-    "rich.live",
-    "secrets",
-    "tarfile",
-}
-"""Modules that would slow down the most frequent commands. Only few other commands need them."""
-
-DEFERRED_BUT_USED = {"status": {"random"}}
-"""The deferred modules that these commands execute after all."""
-
-USED_BY_PYTHON = {"glob", "linecache"} if sys.version_info >= (3, 13) else set()
-"""The deferred modules that the standard library needs at the start of a command."""
-
-
-@pytest.mark.parametrize("words", [("submit", "noop"), ("run", "true"), ("status",)])
-def test_frequent_commands_import_little_and_create_no_dataclasses(
-    words: tuple[str, ...], cluster: FakeCluster, joined: str
-) -> None:
-    """Most of the time of a short command goes to this. Python needs up to a millisecond to create one dataclass."""
-    code = """if True:
-        import os, sys
-        from raftctl import deferred_imports
-        deferred_imports.install()
-        from raftctl.app import run
-        from raftctl.client import channel, survey
-        channel.FIRST_PROBE_S = survey.NODE_ANSWERS_S = 30.0  # a busy machine must not change what is imported
-        code = run(sys.argv[1:])
-        own = [module for name, module in sys.modules.items() if name.startswith(("raftctl", "raftd"))]
-        dataclasses = {
-            f"{value.__module__}.{value.__name__}"
-            for module in own
-            for value in vars(module).values()
-            if isinstance(value, type)
-            and value.__module__ == module.__name__
-            and isinstance(vars(value).get("__dataclass_fields__"), dict)
-        }
-        executed = [name for name, module in sys.modules.items() if type(module) is type(sys)]
-        print("\\n", *executed, "\\n", *dataclasses, flush=True)
-        os._exit(code)
-    """
-    cluster.kinds.add("shell")
-    addresses = ",".join(node.address for node in cluster.nodes.values())
-    command = [sys.executable, "-c", code, "--address", addresses, *words]
-    with subprocess.Popen(command, stdin=subprocess.DEVNULL, stdout=subprocess.PIPE, text=True) as process:
-        if words[0] == "run":
-            wait_until(lambda: "t1" in cluster.tasks, 60, "the task")
-            cluster.end("t1")
-        said, _ = process.communicate(timeout=60)
-    assert process.returncode == 0
-    modules, dataclasses = (line.split() for line in said.splitlines()[-2:])
-    assert SLOW_IMPORTS.isdisjoint(modules), SLOW_IMPORTS.intersection(modules)
-    used = DEFERRED_BUT_USED.get(words[0], set()) | USED_BY_PYTHON
-    assert set(modules) & set(DEFERRED) <= used
-    assert words[0] != "status" or "raftctl.client.async_client" not in modules
-    assert not dataclasses
+        assert f"\n  {word} " in out
+    assert all(option in out for option in GLOBALS)
 
 
 def test_every_command_has_a_help_text(
@@ -202,17 +124,6 @@ def test_usage_errors_have_at_most_three_lines(
     assert err.startswith("error: ")
     assert len(err.splitlines()) <= 3
     assert "Traceback" not in err
-
-
-def test_the_entry_point_is_imported_quickly() -> None:
-    """If the user presses Ctrl-C before the function ``main`` runs, Python prints a traceback."""
-    code = "import sys, raftctl.app; sys.exit('typing' in sys.modules)"
-    assert (
-        subprocess.run(
-            [sys.executable, "-S", "-c", code], cwd=Path(app.__file__).parent.parent, check=False
-        ).returncode
-        == 0
-    )
 
 
 def test_a_cluster_that_does_not_exist_is_not_found(capsys: pytest.CaptureFixture[str]) -> None:
