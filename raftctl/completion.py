@@ -16,9 +16,10 @@ from dataclasses import dataclass, field
 from typing import Any, TypeAlias
 
 from raftctl import config
+from raftctl.choice import JOIN_FILE
 from raftctl.cluster.layout import DEFAULT_ALLOW, ClusterDirectory, cluster_names, load_endpoints
 from raftctl.cluster.request import ALLOW_NONE
-from raftctl.context import JOIN_FILE, Invocation, OutputFormat
+from raftctl.context import Invocation, OutputFormat
 from raftctl.endpoints import Endpoints
 
 COMMAND = "__complete"

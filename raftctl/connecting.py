@@ -1,7 +1,4 @@
-"""Finds the nodes, the token and the certificates of the cluster that a command line or a program names.
-
-Commands use this module and not ``raftctl.sdk``, which would also import the blocking client and the executor.
-"""
+"""Finds the nodes, the token and the certificates of the cluster that a command line or a program names."""
 
 from __future__ import annotations
 
@@ -12,22 +9,12 @@ from pathlib import Path
 
 from msgspec.structs import replace
 
-from raftctl import client, last
+from raftctl import last
+from raftctl.choice import JOIN_FILE, chosen_address, resolve_cluster
 from raftctl.cluster.layout import load_endpoints, local_nodes
-from raftctl.context import JOIN_FILE, Invocation, chosen_address, resolve_cluster
 from raftctl.endpoints import Endpoints, start_elsewhere
 from raftctl.errors import CliError, UsageError
 from raftd.security import join_file
-
-
-def connect(asked: Invocation, *, timeout_s: float | None = None) -> client.AsyncClient:
-    """Return the client for a command line. `timeout_s` is the command's default for ``--timeout``."""
-    limit_s = asked.chosen_timeout_s(timeout_s)
-    endpoints = find_endpoints(asked.cluster, asked.address)
-    if len(endpoints.addresses) > 1:
-        # Ask the last known leader first, so that a lost first node does not delay each command.
-        endpoints = replace(endpoints, last_leader=last.noted_leader(), note_leader=last.note_leader)
-    return client.AsyncClient(endpoints, timeout_s=endpoints.timeout_s(limit_s))
 
 
 def find_endpoints(

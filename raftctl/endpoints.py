@@ -7,6 +7,7 @@ from collections.abc import Callable, Mapping
 from pathlib import Path
 
 from raftctl.client.record import Record
+from raftctl.text import count_of
 
 DEFAULT_TIMEOUT_S = 10.0
 """How long a client repeats a request if the caller chooses no timeout."""
@@ -37,11 +38,6 @@ def after_lost_majority(cluster: str) -> str:
         f"raftctl cluster stop {cluster}, then write what is left to a backup: "
         f"raftctl cluster recover {cluster} --into FILE"
     )
-
-
-def count_of(count: int, noun: str) -> str:
-    """Return a number with its noun: ``1 node``, ``3 nodes``."""
-    return f"{count} {noun}" if count == 1 else f"{count} {noun}s"
 
 
 def _ignore(*_: str) -> None:

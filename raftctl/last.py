@@ -17,8 +17,8 @@ import os
 import re
 from pathlib import Path
 
+from raftctl.choice import state_home
 from raftctl.cluster.process import identify
-from raftctl.context import state_home
 from raftctl.errors import CliError
 from raftd.base.replacing import replacing
 

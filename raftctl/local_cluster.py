@@ -15,9 +15,9 @@ from raftctl.cluster.layout import ClusterDirectory
 from raftctl.cluster.nodes import LocalNodes
 from raftctl.cluster.request import DEFAULT_SIZE, MAX_SIZE, UpRequest, check_kinds
 from raftctl.cluster.start_errors import StartFailed
-from raftctl.endpoints import count_of
 from raftctl.errors import UsageError
 from raftctl.sdk import Client, RaftExecutor
+from raftctl.text import count_of
 
 START_TIMEOUT_S = 60.0
 LOCK_TIMEOUT_S = 60.0

@@ -11,9 +11,7 @@ here, so that the name of a task cannot control the terminal of the person who l
 from __future__ import annotations
 
 import contextlib
-import json
 import os
-import re
 import select
 import shutil
 import signal
@@ -25,6 +23,7 @@ import typer
 
 from raftctl.context import Invocation, OutputFormat
 from raftctl.errors import CliError, UsageError
+from raftctl.text import printable, to_json
 
 if TYPE_CHECKING:
     from rich.console import Console, RenderableType
@@ -338,34 +337,3 @@ def _width_of_pipe() -> int:
 def interactive() -> bool:
     """Whether stdout is a terminal that can be redrawn."""
     return sys.stdout.isatty() and os.environ.get("TERM", "") != "dumb"
-
-
-# --- control characters -----------------------------------------------------------------------------------------------
-
-
-_UNSAFE = (
-    "\x7f-\x9f"  # DEL and the C1 controls: 0x9b begins an escape sequence as ESC [ does
-    "\u061c\u200b\u200e\u200f\u2060-\u206f\ufeff\ufff9-\ufffb\U000e0000-\U000e0fff"  # invisible characters
-    "\u2028-\u202e"  # line and paragraph separators, and marks that reverse the direction of text
-    "\ud800-\udfff"  # how Python represents bytes of an argument that are not UTF-8
-)
-_UNSAFE_FOR_PEOPLE = f"[\x00-\x1f{_UNSAFE}]"
-_UNSAFE_IN_JSON = f"[{_UNSAFE}]"  # json.dumps itself escapes the characters below \x20
-
-
-def printable(text: str) -> str:
-    r"""Return the text as one line, with control characters escaped as in Python: ``\x1b[2J``, ``\n``, ``\u202e``.
-
-    Idempotent.
-    """
-    # This is true for most texts. So most commands never compile the pattern, which takes as long as a large import.
-    if text.isascii() and text.isprintable():
-        return text
-    return re.sub(_UNSAFE_FOR_PEOPLE, lambda found: found[0].encode("unicode_escape").decode("ascii"), text)
-
-
-def to_json(value: Any, *, indent: int | None = None, compact: bool = False) -> str:
-    """Return the value as JSON without control characters. A parser returns exactly the same value."""
-    separators = (",", ":") if compact else None
-    text = json.dumps(value, ensure_ascii=False, indent=indent, separators=separators)
-    return re.sub(_UNSAFE_IN_JSON, lambda found: json.dumps(found[0])[1:-1], text)

@@ -23,7 +23,7 @@ import weakref
 from collections.abc import Callable, Iterator, Sequence
 from typing import TYPE_CHECKING, Any, TypeVar
 
-from raftctl.endpoints import count_of
+from raftctl.text import count_of
 
 if TYPE_CHECKING:
     from rich.text import Text

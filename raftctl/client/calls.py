@@ -26,7 +26,7 @@ from raftctl.client.models import Accepted
 from raftctl.client.runs import Runs
 from raftctl.client.shared_blobs import SharedBlobs
 from raftctl.client.waiting_notice import WaitingNotice
-from raftctl.endpoints import count_of
+from raftctl.text import count_of
 from raftd.base.pauses import GrowingPause
 from raftd.pb import scheduler_pb2 as pb
 

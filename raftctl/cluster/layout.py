@@ -21,11 +21,11 @@ from typing import Any, Final, NoReturn
 import msgspec
 from msgspec.structs import replace
 
+from raftctl.choice import state_home
 from raftctl.client.record import Record
 from raftctl.cluster import slow_elections
 from raftctl.cluster.locks import trying
 from raftctl.cluster.process import ProcessIdentity, ProcessState, is_of_this_boot, state_of
-from raftctl.context import state_home
 from raftctl.endpoints import GO_THERE, NO_FILES, RUNNING_ON, Endpoints, after_lost_majority, start_command
 from raftctl.errors import CliError
 from raftd.base.replacing import replacing

@@ -9,7 +9,7 @@ import time
 from collections.abc import Iterator
 from pathlib import Path
 
-from raftctl.context import state_home
+from raftctl.choice import state_home
 from raftctl.errors import CliError
 from raftd.errors import ExitCode
 

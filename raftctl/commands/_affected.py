@@ -7,8 +7,8 @@ from typing import TYPE_CHECKING
 
 from raftctl import output
 from raftctl.context import Invocation
-from raftctl.endpoints import count_of
 from raftctl.errors import CliError
+from raftctl.text import count_of
 from raftd.errors import RaftdError
 
 if TYPE_CHECKING:
@@ -29,7 +29,7 @@ async def cancel_all(
     Args:
         named: returns the ids that the words name.
     """
-    from raftctl.connecting import connect
+    from raftctl.commands._running import connect
 
     async with connect(asked) as client:
         ids = await named(client, words)
@@ -44,7 +44,7 @@ async def cancel_everything(asked: Invocation, *, mine: bool) -> None:
     """
     from raftctl.client.models import TaskState
     from raftctl.client.user import user_name
-    from raftctl.connecting import connect
+    from raftctl.commands._running import connect
 
     def is_meant(task: Task) -> bool:
         return not mine or task.owner == user_name()

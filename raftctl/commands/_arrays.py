@@ -14,8 +14,8 @@ from raftctl.commands._option_values import array_range, content
 from raftctl.commands._running import only_timeout_s
 from raftctl.commands._task_options import TaskOptions
 from raftctl.context import Invocation
-from raftctl.endpoints import count_of
 from raftctl.errors import UsageError
+from raftctl.text import count_of
 
 _NAME = r"\w[\w.-]*"
 _NUMBERS = r"(?a)(\d{1,18})\.\.(\d{1,18})"

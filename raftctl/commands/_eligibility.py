@@ -12,12 +12,10 @@ from raftctl.client import errors
 from raftctl.client.async_client import AsyncClient
 from raftctl.client.models import Status
 from raftctl.cluster.faults import LEADER, check_leader_is_meant
-from raftctl.commands._running import only_timeout_s, run
-from raftctl.connecting import connect
+from raftctl.commands._running import connect, only_timeout_s, run
 from raftctl.context import Invocation
-from raftctl.endpoints import count_of
 from raftctl.errors import UsageError
-from raftctl.output import printable
+from raftctl.text import count_of, printable
 
 _LOOK_S = 1.0
 

@@ -24,10 +24,9 @@ from raftctl.client.files import INLINE_BYTES, PROJECT, STDIN, check_pattern, fi
 from raftctl.commands._ids import with_ids
 from raftctl.commands._running import only_timeout_s, run
 from raftctl.context import Invocation
-from raftctl.endpoints import count_of
 from raftctl.errors import CliError, UsageError, naming_file
-from raftctl.output import printable
 from raftctl.reading import FREE_BYTES, MAX_STREAM_BYTES, beginning, pieces
+from raftctl.text import count_of, printable
 
 if TYPE_CHECKING:
     from raftctl.client.async_client import AsyncClient
@@ -101,7 +100,7 @@ async def _upload(
     stdin: Path | None,
     project: str | None,
 ) -> dict[str, str]:
-    from raftctl.connecting import connect
+    from raftctl.commands._running import connect
 
     async with connect(asked) as client:
         files = {}

@@ -182,7 +182,7 @@ def with_ids(asked: Invocation, after: list[str]) -> list[str]:
     """Replace ``last`` and ranges by ids: ``t3-t4:any`` becomes ``t3:any`` and ``t4:any``."""
     if all(LAST not in text and "-" not in text for text in after):
         return after
-    from raftctl.connecting import connect
+    from raftctl.commands._running import connect
 
     async def find() -> list[str]:
         async with connect(asked) as client:

@@ -6,11 +6,12 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
+from raftctl.choice import check_cluster_name
 from raftctl.cluster.join_files import refresh_invitation
 from raftctl.cluster.layout import ClusterDirectory
 from raftctl.cluster.locks import exclusive
 from raftctl.cluster.request import ALLOW_NONE, check_kinds
-from raftctl.context import Invocation, check_cluster_name
+from raftctl.context import Invocation
 from raftctl.durations import format_duration, now_ms, parse_duration_ms
 from raftctl.errors import CliError, UsageError, naming_file
 from raftctl.output import emit, say

@@ -23,8 +23,7 @@ from raftctl.client.async_client import AsyncClient
 from raftctl.client.cluster_view import ClusterView
 from raftctl.client.errors import Unavailable
 from raftctl.client.models import Change, WatchBatch
-from raftctl.commands._running import stop_when_stdout_closes, task_group
-from raftctl.connecting import connect
+from raftctl.commands._running import connect, stop_when_stdout_closes, task_group
 from raftctl.context import Invocation
 from raftctl.durations import clock, now_ms
 from raftctl.views import data

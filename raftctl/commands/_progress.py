@@ -12,8 +12,8 @@ from raftctl import output
 from raftctl.client.errors import Unavailable
 from raftctl.client.models import Task, TaskState
 from raftctl.context import Invocation
-from raftctl.endpoints import count_of
 from raftctl.progress import WIDTH, TaskProgress, bar, rough_time
+from raftctl.text import count_of
 from raftd.errors import RaftdError
 
 if TYPE_CHECKING:

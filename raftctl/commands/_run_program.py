@@ -18,13 +18,13 @@ from raftctl.client.models import AttemptOutcome
 from raftctl.commands._run_core import Reaction, RunCore
 from raftctl.commands._running import (
     caught_signals,
+    connect,
     only_timeout_s,
     stop_when_stdout_closes,
     task_group,
 )
 from raftctl.commands._sending import acknowledged
 from raftctl.commands._submitted import after_submission, submitted_text, timed_out
-from raftctl.connecting import connect
 from raftctl.context import Invocation
 from raftd.errors import ExitCode, RaftdError
 

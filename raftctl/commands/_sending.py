@@ -20,7 +20,7 @@ if TYPE_CHECKING:
 
 async def submit_one(asked: Invocation, submission: Submission | Graph) -> None:
     """Submit a task, an array or a graph, and print its id and its problems."""
-    from raftctl.connecting import connect
+    from raftctl.commands._running import connect
 
     async with connect(asked) as client:
         accepted = await acknowledged(asked, client, submission)
@@ -77,7 +77,7 @@ async def submit_many(
     from raftctl.client import errors
     from raftctl.client.models import Accepted
     from raftctl.client.submitter import in_batches
-    from raftctl.connecting import connect
+    from raftctl.commands._running import connect
     from raftctl.views import data
 
     replies: list[Accepted | Exception] = []

@@ -23,8 +23,8 @@ from raftctl.commands._submitted import (
     timed_out,
 )
 from raftctl.context import Invocation
-from raftctl.endpoints import count_of
 from raftctl.errors import CliError, UsageError
+from raftctl.text import count_of
 from raftd.errors import ExitCode, RaftdError
 
 if TYPE_CHECKING:
@@ -96,7 +96,7 @@ def wait_for(asked: Invocation, words: Sequence[str]) -> None:
     """Wait for the tasks and jobs that these words name, and print how they end. Raise ``typer.Exit`` if one fails."""
     from raftctl.commands._ids import named_tasks
     from raftctl.commands._progress import showing_tasks
-    from raftctl.connecting import connect
+    from raftctl.commands._running import connect
     from raftctl.views.tasks import ending
 
     awaited: list[str] = []
@@ -135,7 +135,7 @@ def wait_for(asked: Invocation, words: Sequence[str]) -> None:
 
 def _cancel(asked: Invocation, ident: str) -> None:
     """Cancel a job, and print how to run the rest of it later. If this fails, or after Ctrl-C, the job continues."""
-    from raftctl.connecting import connect
+    from raftctl.commands._running import connect
 
     async def cancel() -> None:
         async with connect(asked) as client:
@@ -155,7 +155,7 @@ def _cancel(asked: Invocation, ident: str) -> None:
 async def _wait(asked: Invocation, submission: Submission | Graph, waited: _Waited, *, follow: bool) -> None:
     from raftctl.client.models import Submission
     from raftctl.commands._progress import showing_job, showing_tasks
-    from raftctl.connecting import connect
+    from raftctl.commands._running import connect
 
     timeout_s = only_timeout_s(asked)
     async with connect(asked) as client:

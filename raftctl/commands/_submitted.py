@@ -12,7 +12,7 @@ from raftctl.client.errors import WaitTimedOut
 from raftctl.client.models import TaskState
 from raftctl.context import Invocation
 from raftctl.errors import CliError, system_error
-from raftctl.output import printable
+from raftctl.text import printable
 from raftd.errors import RaftdError
 
 if TYPE_CHECKING:

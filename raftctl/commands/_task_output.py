@@ -18,8 +18,7 @@ from raftctl.client.task_output import stdout_in_record
 from raftctl.commands._progress import showing_job
 from raftctl.commands._running import task_group
 from raftctl.context import Invocation
-from raftctl.endpoints import count_of
-from raftctl.output import printable
+from raftctl.text import count_of, printable
 from raftd.errors import LogsGone, RaftdError
 
 if TYPE_CHECKING:

@@ -12,9 +12,8 @@ from raftctl import output
 from raftctl.commands._running import run
 from raftctl.context import Invocation, invocation
 from raftctl.durations import iso
-from raftctl.endpoints import count_of
 from raftctl.errors import UsageError
-from raftctl.output import printable
+from raftctl.text import count_of, printable
 
 if TYPE_CHECKING:
     from raftd.backup.archive import Checked
@@ -74,7 +73,7 @@ async def _make(
     asked: Invocation, file: Path, *, allow_missing: bool, without_results: bool, force: bool
 ) -> Checked:
     from raftctl.client.backups import SILENCE_S
-    from raftctl.connecting import connect
+    from raftctl.commands._running import connect
 
     async with connect(asked) as client:
         return await client.backup(

@@ -68,8 +68,8 @@ def bench(
 async def _bench(asked: Invocation, names: Sequence[str], duration_s: float, *, kill_leader: bool) -> None:
     from raftctl.bench import measurements
     from raftctl.bench.measurements import MEASUREMENTS, Workbench
+    from raftctl.commands._running import connect
     from raftctl.commands.local import local_cluster
-    from raftctl.connecting import connect
 
     with local_cluster(asked) if kill_leader else nullcontext() as cluster, progress(asked) as show:
         async with connect(asked) as client:

@@ -14,10 +14,9 @@ import typer
 from raftctl import output
 from raftctl.commands._running import run
 from raftctl.context import Invocation, invocation
-from raftctl.endpoints import count_of
 from raftctl.errors import CliError, naming_file
-from raftctl.output import printable
 from raftctl.reading import pieces
+from raftctl.text import count_of, printable
 from raftd.errors import ExitCode
 
 if TYPE_CHECKING:
@@ -229,7 +228,7 @@ def verify(
 
 
 def _ask(asked: Invocation, work: Callable[[AsyncClient], Awaitable[T]]) -> T:
-    from raftctl.connecting import connect
+    from raftctl.commands._running import connect
 
     async def connected() -> T:
         async with connect(asked) as client:

@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, Annotated, Any
 import typer
 
 from raftctl import config
+from raftctl.choice import chosen_address, default_cluster, resolve_cluster
 from raftctl.cluster import faults, slow_elections
 from raftctl.cluster.launcher import Backup, UpOutcome
 from raftctl.cluster.layout import BrokenState, ClusterDirectory, cluster_names
@@ -40,13 +41,7 @@ from raftctl.commands.local import (
     report_up,
     showing_logs,
 )
-from raftctl.context import (
-    Invocation,
-    chosen_address,
-    default_cluster,
-    invocation,
-    resolve_cluster,
-)
+from raftctl.context import Invocation, invocation
 from raftctl.errors import CliError, UsageError
 from raftctl.output import emit, progress, say
 from raftd.errors import ExitCode

@@ -7,7 +7,8 @@ from typing import Annotated, Any
 import typer
 
 from raftctl import config, output
-from raftctl.context import OutputFormat, check_cluster_name, invocation
+from raftctl.choice import check_cluster_name
+from raftctl.context import OutputFormat, invocation
 from raftctl.durations import parse_duration_ms
 from raftctl.errors import UsageError
 

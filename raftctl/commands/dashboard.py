@@ -40,7 +40,7 @@ def dashboard(ctx: typer.Context, port: PortOption = None, open_: OpenOption = F
 
 
 async def _serve(asked: Invocation, port: int | None, *, opens: bool) -> None:
-    from raftctl.connecting import connect
+    from raftctl.commands._running import connect
     from raftctl.dashboard.server import Dashboard
 
     async with connect(asked) as client:

@@ -29,6 +29,7 @@ from msgspec import structs
 import raftctl
 from raftctl import output
 from raftctl.bench.measurements import LATE_MS, SLOW_FSYNC_MS
+from raftctl.choice import state_home
 from raftctl.client import errors
 from raftctl.client.cluster_view import ClusterView, with_lost_entries
 from raftctl.client.models import NodeRow
@@ -38,7 +39,7 @@ from raftctl.cluster.layout import BrokenState, ClusterDirectory, ClusterRecord,
 from raftctl.cluster.process import ProcessState, started_with
 from raftctl.cluster.spawn import MARK_VARIABLE, mark_of
 from raftctl.commands._running import run
-from raftctl.context import Invocation, invocation, state_home
+from raftctl.context import Invocation, invocation
 from raftctl.endpoints import NO_FILES
 from raftctl.progress import rough_time
 from raftctl.views.raft import size
@@ -103,7 +104,7 @@ def _findings(asked: Invocation) -> Iterator[Finding]:
 
 
 async def _look(asked: Invocation) -> ClusterView:
-    from raftctl.connecting import connect
+    from raftctl.commands._running import connect
 
     async with connect(asked) as client:
         view = await client.cluster_view(recent_count=0)

@@ -55,7 +55,7 @@ async def _events(
     from raftctl.client.survey import NODE_ANSWERS_S
     from raftctl.commands._event_lines import EventPrinter, print_events, say_what_is_missing
     from raftctl.commands._ids import named_job, named_task
-    from raftctl.connecting import connect
+    from raftctl.commands._running import connect
 
     output.check_lines(asked)
     async with connect(asked) as client:

@@ -49,7 +49,7 @@ def list_(
 
 
 async def _list(asked: Invocation, limit: int, *, unfinished: bool) -> None:
-    from raftctl.connecting import connect
+    from raftctl.commands._running import connect
     from raftctl.durations import now_ms
     from raftctl.views import data
     from raftctl.views import tasks as view
@@ -77,7 +77,7 @@ def info(ctx: typer.Context, job_id: JobId) -> None:
 
 
 async def _info(asked: Invocation, word: str) -> None:
-    from raftctl.connecting import connect
+    from raftctl.commands._running import connect
 
     async with connect(asked) as client:
         job = await client.job(await named_job(client, word))
@@ -125,7 +125,7 @@ def wait(ctx: typer.Context, job_id: JobId) -> None:
 async def _wait(asked: Invocation, word: str, awaited: list[str]) -> tuple[Job, list[Failures]]:
     """Wait for the job that this word names. Add its id to `awaited` first, for a message after Ctrl-C."""
     from raftctl.commands._progress import showing_job
-    from raftctl.connecting import connect
+    from raftctl.commands._running import connect
 
     async with connect(asked) as client:
         job_id = await named_job(client, word)

@@ -75,7 +75,7 @@ def _names(installed: Registry, offers: dict[str, list[str]] | None) -> list[str
 
 async def _offers(asked: Invocation) -> dict[str, list[str]] | None:
     """Return which nodes run each kind of task, by the name of the kind; None if no cluster answers."""
-    from raftctl.connecting import connect
+    from raftctl.commands._running import connect
 
     try:
         async with connect(asked, timeout_s=LOOK_TIMEOUT_S) as client:

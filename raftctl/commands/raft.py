@@ -141,7 +141,7 @@ def snapshot(
 
 async def _status(asked: Invocation) -> None:
     from raftctl.client.survey import NODE_ANSWERS_S
-    from raftctl.connecting import connect
+    from raftctl.commands._running import connect
     from raftctl.views import data, raft
 
     async with connect(asked) as client:
@@ -159,7 +159,7 @@ async def _status(asked: Invocation) -> None:
 async def _timeline(asked: Invocation, lines: int, *, follow: bool) -> None:
     from raftctl.client.survey import NODE_ANSWERS_S
     from raftctl.commands._event_lines import print_events, say_what_is_missing
-    from raftctl.connecting import connect
+    from raftctl.commands._running import connect
     from raftctl.views import data, raft_events
 
     if follow:
@@ -187,7 +187,7 @@ async def _timeline(asked: Invocation, lines: int, *, follow: bool) -> None:
 
 async def _log(asked: Invocation, node: str | None, lines: int) -> None:
     from raftctl.client.survey import NODE_ANSWERS_S
-    from raftctl.connecting import connect
+    from raftctl.commands._running import connect
     from raftctl.views import data, raft_log
 
     async with connect(asked) as client:
@@ -210,7 +210,7 @@ async def _log(asked: Invocation, node: str | None, lines: int) -> None:
 
 
 async def _members(asked: Invocation) -> None:
-    from raftctl.connecting import connect
+    from raftctl.commands._running import connect
     from raftctl.views import data, raft
 
     async with connect(asked) as client:
@@ -221,7 +221,7 @@ async def _members(asked: Invocation) -> None:
 
 
 async def _transfer(asked: Invocation, node: str | None) -> None:
-    from raftctl.connecting import connect
+    from raftctl.commands._running import connect
 
     async with connect(asked) as client:
         before = await client.members()
@@ -261,7 +261,7 @@ async def _check_answers(asked: Invocation, client: AsyncClient, target: str) ->
 
 
 async def _snapshot(asked: Invocation, node: str | None) -> None:
-    from raftctl.connecting import connect
+    from raftctl.commands._running import connect
     from raftctl.views import data, raft
 
     async with connect(asked) as client:

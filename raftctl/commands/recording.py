@@ -16,7 +16,7 @@ from raftctl.commands._running import caught_signals, run
 from raftctl.context import Invocation, invocation
 from raftctl.durations import parse_duration_ms
 from raftctl.errors import UsageError, naming_file
-from raftctl.output import printable
+from raftctl.text import printable
 
 app = typer.Typer(add_completion=False)
 
@@ -49,7 +49,7 @@ def record(
 
 
 async def _record(asked: Invocation, path: Path, length_s: float | None) -> None:
-    from raftctl.connecting import connect
+    from raftctl.commands._running import connect
     from raftctl.dashboard.feed import Feed
     from raftctl.dashboard.recording import write_messages
 

@@ -21,12 +21,10 @@ from raftctl.client.errors import TaskFailed, Unavailable
 from raftctl.client.models import ArrayRange, AttemptOutcome, Submission, Task, TaskState
 from raftctl.client.submitter import new_request_id
 from raftctl.commands._option_values import pair
-from raftctl.commands._running import run, task_group
+from raftctl.commands._running import connect, run, task_group
 from raftctl.commands._submitted import after_submission, say_continues
-from raftctl.connecting import connect
 from raftctl.context import Invocation, invocation
 from raftctl.durations import format_duration
-from raftctl.endpoints import count_of
 from raftctl.errors import CliError, UsageError
 from raftctl.render import (
     KIND,
@@ -41,6 +39,7 @@ from raftctl.render import (
     read_tile,
     write_picture,
 )
+from raftctl.text import count_of
 from raftd.errors import ExitCode
 
 if TYPE_CHECKING:

@@ -54,7 +54,7 @@ def _change(text: str) -> tuple[str, int]:
 
 
 async def _settings(asked: Invocation, wanted: dict[str, int]) -> None:
-    from raftctl.connecting import connect
+    from raftctl.commands._running import connect
     from raftctl.views import data
 
     async with connect(asked) as client:

@@ -20,9 +20,8 @@ from raftctl.commands._ids import LAST, named_job, named_tasks, named_work
 from raftctl.commands._running import run
 from raftctl.commands._submitted import submitted_text
 from raftctl.context import Invocation, OutputFormat, invocation
-from raftctl.endpoints import count_of
 from raftctl.errors import CliError, UsageError, naming_file
-from raftctl.output import printable, to_json
+from raftctl.text import count_of, printable, to_json
 from raftd.errors import RaftdError
 
 if TYPE_CHECKING:
@@ -82,7 +81,7 @@ def _state(word: str) -> TaskState:
 async def _list(
     asked: Invocation, states: list[TaskState], job: str, name: str, limit: int | None, *, stale: bool
 ) -> None:
-    from raftctl.connecting import connect
+    from raftctl.commands._running import connect
 
     async with connect(asked) as client:
         job_id = await named_job(client, job) if job else ""
@@ -167,7 +166,7 @@ def info(ctx: typer.Context, ids: Ids, stale: Stale = False) -> None:
 
 
 async def _info(asked: Invocation, words: list[str], *, stale: bool) -> None:
-    from raftctl.connecting import connect
+    from raftctl.commands._running import connect
     from raftctl.durations import now_ms
     from raftctl.views import data
     from raftctl.views import tasks as view
@@ -287,7 +286,7 @@ def _print_result(task_id: str, content: bytes) -> None:
 
 async def _save_outputs(asked: Invocation, words: list[str], into: str) -> None:
     from raftctl.commands._files import save_outputs, without_outputs
-    from raftctl.connecting import connect
+    from raftctl.commands._running import connect
     from raftctl.views import tasks as view
 
     async with connect(asked) as client:
@@ -315,7 +314,7 @@ async def _ended(client: AsyncClient, words: list[str]) -> list[Task]:
 
 
 async def _results(asked: Invocation, words: list[str]) -> dict[str, bytes]:
-    from raftctl.connecting import connect
+    from raftctl.commands._running import connect
 
     async with connect(asked) as client:
         return {task.task_id: await client.result(task) for task in await _ended(client, words)}
@@ -333,7 +332,7 @@ def explain(ctx: typer.Context, ids: Ids, stale: Stale = False) -> None:
 
 
 async def _explain(asked: Invocation, words: list[str], *, stale: bool) -> None:
-    from raftctl.connecting import connect
+    from raftctl.commands._running import connect
     from raftctl.views import data
     from raftctl.views import tasks as view
 
@@ -372,7 +371,7 @@ def retry(
 
 
 async def _retry(asked: Invocation, words: list[str], *, failed_only: bool) -> None:
-    from raftctl.connecting import connect
+    from raftctl.commands._running import connect
     from raftctl.views import data
 
     accepted: list[tuple[str, Accepted]] = []
@@ -432,7 +431,7 @@ def purge(
 
 
 async def _purge(asked: Invocation, words: list[str], age_ms: int | None, states: list[TaskState]) -> None:
-    from raftctl.connecting import connect
+    from raftctl.commands._running import connect
 
     count = 0
     refused: list[tuple[str, Exception]] = []
@@ -496,9 +495,8 @@ async def _logs(
     asked: Invocation, words: list[str], attempt: int, tail: int | None, *, follow: bool, failed: bool
 ) -> None:
     from raftctl.commands._following import follow_several
-    from raftctl.commands._running import stop_when_stdout_closes
+    from raftctl.commands._running import connect, stop_when_stdout_closes
     from raftctl.commands._task_output import print_output, print_several
-    from raftctl.connecting import connect
 
     async with connect(asked) as client, stop_when_stdout_closes():
         ids = await named_work(client, words)
@@ -560,7 +558,7 @@ def priority(
 
 
 async def _priority(asked: Invocation, ids: list[str], number: int) -> None:
-    from raftctl.connecting import connect
+    from raftctl.commands._running import connect
 
     def line(reply: Affected) -> str:
         if reply.id.startswith("j"):

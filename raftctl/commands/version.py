@@ -48,7 +48,7 @@ def version(ctx: typer.Context) -> None:
 
 async def _infos(asked: Invocation) -> dict[str, NodeInfo]:
     from raftctl.client.errors import NodeUnreachable
-    from raftctl.connecting import connect
+    from raftctl.commands._running import connect
 
     try:
         async with connect(asked) as client:

@@ -36,8 +36,8 @@ from raftctl.client.models import (
 from raftctl.client.nodes import Member, Membership, NodeInfo, PeerProgress, RaftEvent, Setting, SnapshotTaken
 from raftctl.client.survey import leading
 from raftctl.durations import iso
-from raftctl.output import to_json
 from raftctl.reasons import Failures
+from raftctl.text import to_json
 
 Data = dict[str, Any]
 

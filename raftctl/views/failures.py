@@ -8,8 +8,8 @@ from rich.cells import cell_len, set_cell_size
 from rich.text import Text
 
 from raftctl.client.models import Task
-from raftctl.output import printable
 from raftctl.reasons import Failures, brief
+from raftctl.text import printable
 
 MAX_GROUPS = 10
 """How many groups are shown at most."""

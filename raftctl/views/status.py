@@ -25,9 +25,9 @@ from raftctl.client.models import Change, ExecutingRow, FreeNodeRow, NodeRow, Ta
 from raftctl.client.record import Record
 from raftctl.cluster.cuts import in_words
 from raftctl.durations import ago, between, clock, format_duration, without_fraction
-from raftctl.output import printable
 from raftctl.progress import rough_time
 from raftctl.reasons import brief
+from raftctl.text import printable
 from raftctl.views import style
 from raftctl.views.failures import short_title
 from raftctl.views.steady import Steady

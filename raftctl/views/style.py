@@ -16,7 +16,7 @@ from rich.text import Text
 
 from raftctl import progress
 from raftctl.client.models import ReadInfo
-from raftctl.output import printable
+from raftctl.text import printable
 from raftctl.views.steady import Steady
 
 STATE_STYLES = {

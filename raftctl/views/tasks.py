@@ -20,9 +20,8 @@ from raftctl.client.models import (
     Task,
 )
 from raftctl.durations import ago, between, format_duration, iso
-from raftctl.endpoints import count_of
-from raftctl.output import printable
 from raftctl.reasons import Failures
+from raftctl.text import count_of, printable
 from raftctl.views import data, failures, style
 from raftctl.views.raft import size
 

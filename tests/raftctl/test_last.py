@@ -13,7 +13,7 @@ from pathlib import Path
 import pytest
 
 from raftctl import last
-from raftctl.context import state_home
+from raftctl.choice import state_home
 
 SHELL = "import sys; from raftctl import last; [print(eval(line), flush=True) for line in sys.stdin]"
 

@@ -8,8 +8,9 @@ from pathlib import Path
 
 import pytest
 
+from raftctl.choice import check_cluster_name
 from raftctl.commands._misunderstood import note_terminal
-from raftctl.context import Invocation, check_cluster_name
+from raftctl.context import Invocation
 from raftctl.errors import UsageError
 from raftd.tasks.builtin import KINDS
 from tests.raftctl.commands.conftest import Shell

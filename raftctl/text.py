@@ -1,0 +1,34 @@
+"""Text for people and for programs. Control characters are escaped, so that a name cannot control a terminal."""
+
+import json
+import re
+from typing import Any
+
+_UNSAFE = (
+    "\x7f-\x9f"  # DEL and the C1 controls: 0x9b begins an escape sequence as ESC [ does
+    "\u061c\u200b\u200e\u200f\u2060-\u206f\ufeff\ufff9-\ufffb\U000e0000-\U000e0fff"  # invisible characters
+    "\u2028-\u202e"  # line and paragraph separators, and marks that reverse the direction of text
+    "\ud800-\udfff"  # how Python represents bytes of an argument that are not UTF-8
+)
+_UNSAFE_FOR_PEOPLE = f"[\x00-\x1f{_UNSAFE}]"
+_UNSAFE_IN_JSON = f"[{_UNSAFE}]"  # json.dumps itself escapes the characters below \x20
+
+
+def printable(text: str) -> str:
+    r"""Return the text as one line, with control characters escaped as in Python: ``\x1b[2J``, ``\n``, ``\u202e``.
+
+    Idempotent.
+    """
+    return re.sub(_UNSAFE_FOR_PEOPLE, lambda found: found[0].encode("unicode_escape").decode("ascii"), text)
+
+
+def to_json(value: Any, *, indent: int | None = None, compact: bool = False) -> str:
+    """Return the value as JSON without control characters. A parser returns exactly the same value."""
+    separators = (",", ":") if compact else None
+    text = json.dumps(value, ensure_ascii=False, indent=indent, separators=separators)
+    return re.sub(_UNSAFE_IN_JSON, lambda found: json.dumps(found[0])[1:-1], text)
+
+
+def count_of(count: int, noun: str) -> str:
+    """Return a number with its noun: ``1 node``, ``3 nodes``."""
+    return f"{count} {noun}" if count == 1 else f"{count} {noun}s"
