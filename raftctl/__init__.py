@@ -8,15 +8,15 @@ from __future__ import annotations
 import importlib
 
 TYPE_CHECKING = False
-"""The same as ``typing.TYPE_CHECKING``. Importing ``typing`` takes time, and until ``raftctl.app.main`` runs, Ctrl-C
-prints a traceback."""
+"""The same as ``typing.TYPE_CHECKING``. Importing ``typing`` takes time, and until ``raftctl.cli.app.main`` runs,
+Ctrl-C prints a traceback."""
 
 if TYPE_CHECKING:
     from typing import Any
 
-    from raftctl.client.futures import Future
+    from raftctl.client.calls.futures import Future
     from raftctl.client.models import ArrayRange, Backoff, Submission
-    from raftctl.local_cluster import LocalCluster
+    from raftctl.cluster.local_cluster import LocalCluster
     from raftctl.sdk import AsyncClient, Client, RaftExecutor
 
 __version__ = "0.3.0.dev0"
@@ -38,8 +38,8 @@ _HOMES = {
     "AsyncClient": "raftctl.sdk",
     "Backoff": "raftctl.client.models",
     "Client": "raftctl.sdk",
-    "Future": "raftctl.client.futures",
-    "LocalCluster": "raftctl.local_cluster",
+    "Future": "raftctl.client.calls.futures",
+    "LocalCluster": "raftctl.cluster.local_cluster",
     "RaftExecutor": "raftctl.sdk",
     "Submission": "raftctl.client.models",
 }

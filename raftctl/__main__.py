@@ -1,5 +1,5 @@
 """``python -m raftctl`` is ``raftctl``."""
 
-from raftctl.app import main
+from raftctl.cli.app import main
 
 main()

@@ -1,6 +1,6 @@
 """Errors of the command line: wrong arguments, a missing cluster, a timeout, a failure of the system.
 
-They are subclasses of ``raftd.errors.RaftdError``, like the errors of nodes and of the SDK. ``raftctl.root`` prints a
+They are subclasses of ``raftd.errors.RaftdError``, like the errors of nodes and of the SDK. The command line prints a
 ``RaftdError`` as ``error: ...`` and ``try: ...``. Any other exception is a bug, and the message says so.
 """
 

@@ -6,8 +6,8 @@ from collections.abc import Callable, Iterable
 from typing import TYPE_CHECKING, Any
 
 from raftctl import client
-from raftctl.client.calls import UNREACHABLE_TIMEOUT_S
-from raftctl.connecting import find_endpoints
+from raftctl.client.calls.driver import UNREACHABLE_TIMEOUT_S
+from raftctl.discovery.find import find_endpoints
 
 if TYPE_CHECKING:
     from multiprocessing.context import BaseContext

@@ -22,8 +22,8 @@ PARTS = {
         "raftctl.client.executor.RaftExecutor",
         "raftctl.client.sync_client.Client",
         "raftctl.client.blocking.BlockingCalls",
-        "raftctl.client.futures.Future",
-        "raftctl.local_cluster.LocalCluster",
+        "raftctl.client.calls.futures.Future",
+        "raftctl.cluster.local_cluster.LocalCluster",
     ),
     "What you submit": (
         "raftctl.client.models.Submission",

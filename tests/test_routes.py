@@ -243,7 +243,7 @@ def test_a_membership_change_is_decoded_unchanged() -> None:
 
 
 def test_every_field_of_a_submission_except_its_surroundings_is_in_the_command() -> None:
-    """`raftctl.client.surroundings` sends the directory and the environment, so that they are not in the log."""
+    """The client sends the directory and the environment, so that they are not in the log."""
     apart = {"cwd", "env", "inherit_env"}
     plain = models.Submission("noop", request_id="r")
     hints = typing.get_type_hints(models.Submission)

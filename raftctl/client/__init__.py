@@ -1,6 +1,6 @@
 """The SDK: clients that find the leader, remember it, and repeat requests with the same request id.
 
-The classes here need the addresses of the nodes (`raftctl.endpoints.Endpoints`); ``raftctl.Client``,
+The classes here need the addresses of the nodes (`raftctl.discovery.endpoints.Endpoints`); ``raftctl.Client``,
 ``raftctl.AsyncClient`` and ``raftctl.RaftExecutor`` also find a cluster by its name. Names are imported when they
 are used, so importing the package is quick.
 """

@@ -8,11 +8,12 @@ from typing import TYPE_CHECKING, TypeVar
 
 from grpc import aio
 
-from raftctl.client import diagnosis, errors, survey, wire
+from raftctl.client import errors, wire
 from raftctl.client import nodes as n
-from raftctl.client.backups import SILENCE_S, write_backup
-from raftctl.client.channel import Router, Stubs
-from raftctl.client.raft_watching import RaftWatcher
+from raftctl.client.blobs.backups import SILENCE_S, write_backup
+from raftctl.client.reads.raft_watching import RaftWatcher
+from raftctl.client.routing import diagnosis, survey
+from raftctl.client.routing.router import Router, Stubs
 from raftd.pb import admin_pb2 as admin
 
 if TYPE_CHECKING:

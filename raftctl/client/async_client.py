@@ -15,22 +15,24 @@ from typing import Any, Never, Self, TypeVar
 from grpc import aio
 from msgspec.structs import replace
 
-from raftctl.client import diagnosis, errors, submitter, wire
+from raftctl.client import errors, wire
 from raftctl.client import models as m
 from raftctl.client.administration import Administration
-from raftctl.client.caller import Caller
-from raftctl.client.calls import MAX_IN_FLIGHT, UNREACHABLE_TIMEOUT_S, Calls
-from raftctl.client.channel import Router, Stubs
-from raftctl.client.cluster_view import LEADER_S, RECENT_COUNT, ClusterView, view_cluster
-from raftctl.client.files import FileTransfers, naming_task
-from raftctl.client.follower_reads import FollowerReads
-from raftctl.client.futures import Future, completed, outcomes, settled
-from raftctl.client.history import AttemptHistory, read_history
-from raftctl.client.submitter import new_request_id, note_age
-from raftctl.client.surroundings import ProgramSurroundings
-from raftctl.client.task_output import TaskOutput
-from raftctl.client.watching import Watcher, WatchFilter
-from raftctl.endpoints import DEFAULT_TIMEOUT_S, Endpoints
+from raftctl.client.blobs.files import FileTransfers, naming_task
+from raftctl.client.calls import requests
+from raftctl.client.calls.caller import Caller
+from raftctl.client.calls.driver import MAX_IN_FLIGHT, UNREACHABLE_TIMEOUT_S, Calls
+from raftctl.client.calls.futures import Future, completed, outcomes, settled
+from raftctl.client.calls.requests import new_request_id, note_age
+from raftctl.client.program.surroundings import ProgramSurroundings
+from raftctl.client.reads.cluster_view import LEADER_S, RECENT_COUNT, ClusterView, view_cluster
+from raftctl.client.reads.follower_reads import FollowerReads
+from raftctl.client.reads.history import AttemptHistory, read_history
+from raftctl.client.reads.task_output import TaskOutput
+from raftctl.client.reads.watching import Watcher, WatchFilter
+from raftctl.client.routing import diagnosis
+from raftctl.client.routing.router import Router, Stubs
+from raftctl.discovery.endpoints import DEFAULT_TIMEOUT_S, Endpoints
 from raftd.pb import scheduler_pb2 as pb
 
 T = TypeVar("T")
@@ -149,7 +151,7 @@ class AsyncClient(Caller, Administration, FileTransfers):
         Raises:
             Unavailable: see `submit`.
         """
-        found, blobs = submitter.messages_of(submissions, self._surroundings)
+        found, blobs = requests.messages_of(submissions, self._surroundings)
         messages = [one for one in found if isinstance(one, pb.Submission)]
         await self._store(blobs)
         try:

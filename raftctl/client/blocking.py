@@ -8,15 +8,16 @@ from collections.abc import AsyncGenerator, Callable, Coroutine, Iterable, Itera
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Never, TypeVar
 
-from raftctl.client import errors, survey
+from raftctl.client import errors
 from raftctl.client import models as m
 from raftctl.client import nodes as n
 from raftctl.client.async_client import AsyncClient
-from raftctl.client.backups import SILENCE_S
-from raftctl.client.cluster_view import LEADER_S, RECENT_COUNT, ClusterView
-from raftctl.client.futures import Future
-from raftctl.client.history import AttemptHistory
+from raftctl.client.blobs.backups import SILENCE_S
+from raftctl.client.calls.futures import Future
 from raftctl.client.models import ArrayRange, BlobRef, BlobStat, Task
+from raftctl.client.reads.cluster_view import LEADER_S, RECENT_COUNT, ClusterView
+from raftctl.client.reads.history import AttemptHistory
+from raftctl.client.routing import survey
 
 if TYPE_CHECKING:
     from raftd.backup.archive import Checked

@@ -16,14 +16,14 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from types import TracebackType
 from typing import TYPE_CHECKING, Any, ParamSpec, TypeVar
 
-from raftctl.client.calls import MAX_IN_FLIGHT, UNREACHABLE_TIMEOUT_S
+from raftctl.client.calls.driver import MAX_IN_FLIGHT, UNREACHABLE_TIMEOUT_S
+from raftctl.client.calls.futures import Future
 from raftctl.client.errors import ClientClosed, ClusterLost, RaftdError
-from raftctl.client.futures import Future
-from raftctl.client.main_program import ExecutorSetup
 from raftctl.client.pickling import call_each
+from raftctl.client.program.main_program import ExecutorSetup
+from raftctl.client.progress import CallProgress, shown
 from raftctl.client.sync_client import Client
-from raftctl.endpoints import Endpoints
-from raftctl.progress import CallProgress, shown
+from raftctl.discovery.endpoints import Endpoints
 from raftd.tasks.surroundings import SETUP_FAILED
 
 if TYPE_CHECKING:

@@ -4,12 +4,13 @@ Each has the same fields as a message of ``protos/scheduler.proto``; `wire` conv
 since 1970; None means "not yet" or "unknown".
 """
 
+import time
 from collections.abc import Mapping
 from enum import StrEnum
 
 from msgspec import field
 
-from raftctl.client.record import Answer, Record
+from raftctl.base.record import Answer, Record
 from raftctl.client.user import user_name
 from raftd.scheduler.model import ArraySpec, Backoff, BlobRef, FencingToken, Value
 
@@ -612,3 +613,11 @@ class Explanation(Record):
     ahead_count: int
     nodes: tuple[NodeVerdict, ...]
     read: ReadInfo
+
+
+def now_ms(read: ReadInfo | None = None) -> int:
+    """Return the current time in Unix milliseconds.
+
+    If `read` describes an answer of the cluster, return the cluster's time when it sent that answer.
+    """
+    return time.time_ns() // 1_000_000 if read is None or read.date_ms is None else read.date_ms

@@ -2,7 +2,7 @@
 
 from collections.abc import Mapping
 
-from raftctl.client.record import Record
+from raftctl.base.record import Record
 
 
 class PeerProgress(Record):

@@ -16,13 +16,13 @@ from typing import Any, Self, TypeVar
 from raftctl.client import errors
 from raftctl.client.async_client import AsyncClient
 from raftctl.client.blocking import BlockingCalls
-from raftctl.client.caller import Caller
-from raftctl.client.calls import MAX_IN_FLIGHT, UNREACHABLE_TIMEOUT_S
-from raftctl.client.futures import Future, outcomes, settled
+from raftctl.client.calls.caller import Caller
+from raftctl.client.calls.driver import MAX_IN_FLIGHT, UNREACHABLE_TIMEOUT_S
+from raftctl.client.calls.futures import Future, outcomes, settled
 from raftctl.client.home_process import HomeProcess
-from raftctl.client.surroundings import ProgramSurroundings
-from raftctl.endpoints import DEFAULT_TIMEOUT_S, Endpoints
-from raftctl.progress import CallProgress, showing
+from raftctl.client.program.surroundings import ProgramSurroundings
+from raftctl.client.progress import CallProgress, showing
+from raftctl.discovery.endpoints import DEFAULT_TIMEOUT_S, Endpoints
 
 T = TypeVar("T")
 

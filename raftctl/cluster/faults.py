@@ -5,12 +5,13 @@ and the receiver ignores them. All cuts of a cluster are in one file, which ever
 (`raftd.transport.cuts`).
 
 Faults do not take the cluster's lock: a node can be killed, or a partition healed, while ``cluster start`` still waits
-for it. Only processes that are identified by pid and start time get signals (`raftctl.cluster.process`).
+for it. Only processes that are identified by pid and start time get signals (`raftctl.discovery.process`).
 """
 
 from __future__ import annotations
 
 import json
+import shlex
 import signal
 from collections.abc import Sequence
 from dataclasses import dataclass
@@ -18,12 +19,11 @@ from itertools import permutations, product
 from typing import Protocol
 
 from raftctl.cluster.cuts import Pair
-from raftctl.cluster.layout import ClusterDirectory, ClusterRecord, NodeRecord, replace_file
-from raftctl.cluster.locks import exclusive
 from raftctl.cluster.nodes import NodeProbe, look
-from raftctl.cluster.process import ProcessState, send_signal, wait_gone, wait_state
+from raftctl.discovery.cluster_files import ClusterDirectory, ClusterRecord, NodeRecord, replace_file
+from raftctl.discovery.locks import exclusive
+from raftctl.discovery.process import ProcessState, send_signal, wait_gone, wait_state
 from raftctl.errors import CliError, UsageError
-from raftctl.parsing import command_line
 from raftd.errors import ExitCode, RaftdError
 
 LEADER = "leader"
@@ -206,7 +206,7 @@ def check_leader_is_meant(
         be = "is" if len(affected) == 1 else "are"
         raise UsageError(
             f"the leader is not {state}, but {', '.join(affected)} {be}",
-            command_line([*command.split(), *affected]),
+            shlex.join(["raftctl", *command.split(), *affected]),
         )
 
 

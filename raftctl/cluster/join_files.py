@@ -14,7 +14,7 @@ from pathlib import Path
 
 from msgspec.structs import replace
 
-from raftctl.cluster.layout import ClusterDirectory, ClusterRecord, NodeRecord
+from raftctl.discovery.cluster_files import ClusterDirectory, ClusterRecord, NodeRecord
 from raftctl.errors import naming_file
 from raftd.security import join_file
 from raftd.security.join_file import JoinFile

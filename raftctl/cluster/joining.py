@@ -17,11 +17,11 @@ from raftctl.client.errors import OutcomeUnknown
 from raftctl.cluster import join_files, ports
 from raftctl.cluster.faults import LEADER, FaultChange, write_cuts
 from raftctl.cluster.launcher import Launcher
-from raftctl.cluster.layout import ClusterRecord, NodeRecord
-from raftctl.cluster.locks import exclusive
-from raftctl.cluster.process import ProcessState
 from raftctl.cluster.request import MAX_SIZE, MAX_WORKERS
 from raftctl.cluster.start_errors import StartFailed, last_lines
+from raftctl.discovery.cluster_files import ClusterRecord, NodeRecord
+from raftctl.discovery.locks import exclusive
+from raftctl.discovery.process import ProcessState
 from raftctl.errors import CliError, UsageError
 from raftd.errors import ExitCode, RaftdError
 

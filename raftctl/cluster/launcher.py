@@ -15,18 +15,9 @@ from typing import Self
 
 from msgspec import structs
 
+from raftctl.client.models import now_ms
 from raftctl.cluster import join_files, ports
 from raftctl.cluster.faults import is_paused, resume_nodes
-from raftctl.cluster.layout import (
-    HOST,
-    BrokenState,
-    ClusterDirectory,
-    ClusterRecord,
-    NodeRecord,
-    OldCluster,
-    utc_now,
-)
-from raftctl.cluster.locks import exclusive
 from raftctl.cluster.nodes import (
     POLL_S,
     ClusterView,
@@ -37,7 +28,20 @@ from raftctl.cluster.nodes import (
     wait_for,
     wait_ready,
 )
-from raftctl.cluster.process import (
+from raftctl.cluster.request import DEFAULT_SIZE, UpRequest
+from raftctl.cluster.spawn import MARK_VARIABLE, RaftdCommand, Starting, mark_of
+from raftctl.cluster.start_errors import NotStarted, StartFailed
+from raftctl.discovery.cluster_files import (
+    HOST,
+    BrokenState,
+    ClusterDirectory,
+    ClusterRecord,
+    NodeRecord,
+    OldCluster,
+    utc_now,
+)
+from raftctl.discovery.locks import exclusive
+from raftctl.discovery.process import (
     ProcessIdentity,
     has_variable,
     identify,
@@ -48,10 +52,6 @@ from raftctl.cluster.process import (
     stop_all,
     wait_gone,
 )
-from raftctl.cluster.request import DEFAULT_SIZE, UpRequest
-from raftctl.cluster.spawn import MARK_VARIABLE, RaftdCommand, Starting, mark_of
-from raftctl.cluster.start_errors import NotStarted, StartFailed
-from raftctl.durations import now_ms
 from raftctl.errors import CliError, reported_error_try
 from raftd.errors import ExitCode
 from raftd.security import join_file

@@ -17,7 +17,7 @@ from types import TracebackType
 from typing import TYPE_CHECKING, Protocol, Self
 
 from raftctl.cluster.join_files import INVITATION
-from raftctl.cluster.layout import HOST, ClusterDirectory, NodeRecord, load_endpoints
+from raftctl.discovery.cluster_files import HOST, ClusterDirectory, NodeRecord, load_endpoints
 from raftctl.errors import CliError
 from raftd.errors import ExitCode, NotFound, RaftdError
 from raftd.security.join_file import WORKER

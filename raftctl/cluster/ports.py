@@ -13,8 +13,8 @@ from collections.abc import Collection, Iterator
 from contextlib import ExitStack, contextmanager
 from pathlib import Path
 
-from raftctl.cluster.layout import HOST, BrokenState, ClusterDirectory, NodeRecord, cluster_names
-from raftctl.cluster.locks import exclusive
+from raftctl.discovery.cluster_files import HOST, BrokenState, ClusterDirectory, NodeRecord, cluster_names
+from raftctl.discovery.locks import exclusive
 from raftctl.errors import CliError
 from raftd.base.addresses import MAX_PORT, node_port
 

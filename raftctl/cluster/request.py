@@ -9,9 +9,9 @@ from typing import Any
 
 from msgspec.structs import replace
 
-from raftctl.cluster.layout import DEFAULT_ALLOW, ClusterOptions, ClusterRecord
+from raftctl.base.text import count_of
+from raftctl.discovery.cluster_files import DEFAULT_ALLOW, ClusterOptions, ClusterRecord
 from raftctl.errors import UsageError
-from raftctl.text import count_of
 
 DEFAULT_SIZE = 3
 MAX_SIZE = 99

@@ -22,12 +22,12 @@ from pathlib import Path
 from types import TracebackType
 from typing import TYPE_CHECKING, Self, TypeVar, cast
 
-from raftctl.cluster import slow_elections
-from raftctl.cluster.layout import ClusterDirectory, ClusterRecord, NodeRecord
 from raftctl.cluster.nodes import POLL_S, SILENT, is_listening
 from raftctl.cluster.ports import metrics_address
-from raftctl.cluster.process import ProcessIdentity, identify, is_alive
 from raftctl.cluster.start_errors import StartFailed, ended_early, last_lines, lost_store, try_with_space
+from raftctl.discovery import slow_elections
+from raftctl.discovery.cluster_files import ClusterDirectory, ClusterRecord, NodeRecord
+from raftctl.discovery.process import ProcessIdentity, identify, is_alive
 from raftctl.errors import is_full, system_error
 
 if TYPE_CHECKING:

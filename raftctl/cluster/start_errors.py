@@ -8,8 +8,8 @@ import shutil
 from collections.abc import Collection, Sequence
 from pathlib import Path
 
-from raftctl.cluster.layout import MOVED, REPLACE, ClusterDirectory, ClusterRecord
-from raftctl.endpoints import NO_FILES, after_lost_majority
+from raftctl.discovery.cluster_files import MOVED, REPLACE, ClusterDirectory, ClusterRecord
+from raftctl.discovery.endpoints import NO_FILES, after_lost_majority
 from raftctl.errors import CliError
 from raftd.errors import ExitCode
 

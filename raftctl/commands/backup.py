@@ -8,12 +8,12 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
-from raftctl import output
-from raftctl.commands._running import run
-from raftctl.context import Invocation, invocation
-from raftctl.durations import iso
+from raftctl.base.durations import iso
+from raftctl.base.text import count_of, printable
+from raftctl.cli import output
+from raftctl.cli.options import Invocation, invocation
+from raftctl.cli.running import run
 from raftctl.errors import UsageError
-from raftctl.text import count_of, printable
 
 if TYPE_CHECKING:
     from raftd.backup.archive import Checked
@@ -72,8 +72,8 @@ def backup(
 async def _make(
     asked: Invocation, file: Path, *, allow_missing: bool, without_results: bool, force: bool
 ) -> Checked:
-    from raftctl.client.backups import SILENCE_S
-    from raftctl.commands._running import connect
+    from raftctl.cli.running import connect
+    from raftctl.client.blobs.backups import SILENCE_S
 
     async with connect(asked) as client:
         return await client.backup(

@@ -11,12 +11,12 @@ from typing import TYPE_CHECKING, Annotated, TypeVar
 
 import typer
 
-from raftctl import output
-from raftctl.commands._running import run
-from raftctl.context import Invocation, invocation
+from raftctl.base.text import count_of, printable
+from raftctl.cli import output
+from raftctl.cli.input_files import pieces
+from raftctl.cli.options import Invocation, invocation
+from raftctl.cli.running import run
 from raftctl.errors import CliError, naming_file
-from raftctl.reading import pieces
-from raftctl.text import count_of, printable
 from raftd.errors import ExitCode
 
 if TYPE_CHECKING:
@@ -228,7 +228,7 @@ def verify(
 
 
 def _ask(asked: Invocation, work: Callable[[AsyncClient], Awaitable[T]]) -> T:
-    from raftctl.commands._running import connect
+    from raftctl.cli.running import connect
 
     async def connected() -> T:
         async with connect(asked) as client:

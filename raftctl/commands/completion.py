@@ -6,9 +6,9 @@ from typing import Annotated
 
 import typer
 
-from raftctl import output
-from raftctl.completion import SCRIPTS
-from raftctl.context import invocation
+from raftctl.cli import output
+from raftctl.cli.completion import SCRIPTS
+from raftctl.cli.options import invocation
 from raftctl.errors import UsageError
 
 app = typer.Typer(add_completion=False)

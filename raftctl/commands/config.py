@@ -6,10 +6,11 @@ from typing import Annotated, Any
 
 import typer
 
-from raftctl import config, output
-from raftctl.choice import check_cluster_name
-from raftctl.context import OutputFormat, invocation
-from raftctl.durations import parse_duration_ms
+from raftctl.base.durations import parse_duration_ms
+from raftctl.cli import output
+from raftctl.cli.options import OutputFormat, invocation
+from raftctl.discovery import defaults
+from raftctl.discovery.choice import check_cluster_name
 from raftctl.errors import UsageError
 
 app = typer.Typer(add_completion=False)
@@ -34,9 +35,9 @@ def config_(
     """
     wanted = [_change(text) for text in changes or ()]
     for name, value in wanted:
-        config.write_setting(name, value)
+        defaults.write_setting(name, value)
     asked = invocation(ctx)
-    found = {name: config.setting(name) for name in config.NAMES}
+    found = {name: defaults.setting(name) for name in defaults.NAMES}
 
     def draw() -> Any:
         from raftctl.views import style
@@ -44,14 +45,14 @@ def config_(
         table = style.table("Defaults", "NAME", "VALUE", "FROM", "DESCRIPTION")
         for name, one in found.items():
             source = "" if one is None else one.source if one.source.isupper() else "file"
-            table.add_row(name, "-" if one is None else one.value, source, config.NAMES[name])
+            table.add_row(name, "-" if one is None else one.value, source, defaults.NAMES[name])
         return table
 
     values = {
         name: None if one is None else {"value": one.value, "source": one.source}
         for name, one in found.items()
     }
-    output.emit(asked, {"file": str(config.config_file()), **values}, found, draw)
+    output.emit(asked, {"file": str(defaults.config_file()), **values}, found, draw)
 
 
 def _change(text: str) -> tuple[str, str]:
@@ -59,7 +60,7 @@ def _change(text: str) -> tuple[str, str]:
     name, equals, value = text.partition("=")
     if not equals:
         raise UsageError(f"{text!r} is not of the form NAME=VALUE", "raftctl config cluster=test")
-    config.check_name(name)
+    defaults.check_name(name)
     if value and name == "cluster":
         check_cluster_name(value)
     elif value and name == "timeout":

@@ -27,21 +27,27 @@ import typer
 from msgspec import structs
 
 import raftctl
-from raftctl import output
-from raftctl.bench.measurements import LATE_MS, SLOW_FSYNC_MS
-from raftctl.choice import state_home
+from raftctl.cli import output
+from raftctl.cli.options import Invocation, invocation
+from raftctl.cli.running import run
 from raftctl.client import errors
-from raftctl.client.cluster_view import ClusterView, with_lost_entries
 from raftctl.client.models import NodeRow
 from raftctl.client.nodes import NodeInfo
+from raftctl.client.progress import rough_time
+from raftctl.client.reads.cluster_view import ClusterView, with_lost_entries
 from raftctl.cluster import ports
-from raftctl.cluster.layout import BrokenState, ClusterDirectory, ClusterRecord, OldCluster, cluster_names
-from raftctl.cluster.process import ProcessState, started_with
 from raftctl.cluster.spawn import MARK_VARIABLE, mark_of
-from raftctl.commands._running import run
-from raftctl.context import Invocation, invocation
-from raftctl.endpoints import NO_FILES
-from raftctl.progress import rough_time
+from raftctl.commands.bench.measurements import LATE_MS, SLOW_FSYNC_MS
+from raftctl.discovery.choice import state_home
+from raftctl.discovery.cluster_files import (
+    BrokenState,
+    ClusterDirectory,
+    ClusterRecord,
+    OldCluster,
+    cluster_names,
+)
+from raftctl.discovery.endpoints import NO_FILES
+from raftctl.discovery.process import ProcessState, started_with
 from raftctl.views.raft import size
 from raftctl.views.status import all_cordoned
 from raftd.errors import ExitCode, RaftdError
@@ -104,7 +110,7 @@ def _findings(asked: Invocation) -> Iterator[Finding]:
 
 
 async def _look(asked: Invocation) -> ClusterView:
-    from raftctl.commands._running import connect
+    from raftctl.cli.running import connect
 
     async with connect(asked) as client:
         view = await client.cluster_view(recent_count=0)

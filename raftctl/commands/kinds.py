@@ -11,9 +11,9 @@ from typing import Annotated, Any
 
 import typer
 
-from raftctl import output
-from raftctl.commands._running import run
-from raftctl.context import Invocation, invocation
+from raftctl.cli import output
+from raftctl.cli.options import Invocation, invocation
+from raftctl.cli.running import run
 from raftctl.errors import CliError
 from raftd.errors import ExitCode, InvalidArguments, RaftdError
 from raftd.tasks import registry
@@ -75,7 +75,7 @@ def _names(installed: Registry, offers: dict[str, list[str]] | None) -> list[str
 
 async def _offers(asked: Invocation) -> dict[str, list[str]] | None:
     """Return which nodes run each kind of task, by the name of the kind; None if no cluster answers."""
-    from raftctl.commands._running import connect
+    from raftctl.cli.running import connect
 
     try:
         async with connect(asked, timeout_s=LOOK_TIMEOUT_S) as client:

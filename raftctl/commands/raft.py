@@ -8,10 +8,10 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
-from raftctl import output
-from raftctl.commands._membership import no_member
-from raftctl.commands._running import run, stop_when_stdout_closes
-from raftctl.context import Invocation, OutputFormat, invocation
+from raftctl.cli import output
+from raftctl.cli.options import Invocation, OutputFormat, invocation
+from raftctl.cli.running import run, stop_when_stdout_closes
+from raftctl.commands.node.membership import no_member
 from raftctl.errors import CliError
 from raftd.errors import ExitCode
 
@@ -140,8 +140,8 @@ def snapshot(
 
 
 async def _status(asked: Invocation) -> None:
-    from raftctl.client.survey import NODE_ANSWERS_S
-    from raftctl.commands._running import connect
+    from raftctl.cli.running import connect
+    from raftctl.client.routing.survey import NODE_ANSWERS_S
     from raftctl.views import data, raft
 
     async with connect(asked) as client:
@@ -157,9 +157,9 @@ async def _status(asked: Invocation) -> None:
 
 
 async def _timeline(asked: Invocation, lines: int, *, follow: bool) -> None:
-    from raftctl.client.survey import NODE_ANSWERS_S
-    from raftctl.commands._event_lines import print_events, say_what_is_missing
-    from raftctl.commands._running import connect
+    from raftctl.cli.running import connect
+    from raftctl.client.routing.survey import NODE_ANSWERS_S
+    from raftctl.commands.status.event_lines import print_events, say_what_is_missing
     from raftctl.views import data, raft_events
 
     if follow:
@@ -186,8 +186,8 @@ async def _timeline(asked: Invocation, lines: int, *, follow: bool) -> None:
 
 
 async def _log(asked: Invocation, node: str | None, lines: int) -> None:
-    from raftctl.client.survey import NODE_ANSWERS_S
-    from raftctl.commands._running import connect
+    from raftctl.cli.running import connect
+    from raftctl.client.routing.survey import NODE_ANSWERS_S
     from raftctl.views import data, raft_log
 
     async with connect(asked) as client:
@@ -210,7 +210,7 @@ async def _log(asked: Invocation, node: str | None, lines: int) -> None:
 
 
 async def _members(asked: Invocation) -> None:
-    from raftctl.commands._running import connect
+    from raftctl.cli.running import connect
     from raftctl.views import data, raft
 
     async with connect(asked) as client:
@@ -221,7 +221,7 @@ async def _members(asked: Invocation) -> None:
 
 
 async def _transfer(asked: Invocation, node: str | None) -> None:
-    from raftctl.commands._running import connect
+    from raftctl.cli.running import connect
 
     async with connect(asked) as client:
         before = await client.members()
@@ -247,9 +247,9 @@ async def _check_answers(asked: Invocation, client: AsyncClient, target: str) ->
 
     Without this check, the leader would try for a whole election timeout to transfer the leadership to this node.
     """
-    from raftctl.client.survey import NODE_ANSWERS_S
-    from raftctl.commands.local import why_silent
-    from raftctl.connecting import find_endpoints
+    from raftctl.client.routing.survey import NODE_ANSWERS_S
+    from raftctl.commands.cluster.local import why_silent
+    from raftctl.discovery.find import find_endpoints
 
     infos, _ = await client.ask_all_nodes(timeout_s=asked.timeout_s(NODE_ANSWERS_S))
     if target not in infos:
@@ -261,7 +261,7 @@ async def _check_answers(asked: Invocation, client: AsyncClient, target: str) ->
 
 
 async def _snapshot(asked: Invocation, node: str | None) -> None:
-    from raftctl.commands._running import connect
+    from raftctl.cli.running import connect
     from raftctl.views import data, raft
 
     async with connect(asked) as client:

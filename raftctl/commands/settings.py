@@ -6,10 +6,10 @@ from typing import Annotated, Any
 
 import typer
 
-from raftctl import output
-from raftctl.commands._running import run
-from raftctl.context import Invocation, invocation
-from raftctl.durations import format_duration, parse_duration_ms
+from raftctl.base.durations import format_duration, parse_duration_ms
+from raftctl.cli import output
+from raftctl.cli.options import Invocation, invocation
+from raftctl.cli.running import run
 from raftctl.errors import UsageError
 
 app = typer.Typer(add_completion=False)
@@ -54,7 +54,7 @@ def _change(text: str) -> tuple[str, int]:
 
 
 async def _settings(asked: Invocation, wanted: dict[str, int]) -> None:
-    from raftctl.commands._running import connect
+    from raftctl.cli.running import connect
     from raftctl.views import data
 
     async with connect(asked) as client:

@@ -8,9 +8,9 @@ from typing import TYPE_CHECKING, Any
 import typer
 
 import raftctl
-from raftctl import output
-from raftctl.commands._running import run
-from raftctl.context import Invocation, invocation
+from raftctl.cli import output
+from raftctl.cli.options import Invocation, invocation
+from raftctl.cli.running import run
 from raftd.errors import RaftdError
 
 if TYPE_CHECKING:
@@ -47,8 +47,8 @@ def version(ctx: typer.Context) -> None:
 
 
 async def _infos(asked: Invocation) -> dict[str, NodeInfo]:
+    from raftctl.cli.running import connect
     from raftctl.client.errors import NodeUnreachable
-    from raftctl.commands._running import connect
 
     try:
         async with connect(asked) as client:

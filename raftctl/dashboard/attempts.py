@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from raftctl.client.history import OUTCOMES, AttemptHistory
 from raftctl.client.models import Task
+from raftctl.client.reads.history import OUTCOMES, AttemptHistory
 
 Row = tuple[int, ...]
 

@@ -20,13 +20,12 @@ import msgspec
 
 from raftctl.client.async_client import AsyncClient
 from raftctl.client.errors import RaftdError
-from raftctl.client.models import Task, TaskState
+from raftctl.client.models import Task, TaskState, now_ms
 from raftctl.client.nodes import RaftEvent
 from raftctl.dashboard.attempts import COLUMNS, OUTCOME_NAMES, AttemptTable, Row
 from raftctl.dashboard.elections import Election, elections
 from raftctl.dashboard.logs import LogEnd, read_logs
 from raftctl.dashboard.state import cluster_state
-from raftctl.durations import now_ms
 
 POLL_S = 0.7
 COLLECT_S = 0.2

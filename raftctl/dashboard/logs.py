@@ -6,10 +6,10 @@ import asyncio
 from collections.abc import Collection, Iterable, Mapping
 from dataclasses import dataclass, replace
 
-from raftctl.client import survey
 from raftctl.client.async_client import AsyncClient
 from raftctl.client.errors import NodeNotFound, Unavailable
-from raftctl.durations import now_ms
+from raftctl.client.models import now_ms
+from raftctl.client.routing import survey
 
 ENTRIES_SHOWN = 60
 

@@ -19,7 +19,8 @@ from typing import Any
 
 import msgspec
 
-from raftctl.client.cluster_view import ClusterView
+from raftctl.base.durations import iso
+from raftctl.base.text import to_json
 from raftctl.client.models import (
     Accepted,
     Affected,
@@ -34,10 +35,9 @@ from raftctl.client.models import (
     TaskState,
 )
 from raftctl.client.nodes import Member, Membership, NodeInfo, PeerProgress, RaftEvent, Setting, SnapshotTaken
-from raftctl.client.survey import leading
-from raftctl.durations import iso
-from raftctl.reasons import Failures
-from raftctl.text import to_json
+from raftctl.client.reads.cluster_view import ClusterView
+from raftctl.client.routing.survey import leading
+from raftctl.views.reasons import Failures
 
 Data = dict[str, Any]
 

@@ -7,9 +7,9 @@ from collections.abc import Iterator, Sequence
 from rich.cells import cell_len, set_cell_size
 from rich.text import Text
 
+from raftctl.base.text import printable
 from raftctl.client.models import Task
-from raftctl.reasons import Failures, brief
-from raftctl.text import printable
+from raftctl.views.reasons import Failures, brief
 
 MAX_GROUPS = 10
 """How many groups are shown at most."""

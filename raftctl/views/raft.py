@@ -8,9 +8,9 @@ from rich.console import Group, RenderableType
 from rich.table import Table
 from rich.text import Text
 
-from raftctl.client.cluster_view import with_lost_entries
 from raftctl.client.nodes import Member, Membership, NodeInfo, PeerProgress, SnapshotTaken
-from raftctl.client.survey import leading
+from raftctl.client.reads.cluster_view import with_lost_entries
+from raftctl.client.routing.survey import leading
 from raftctl.views import style
 
 _NODES = ("NODE", "ROLE", ">TERM", "LEADER", ">COMMIT", ">APPLIED", "LOG", ">SNAPSHOT")

@@ -7,8 +7,8 @@ from collections.abc import Iterator, Sequence
 from rich.console import Group
 from rich.text import Text
 
+from raftctl.base.durations import clock
 from raftctl.client.nodes import RaftEvent, RaftUpdate
-from raftctl.durations import clock
 
 _STYLES = {
     "leads": "bold green",

@@ -20,16 +20,16 @@ from rich.console import Group, RenderableType
 from rich.table import Table
 from rich.text import Text
 
-from raftctl.client.cluster_view import ClusterView, with_lost_entries
+from raftctl.base.durations import ago, between, clock, format_duration, without_fraction
+from raftctl.base.record import Record
+from raftctl.base.text import printable
 from raftctl.client.models import Change, ExecutingRow, FreeNodeRow, NodeRow, Task
-from raftctl.client.record import Record
+from raftctl.client.progress import rough_time
+from raftctl.client.reads.cluster_view import ClusterView, with_lost_entries
 from raftctl.cluster.cuts import in_words
-from raftctl.durations import ago, between, clock, format_duration, without_fraction
-from raftctl.progress import rough_time
-from raftctl.reasons import brief
-from raftctl.text import printable
 from raftctl.views import style
 from raftctl.views.failures import short_title
+from raftctl.views.reasons import brief
 from raftctl.views.steady import Steady
 from raftctl.views.style import STATE_STYLES
 

@@ -14,9 +14,9 @@ from rich.segment import Segment
 from rich.table import Table
 from rich.text import Text
 
-from raftctl import progress
+from raftctl.base.text import printable
+from raftctl.client import progress
 from raftctl.client.models import ReadInfo
-from raftctl.text import printable
 from raftctl.views.steady import Steady
 
 STATE_STYLES = {

@@ -8,6 +8,8 @@ from rich.console import Group, RenderableType
 from rich.table import Table
 from rich.text import Text
 
+from raftctl.base.durations import ago, between, format_duration, iso
+from raftctl.base.text import count_of, printable
 from raftctl.client.models import (
     Attempt,
     AttemptOutcome,
@@ -19,11 +21,9 @@ from raftctl.client.models import (
     ReadInfo,
     Task,
 )
-from raftctl.durations import ago, between, format_duration, iso
-from raftctl.reasons import Failures
-from raftctl.text import count_of, printable
 from raftctl.views import data, failures, style
 from raftctl.views.raft import size
+from raftctl.views.reasons import Failures
 
 _COLUMNS = (("ID", 8), ("STATE", 10), ("NODE", 8), ("ATTEMPT", 8), ("TOOK", 8), ("SUBMITTED", 14))
 

@@ -12,10 +12,10 @@ from contextlib import suppress
 from dataclasses import dataclass, field
 from typing import Any
 
-from raftctl.bench.timing import percentile
-from raftctl.client.channel import Router
-from raftctl.client.submitter import new_request_id
-from raftctl.connecting import find_endpoints
+from raftctl.client.calls.requests import new_request_id
+from raftctl.client.routing.router import Router
+from raftctl.commands.bench.timing import percentile
+from raftctl.discovery.find import find_endpoints
 from raftd.pb import scheduler_pb2 as pb
 from raftd.transport.stream import Stream
 from scripts._bench.clusters import cluster, figure, raftctl

@@ -25,8 +25,8 @@ from datetime import UTC, datetime
 from pathlib import Path
 from typing import Any
 
-from raftctl.bench.timing import percentile
-from raftctl.cluster.process import marked_with, stop_all
+from raftctl.commands.bench.timing import percentile
+from raftctl.discovery.process import marked_with, stop_all
 from scripts._bench import report
 
 ROOT = Path(__file__).parent.parent.parent

@@ -23,7 +23,7 @@ from concurrent.futures import ProcessPoolExecutor
 from importlib.metadata import version
 from typing import Any
 
-from raftctl.bench import timing
+from raftctl.commands.bench import timing
 from scripts._bench import processes
 from scripts._bench.etcd_client import EtcdClient
 
@@ -104,11 +104,11 @@ class RaftScheduler(CallSystem, ProgramSystem, StoreSystem):
     """This project."""
 
     async def start(self) -> None:
-        from raftctl.bench.measurements import Workbench
         from raftctl.cluster.launcher import Launcher
-        from raftctl.cluster.layout import ClusterDirectory
         from raftctl.cluster.nodes import LocalNodes
         from raftctl.cluster.request import UpRequest
+        from raftctl.commands.bench.measurements import Workbench
+        from raftctl.discovery.cluster_files import ClusterDirectory
         from raftctl.sdk import AsyncClient
 
         directory = ClusterDirectory("default")
@@ -144,7 +144,7 @@ class RaftScheduler(CallSystem, ProgramSystem, StoreSystem):
         await self._bench.clean()
 
     async def kill_leader(self) -> float:
-        from raftctl.bench.measurements import kill_leader
+        from raftctl.commands.bench.measurements import kill_leader
 
         return await kill_leader(self._bench, self._launcher)
 

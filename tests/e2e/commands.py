@@ -46,6 +46,6 @@ def _be_raftctl(
     os.environ.clear()
     os.environ.update(environment)
     sys.argv = ["raftctl", *arguments]
-    from raftctl.app import main
+    from raftctl.cli.app import main
 
     main()

@@ -18,8 +18,8 @@ from typing import Any
 
 import pytest
 
-from raftctl.cluster.process import ProcessIdentity, marked_with, send_signal, wait_gone
-from raftctl.endpoints import Endpoints
+from raftctl.discovery.endpoints import Endpoints
+from raftctl.discovery.process import ProcessIdentity, marked_with, send_signal, wait_gone
 from raftd.security import join_file
 from raftd.security.encryption import Encryption
 from tests.e2e.commands import run_command

@@ -3,10 +3,10 @@
 import gc
 import importlib
 
-from raftctl import root
+from raftctl.cli import root
 from raftd.codec import mirror
 
-for module in ("grpc._channel", "plumbum", "raftctl.app", "raftctl.sdk", "raftd.security.certificates"):
+for module in ("grpc._channel", "plumbum", "raftctl.cli.app", "raftctl.sdk", "raftd.security.certificates"):
     importlib.import_module(module)
 for command in root.words():
     root.command().get_command(None, command)

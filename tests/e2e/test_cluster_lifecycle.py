@@ -15,7 +15,7 @@ from pathlib import Path
 
 import pytest
 
-from raftctl.cluster.process import ProcessIdentity, identify, is_alive
+from raftctl.discovery.process import ProcessIdentity, identify, is_alive
 from tests.e2e.conftest import Cluster, ClusterFactory, lend, patient_cluster
 from tests.support import free_port, wait_until
 

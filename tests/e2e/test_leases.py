@@ -10,7 +10,7 @@ from typing import Any
 
 import pytest
 
-from raftctl.cluster.process import ProcessIdentity, is_alive, marked_with
+from raftctl.discovery.process import ProcessIdentity, is_alive, marked_with
 from tests.e2e.conftest import Cluster, shell
 from tests.support import wait_until
 

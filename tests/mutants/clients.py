@@ -26,7 +26,7 @@ MUTANTS = (
         "a call has one request id, however often it is sent",
         (
             Edit(
-                "raftctl/client/call_core.py",
+                "raftctl/client/calls/core.py",
                 "            return call\n",
                 '            self._sent.pop(call.request_id).request_id = ""\n            return call\n',
             ),

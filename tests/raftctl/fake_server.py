@@ -21,8 +21,8 @@ from typing import Any, NoReturn, Self
 
 import grpc
 
-from raftctl.cluster.layout import ClusterDirectory, ClusterOptions, ClusterRecord, NodeRecord
-from raftctl.endpoints import Endpoints
+from raftctl.discovery.cluster_files import ClusterDirectory, ClusterOptions, ClusterRecord, NodeRecord
+from raftctl.discovery.endpoints import Endpoints
 from raftd import __version__
 from raftd.codec.api import decode_submission
 from raftd.pb import admin_pb2, blobs_pb2, scheduler_pb2

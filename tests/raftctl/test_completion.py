@@ -8,11 +8,11 @@ from pathlib import Path
 
 import pytest
 
-from raftctl import completion, root
+from raftctl.cli import completion, root
+from raftctl.cli.completion import CompleteFiles, split
 from raftctl.client import Client
 from raftctl.client.models import ArrayRange, Submission
-from raftctl.cluster.layout import ClusterDirectory
-from raftctl.completion import CompleteFiles, split
+from raftctl.discovery.cluster_files import ClusterDirectory
 from tests.raftctl.fake_server import FakeCluster
 from tests.support import wait_until
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from raftctl.durations import format_duration, parse_duration_ms
+from raftctl.base.durations import format_duration, parse_duration_ms
 from raftctl.errors import UsageError
 
 

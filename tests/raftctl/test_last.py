@@ -12,8 +12,8 @@ from pathlib import Path
 
 import pytest
 
-from raftctl import last
-from raftctl.choice import state_home
+from raftctl.discovery import last
+from raftctl.discovery.choice import state_home
 
 SHELL = "import sys; from raftctl import last; [print(eval(line), flush=True) for line in sys.stdin]"
 

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from raftctl import app, parsing
+from raftctl.cli import app, parsing
 
 MEANINGS = {
     # Slurm

@@ -9,7 +9,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from raftctl.text import printable, to_json
+from raftctl.base.text import printable, to_json
 from raftctl.views.data import to_yaml
 
 ANY_TEXT = st.text(st.characters(exclude_categories=()))  # with halves of surrogate pairs

@@ -7,8 +7,8 @@ from types import SimpleNamespace
 
 import pytest
 
-from raftctl.client.futures import Future
-from raftctl.progress import CallProgress, TaskProgress, bar, rough_time, showing
+from raftctl.client.calls.futures import Future
+from raftctl.client.progress import CallProgress, TaskProgress, bar, rough_time, showing
 from tests.support import wait_until
 
 

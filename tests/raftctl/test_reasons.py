@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from raftctl import reasons
 from raftctl.client.models import TaskState
+from raftctl.views import reasons
 from tests.raftctl.views.samples import task
 
 

@@ -9,14 +9,18 @@ from pathlib import Path
 
 import pytest
 
-from raftctl import parsing
+from raftctl.cli import parsing
 
 ROOT = Path(__file__).parents[2]
 
 NOT_SUGGESTED = {"and", "has", "looks", "reads", "uses", "VERSION", "__complete", "-f"}
 """Words after ``raftctl`` in sentences about raftctl, and in the scripts for completion."""
 
-BUILT = {"raftctl/endpoints.py", "raftctl/commands/_membership.py", "raftctl/cluster/locks.py"}
+BUILT = {
+    "raftctl/discovery/endpoints.py",
+    "raftctl/commands/node/membership.py",
+    "raftctl/discovery/locks.py",
+}
 """Modules that put command lines together.
 
 The first two have a function ``command``, whose arguments are checked where it is called. The last one writes down what
@@ -60,7 +64,7 @@ def strings(tree: ast.Module) -> Iterator[tuple[int, str]]:
 def suggestions() -> Iterator[tuple[str, list[str]]]:
     for path in sorted([*(ROOT / "raftctl").rglob("*.py"), *(ROOT / "raftd").rglob("*.py")]):
         name = path.relative_to(ROOT).as_posix()
-        if name.startswith("raftd/pb/") or name in ("raftctl/parsing.py", "raftctl/suggestions.py"):
+        if name.startswith("raftd/pb/") or name in ("raftctl/cli/parsing.py", "raftctl/cli/suggestions.py"):
             continue
         for line, text in strings(ast.parse(path.read_text(encoding="utf-8"))):
             for words in parsing.commands_in(text):
@@ -87,7 +91,7 @@ def test_only_one_module_puts_commands_together() -> None:
         and isinstance(node.elts[0], ast.Constant)
         and node.elts[0].value == "raftctl"
     }
-    assert makers == {"raftctl/parsing.py"}
+    assert makers == {"raftctl/cli/parsing.py"}
 
 
 @pytest.mark.parametrize(

@@ -13,7 +13,7 @@ from msgspec.structs import replace
 
 from raftctl.client import AsyncClient
 from raftctl.client.errors import NodeUnreachable
-from raftctl.endpoints import Endpoints
+from raftctl.discovery.endpoints import Endpoints
 from raftd.base.addresses import node_port
 from raftd.errors import PeerUnreachable
 from raftd.pb.admin_pb2 import NodeInfoRequest

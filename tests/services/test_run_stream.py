@@ -10,13 +10,13 @@ import grpc
 import pytest
 from msgspec.structs import replace
 
-from raftctl.client import call_core
 from raftctl.client.async_client import AsyncClient
+from raftctl.client.calls import core as call_core
+from raftctl.client.calls.futures import Future
 from raftctl.client.errors import NodeUnreachable
-from raftctl.client.futures import Future
 from raftctl.client.models import Submission
 from raftctl.client.parts import NO_CALL
-from raftctl.endpoints import Endpoints
+from raftctl.discovery.endpoints import Endpoints
 from raftd.blobs.ref import ref_of
 from raftd.errors import Overloaded
 from raftd.pb import scheduler_pb2 as pb

@@ -103,7 +103,7 @@ async def test_a_nested_call_sends_the_version_of_a_module_that_its_own_program_
     def look() -> tuple[Any, dict[str, bytes]]:
         import version  # type: ignore[import-not-found]  # a module of the program
 
-        from raftctl.client.program import PROGRAM
+        from raftctl.client.program.modules import PROGRAM
 
         PROGRAM.refresh()
         return version.TEXT, PROGRAM.sources()

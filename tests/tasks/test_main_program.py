@@ -19,7 +19,7 @@ from raftd.tasks.main_program import load
 CLIENT = """
 import sys
 from msgspec import msgpack
-from raftctl.client.main_program import MAIN
+from raftctl.client.program.main_program import MAIN
 from raftctl.client.pickling import dump_call
 from raftd.tasks.surroundings import Surroundings
 found = Surroundings(main=MAIN.refresh(), path=tuple(sys.path))

@@ -15,7 +15,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from raftctl.scenes import BundleError, frame_of, make_bundle
+from raftctl.commands.render.scenes import BundleError, frame_of, make_bundle
 from raftd.errors import InvalidRequest
 from raftd.tasks.render import bundle
 from tests.tasks.scenes import write_scene

@@ -11,8 +11,8 @@ from pathlib import Path
 
 import pytest
 
-from raftctl.render import assemble, read_tile, read_tiles
-from raftctl.scenes import make_bundle
+from raftctl.commands.render.picture import assemble, read_tile, read_tiles
+from raftctl.commands.render.scenes import make_bundle
 from raftd.errors import InvalidArguments, InvalidRequest
 from raftd.tasks.render import bundle, tile
 from raftd.tasks.render.__main__ import main as reference_main

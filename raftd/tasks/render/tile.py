@@ -1,6 +1,6 @@
 """One tile: how Mitsuba renders it, and the format of the result.
 
-The format, version 1; integers are unsigned, 32 bits, little-endian. ``raftctl.render`` reads it:
+The format, version 1; integers are unsigned, 32 bits, little-endian. ``raftctl.commands.render.picture`` reads it:
 
 ======  ====  ==========================================================================
 offset  size  field

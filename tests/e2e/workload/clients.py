@@ -18,9 +18,9 @@ from grpc import aio
 
 from raftctl.client import AsyncClient, wire
 from raftctl.client import models as m
-from raftctl.client.channel import error_of
 from raftctl.client.errors import NotFound, RaftdError, RequestIdConflict, Unavailable
-from raftctl.endpoints import Endpoints
+from raftctl.client.routing.router import error_of
+from raftctl.discovery.endpoints import Endpoints
 from raftd.pb.scheduler_pb2 import GetRequest
 from raftd.pb.scheduler_pb2_grpc import SchedulerStub
 from raftd.security.encryption import Encryption, open_channel

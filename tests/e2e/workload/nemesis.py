@@ -16,8 +16,8 @@ from random import Random
 from raftctl.cluster import faults
 from raftctl.cluster.cuts import Pair
 from raftctl.cluster.faults import FaultChange
-from raftctl.cluster.layout import replace_file
-from raftctl.cluster.process import send_signal
+from raftctl.discovery.cluster_files import replace_file
+from raftctl.discovery.process import send_signal
 from tests.e2e.conftest import Cluster
 from tests.e2e.workload.history import FAULT, History
 

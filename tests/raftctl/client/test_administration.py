@@ -8,8 +8,9 @@ from typing import Any
 
 import pytest
 
-from raftctl.client import channel, errors
+from raftctl.client import errors
 from raftctl.client.async_client import AsyncClient
+from raftctl.client.routing import router as channel
 from raftd.pb.admin_pb2 import TransferLeadershipRequest
 from tests.raftctl.conftest import with_client
 from tests.raftctl.fake_server import CERTIFICATES, Failure, FakeCluster
@@ -41,7 +42,7 @@ def test_one_address_is_enough_to_find_the_leader(cluster: FakeCluster) -> None:
     only = cluster.nodes["n3"]
 
     async def use(_: AsyncClient) -> None:
-        from raftctl.endpoints import Endpoints
+        from raftctl.discovery.endpoints import Endpoints
 
         async with AsyncClient(Endpoints((("", only.address),), cluster.token, CERTIFICATES)) as client:
             found = await client.members()

@@ -11,7 +11,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from raftctl.client import errors
-from raftctl.client.call_core import (
+from raftctl.client.calls.core import (
     FIRST_PAUSE_S,
     OVERLOADED_PAUSE_S,
     Action,
@@ -27,9 +27,9 @@ from raftctl.client.call_core import (
     Stage,
     Store,
 )
-from raftctl.client.futures import Future
+from raftctl.client.calls.futures import Future
+from raftctl.client.calls.requests import BATCH_BYTES
 from raftctl.client.parts import PickledCall
-from raftctl.client.submitter import BATCH_BYTES
 from raftd.pb import scheduler_pb2 as pb
 from tests.support import EFFORT
 

@@ -17,13 +17,15 @@ from typing import Any
 import grpc
 import pytest
 
-from raftctl.client import call_core, errors, pickling, runs
-from raftctl.client import calls as calls_module
+from raftctl.client import errors, pickling
 from raftctl.client.async_client import AsyncClient
-from raftctl.client.futures import Future
+from raftctl.client.calls import connection
+from raftctl.client.calls import core as call_core
+from raftctl.client.calls import driver as calls_module
+from raftctl.client.calls.futures import Future
+from raftctl.client.calls.requests import new_request_id
 from raftctl.client.models import Submission
-from raftctl.client.submitter import new_request_id
-from raftctl.client.surroundings import ProgramSurroundings
+from raftctl.client.program.surroundings import ProgramSurroundings
 from raftctl.client.sync_client import Client
 from raftd.pb import scheduler_pb2 as pb
 from raftd.scheduler.file_names import INLINE_BYTES, SURROUNDINGS_VARIABLE
@@ -789,7 +791,7 @@ def test_closing_fails_calls_whose_results_are_being_downloaded(
 def test_an_idle_stream_is_closed(
     cluster: FakeCluster, slots: FakeSlots, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(runs, "LINGER_S", 0.05)
+    monkeypatch.setattr(connection, "LINGER_S", 0.05)
 
     async def use(client: AsyncClient) -> None:
         assert await client.call(add, 1, 2) == 3

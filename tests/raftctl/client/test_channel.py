@@ -14,12 +14,14 @@ import grpc
 import pytest
 
 import raftd.errors
-from raftctl.client import channel, diagnosis, errors, leaders, submitter
+from raftctl.client import errors
 from raftctl.client.async_client import AsyncClient
-from raftctl.client.channel import LONGEST_TRY_S, RoundTimes, more_useful
+from raftctl.client.blobs.transfer import FRAME_BYTES
+from raftctl.client.calls import requests
 from raftctl.client.models import Accepted, Submission
-from raftctl.client.transfer import FRAME_BYTES
-from raftctl.endpoints import NO_FILES, Endpoints
+from raftctl.client.routing import diagnosis, leaders, router
+from raftctl.client.routing.router import LONGEST_TRY_S, RoundTimes, more_useful
+from raftctl.discovery.endpoints import NO_FILES, Endpoints
 from raftd.errors import HANDLER_FAILED, ExitCode
 from raftd.security import encryption
 from tests.raftctl.conftest import with_client
@@ -111,7 +113,7 @@ def test_a_long_lived_client_learns_new_members(
             assert sum(asked(cluster, "Members").values()) == 0, (
                 "a client with one request does not ask for the members"
             )
-            monkeypatch.setattr(channel, "REFRESH_EVERY_S", 0.0)
+            monkeypatch.setattr(router, "REFRESH_EVERY_S", 0.0)
             await request(client)
             monkeypatch.undo()
             await request(client)
@@ -176,7 +178,7 @@ def test_a_removed_node_does_not_hide_that_a_blob_is_missing(cluster: FakeCluste
 
 
 def test_a_removed_node_is_forgotten(cluster: FakeCluster, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(channel, "REFRESH_EVERY_S", 0.0)
+    monkeypatch.setattr(router, "REFRESH_EVERY_S", 0.0)
 
     async def use(client: AsyncClient) -> None:
         await asyncio.to_thread(cluster.stop, "n3")
@@ -244,7 +246,7 @@ def test_a_paused_node_is_not_waited_for(cluster: FakeCluster, was_heard: bool) 
         assert asked(cluster, "TransferLeadership")["n1"] == 0
 
     # If the node has answered before, the client tries it once more, because it may only be slow.
-    with_client(cluster, use, timeout_s=channel.FIRST_TRY_S * (2 if was_heard else 1))
+    with_client(cluster, use, timeout_s=router.FIRST_TRY_S * (2 if was_heard else 1))
 
 
 def test_nodes_that_all_take_long_are_given_more_time_with_every_round() -> None:
@@ -550,7 +552,7 @@ def test_every_try_says_how_old_the_request_id_is_by_then(
     lost = Failure("outcome_unknown", status=grpc.StatusCode.ABORTED, after_applying=True)
     cluster.nodes["n1"].failures["Submit"] = [lost]
     elapsed = iter(range(1_000_000, 9_000_000, 60_000))
-    monkeypatch.setattr(submitter, "_elapsed_ms", lambda: next(elapsed))
+    monkeypatch.setattr(requests, "_elapsed_ms", lambda: next(elapsed))
 
     async def use(client: AsyncClient) -> None:
         await client.submit(NOOP)

@@ -4,10 +4,11 @@ from __future__ import annotations
 
 import pytest
 
-from raftctl.client import errors, history
+from raftctl.client import errors
 from raftctl.client.async_client import AsyncClient
-from raftctl.client.history import AttemptRow
 from raftctl.client.models import AttemptOutcome
+from raftctl.client.reads import history
+from raftctl.client.reads.history import AttemptRow
 from raftd.pb import scheduler_pb2 as pb
 from tests.raftctl.conftest import with_client
 from tests.raftctl.fake_server import FakeCluster

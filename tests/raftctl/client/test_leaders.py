@@ -8,10 +8,11 @@ from contextlib import aclosing
 
 import pytest
 
-from raftctl.client import channel, leaders, watching
 from raftctl.client.async_client import AsyncClient
+from raftctl.client.calls.waiting_notice import WaitingNotice
 from raftctl.client.models import ArrayRange, Submission
-from raftctl.client.waiting_notice import WaitingNotice
+from raftctl.client.reads import watching
+from raftctl.client.routing import leaders, router
 from raftd.pb import admin_pb2
 from tests.raftctl.conftest import with_client
 from tests.raftctl.fake_server import FakeCluster
@@ -48,7 +49,7 @@ def test_a_silent_leader_is_left_as_soon_as_another_node_leads(
     cluster: FakeCluster, monkeypatch: pytest.MonkeyPatch, use: Callable[[AsyncClient], Awaitable[object]]
 ) -> None:
     # The test would time out if the client waited for the silent leader.
-    monkeypatch.setattr(channel, "FIRST_TRY_S", 60.0)
+    monkeypatch.setattr(router, "FIRST_TRY_S", 60.0)
     cluster.kinds.add("python")
 
     async def scenario(client: AsyncClient) -> None:
@@ -67,7 +68,7 @@ def test_a_silent_leader_is_left_as_soon_as_another_node_leads(
 def test_a_slow_leader_gets_each_request_only_once(
     cluster: FakeCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(channel, "FIRST_TRY_S", 60.0)
+    monkeypatch.setattr(router, "FIRST_TRY_S", 60.0)
     monkeypatch.setattr(leaders, "SILENCE_S", 60.0)
     cluster.nodes["n1"].hangs.add("Get")
 

@@ -10,7 +10,7 @@ from typing import Any
 
 import pytest
 
-from raftctl.client.main_program import Main
+from raftctl.client.program.main_program import Main
 
 
 @pytest.fixture
@@ -54,7 +54,7 @@ def test_only_small_values_are_sent_and_no_names_of_a_notebook(variables: dict[s
 
 SHOW = "import sys; print(sys.flags, sys.warnoptions, sys._xoptions.get('own'))"
 DESCRIBE = f"""{SHOW}
-from raftctl.client.main_program import MAIN
+from raftctl.client.program.main_program import MAIN
 found = MAIN.refresh()
 print(*found.options, sep=chr(0)); print(found.hash_seed)"""
 

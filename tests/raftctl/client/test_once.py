@@ -13,7 +13,7 @@ import pytest
 
 from raftctl.client import errors
 from raftctl.client.async_client import AsyncClient
-from raftctl.endpoints import Endpoints
+from raftctl.discovery.endpoints import Endpoints
 from raftd.pb import admin_pb2, blobs_pb2, scheduler_pb2
 from tests.raftctl.fake_server import CERTIFICATES, listen_encrypted
 

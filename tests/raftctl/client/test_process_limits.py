@@ -8,8 +8,8 @@ from collections.abc import Iterator
 
 import pytest
 
-from raftctl.client import process_limits as module
-from raftctl.client.process_limits import process_limits
+from raftctl.client.program import process_limits as module
+from raftctl.client.program.process_limits import process_limits
 
 
 @pytest.fixture(autouse=True)

@@ -8,10 +8,11 @@ from contextlib import aclosing
 
 import pytest
 
-from raftctl.client import errors, raft_watching
+from raftctl.client import errors
 from raftctl.client.async_client import AsyncClient
 from raftctl.client.nodes import RaftEvent
-from raftctl.client.survey import shift_between
+from raftctl.client.reads import raft_watching
+from raftctl.client.routing.survey import shift_between
 from tests.raftctl.conftest import with_client
 from tests.raftctl.fake_server import FakeCluster
 from tests.support import eventually

@@ -6,7 +6,7 @@ import time
 
 import pytest
 
-from raftctl.client.submitter import age_ms, is_new, new_request_id
+from raftctl.client.calls.requests import age_ms, is_new, new_request_id
 
 HOUR_MS = 3_600_000
 

@@ -3,10 +3,10 @@
 import asyncio
 import time
 
-from raftctl.client.channel import FIRST_PAUSE_S, Router
+from raftctl.client.calls.connection import NodeSearch, Runs
 from raftctl.client.errors import Unavailable
-from raftctl.client.runs import NodeSearch, Runs
-from raftctl.endpoints import Endpoints
+from raftctl.client.routing.router import FIRST_PAUSE_S, Router
+from raftctl.discovery.endpoints import Endpoints
 from tests.raftctl.fake_server import CERTIFICATES
 from tests.support import eventually
 

@@ -7,7 +7,7 @@ import asyncio
 import pytest
 
 from raftctl.client.async_client import AsyncClient
-from raftctl.endpoints import Endpoints
+from raftctl.discovery.endpoints import Endpoints
 from tests.raftctl.fake_server import CERTIFICATES, FakeCluster
 from tests.transport.streams import Detour
 

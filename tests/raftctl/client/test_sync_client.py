@@ -15,7 +15,7 @@ from raftctl.client import errors
 from raftctl.client.async_client import AsyncClient
 from raftctl.client.models import Submission
 from raftctl.client.sync_client import Client
-from raftctl.endpoints import Endpoints
+from raftctl.discovery.endpoints import Endpoints
 from tests.raftctl.conftest import with_client
 from tests.raftctl.fake_server import CERTIFICATES, FakeCluster
 from tests.support import eventually, wait_until

@@ -7,9 +7,10 @@ from contextlib import aclosing
 
 import pytest
 
-from raftctl.client import errors, task_output, watching
+from raftctl.client import errors
 from raftctl.client.async_client import AsyncClient
 from raftctl.client.models import ArrayRange, LogChunk, OutputStream, Submission, WatchBatch
+from raftctl.client.reads import task_output, watching
 from raftctl.client.sync_client import Client
 from raftd.errors import ExitCode
 from raftd.pb import scheduler_pb2 as pb

@@ -12,10 +12,10 @@ import pytest
 
 from raftctl.client.errors import NoLeader
 from raftctl.cluster.launcher import Launcher
-from raftctl.cluster.layout import ClusterDirectory, NodeRecord, cluster_names
 from raftctl.cluster.nodes import NodeView
-from raftctl.cluster.process import LINUX, ProcessIdentity, identify, is_alive, send_signal, wait_gone
 from raftctl.cluster.spawn import RaftdCommand
+from raftctl.discovery.cluster_files import ClusterDirectory, NodeRecord, cluster_names
+from raftctl.discovery.process import LINUX, ProcessIdentity, identify, is_alive, send_signal, wait_gone
 from raftd.errors import RaftdError
 from tests.support import wait_until
 

@@ -1,6 +1,6 @@
 """The commands for clusters, nodes and faults, with fake nodes: output and exit codes.
 
-They run in this process with ``raftctl.app.run``, so that the fake nodes can replace real ones.
+They run in this process with ``raftctl.cli.app.run``, so that the fake nodes can replace real ones.
 """
 
 import functools
@@ -17,13 +17,13 @@ from typing import Any, Self
 
 import pytest
 
-from raftctl.app import run
+from raftctl.cli.app import run
 from raftctl.cluster import joining
 from raftctl.cluster.launcher import Launcher
-from raftctl.cluster.layout import ClusterDirectory, ClusterOptions, load_endpoints
-from raftctl.cluster.process import LINUX
 from raftctl.cluster.spawn import RaftdCommand
-from raftctl.commands import local
+from raftctl.commands.cluster import local
+from raftctl.discovery.cluster_files import ClusterDirectory, ClusterOptions, load_endpoints
+from raftctl.discovery.process import LINUX
 from raftctl.errors import CliError
 from raftd.errors import ExitCode
 from tests.raftctl.cluster.conftest import FAKE, FakeProbe

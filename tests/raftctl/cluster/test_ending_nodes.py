@@ -6,10 +6,10 @@ import signal
 import pytest
 
 from raftctl.cluster.launcher import Launcher
-from raftctl.cluster.layout import NodeRecord
 from raftctl.cluster.nodes import NodeView
-from raftctl.cluster.process import send_signal, wait_gone
 from raftctl.cluster.request import UpRequest
+from raftctl.discovery.cluster_files import NodeRecord
+from raftctl.discovery.process import send_signal, wait_gone
 from tests.raftctl.cluster.conftest import FakeProbe, Started, half_ended_process
 
 TIMEOUT_S = 20.0

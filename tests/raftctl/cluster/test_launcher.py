@@ -23,13 +23,13 @@ from plumbum import local
 from raftctl.client.errors import NoLeader
 from raftctl.cluster import faults, joining, ports
 from raftctl.cluster.launcher import Conflict, Launcher
-from raftctl.cluster.layout import BrokenState, ClusterDirectory, ClusterRecord, NodeRecord
-from raftctl.cluster.locks import exclusive, trying
 from raftctl.cluster.nodes import NodeView, NotReady
-from raftctl.cluster.process import is_alive, marked_with, send_signal, wait_gone
 from raftctl.cluster.request import UpRequest
 from raftctl.cluster.spawn import MARK_VARIABLE, mark_of
 from raftctl.cluster.start_errors import Degraded, StartFailed, ended_early
+from raftctl.discovery.cluster_files import BrokenState, ClusterDirectory, ClusterRecord, NodeRecord
+from raftctl.discovery.locks import exclusive, trying
+from raftctl.discovery.process import is_alive, marked_with, send_signal, wait_gone
 from raftctl.errors import CliError
 from raftd.base.filesystem import RealFileSystem
 from raftd.errors import ExitCode
@@ -374,7 +374,7 @@ def test_a_node_is_stopped_if_its_pid_cannot_be_stored(
         raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC), str(path))
 
     with monkeypatch.context() as patch:
-        patch.setattr("raftctl.cluster.layout.write_json", full)
+        patch.setattr("raftctl.discovery.cluster_files.write_json", full)
         with pytest.raises(StartFailed, match=r"n1 cannot be started: .*No space left on device") as raised:
             launcher.start_nodes(["n1"], TIMEOUT_S)
     assert raised.value.try_ == "free some disk space, then raftctl node start n1"
@@ -638,7 +638,7 @@ def test_an_interrupted_deletion_can_be_finished(launcher: Launcher, monkeypatch
         raise KeyboardInterrupt
 
     with monkeypatch.context() as patch:
-        patch.setattr("raftctl.cluster.layout.remove_tree", interrupted)
+        patch.setattr("raftctl.discovery.cluster_files.remove_tree", interrupted)
         with pytest.raises(KeyboardInterrupt):
             launcher.down()
     assert launcher.up(UpRequest(size=3), wait=True, timeout_s=TIMEOUT_S).created

@@ -12,9 +12,16 @@ from pathlib import Path
 import pytest
 from msgspec.structs import replace
 
-from raftctl.cluster import join_files, layout, locks, ports
-from raftctl.cluster.layout import BrokenState, ClusterDirectory, ClusterOptions, ClusterRecord, NodeRecord
-from raftctl.cluster.process import ProcessIdentity
+from raftctl.cluster import join_files, ports
+from raftctl.discovery import cluster_files, locks
+from raftctl.discovery.cluster_files import (
+    BrokenState,
+    ClusterDirectory,
+    ClusterOptions,
+    ClusterRecord,
+    NodeRecord,
+)
+from raftctl.discovery.process import ProcessIdentity
 from raftctl.errors import CliError
 from raftd.errors import ExitCode
 from raftd.security import join_file
@@ -65,7 +72,7 @@ def test_only_the_owner_can_read_the_files(directory: ClusterDirectory) -> None:
 
 def test_endpoints_name_every_node_and_hide_the_token(directory: ClusterDirectory) -> None:
     founders = found(directory)
-    endpoints = layout.load_endpoints("c")
+    endpoints = cluster_files.load_endpoints("c")
     assert endpoints.addresses == (("n1", "127.0.0.1:4001"), ("n2", "127.0.0.1:4002"))
     assert endpoints.token == founders[0].token
     assert endpoints.token not in repr(endpoints)
@@ -80,7 +87,7 @@ def test_clients_and_workers_get_a_new_signing_key_that_one_member_has_missed(
     new = create_signer(1)
     renewed = replace(second, signing_key=new.key.decode(), signing_certificates=new.certificate.decode())
     join_file.write(directory.join_file(RECORD.nodes[1]), renewed, replace=True)
-    assert layout.load_endpoints("c").certificates == renewed.signing_certificates
+    assert cluster_files.load_endpoints("c").certificates == renewed.signing_certificates
     join_files.refresh_invitation(directory, RECORD)
     invited = join_file.read(directory.invitation_file)
     assert (invited.token, invited.signing_key) == ("invited", "")
@@ -101,7 +108,7 @@ def test_a_disk_without_file_locks_is_refused(
 
 def test_a_cluster_that_is_not_there_is_not_found(directory: ClusterDirectory) -> None:
     with pytest.raises(CliError) as caught:
-        layout.load_endpoints("c")
+        cluster_files.load_endpoints("c")
     assert caught.value.exit_code is ExitCode.NOT_FOUND
 
 
@@ -129,7 +136,7 @@ def test_an_unknown_node_is_refused_with_the_known_names() -> None:
         "\x00\xff",
         "[" * 99_999,
         '{"format": 99}',
-        json.dumps({"format": layout.FORMAT, "nodes": []}),
+        json.dumps({"format": cluster_files.FORMAT, "nodes": []}),
     ],
 )
 def test_the_error_for_a_damaged_record_suggests_purge(directory: ClusterDirectory, text: str) -> None:
@@ -161,11 +168,11 @@ def test_an_unreadable_pid_file_names_no_process(directory: ClusterDirectory, te
 
 
 def test_only_clusters_are_listed(directory: ClusterDirectory) -> None:
-    assert layout.cluster_names() == ()
+    assert cluster_files.cluster_names() == ()
     directory.create(RECORD)
     (directory.path.parent / ".locks").mkdir()
     (directory.path.parent / "notes.txt").write_text("")
-    assert layout.cluster_names() == ("c",)
+    assert cluster_files.cluster_names() == ("c",)
 
 
 def test_a_mount_point_is_emptied_but_not_deleted(
@@ -186,7 +193,7 @@ def test_a_mount_point_is_emptied_but_not_deleted(
     assert directory.remove() == (mounted,)
     assert list(directory.path.rglob("*")) == [directory.node("n1"), mounted]
     assert not directory.exists()
-    assert layout.cluster_names() == ()
+    assert cluster_files.cluster_names() == ()
     directory.create(RECORD)
     assert directory.read() == RECORD
 
@@ -216,7 +223,7 @@ def test_a_node_that_joins_is_not_a_member_until_the_cluster_has_added_it(
     found(directory)
     directory.write(grown)
     assert directory.read() == grown
-    assert [name for name, _ in layout.load_endpoints("c").addresses] == ["n1", "n2"]
+    assert [name for name, _ in cluster_files.load_endpoints("c").addresses] == ["n1", "n2"]
     settled = grown.with_node(replace(joining, joined=True))
     assert [node.name for node in settled.members] == ["n1", "n2", "n7"]
     left = settled.without_node("n7").with_node(NodeRecord("blue", "0000000000000008", 4008))

@@ -14,15 +14,16 @@ from typing import Any, Self
 import pytest
 from msgspec.structs import replace
 
-from raftctl.app import run
+from raftctl.cli.app import run
 from raftctl.client.errors import InvalidChange, NodeNotFound, NoLeader, NoQuorum, OutcomeUnknown, RaftdError
 from raftctl.client.nodes import Member, Membership
 from raftctl.cluster.launcher import Launcher
-from raftctl.cluster.layout import ClusterDirectory, NodeRecord
 from raftctl.cluster.nodes import NodeView
-from raftctl.cluster.process import ProcessIdentity
 from raftctl.cluster.spawn import RaftdCommand
-from raftctl.commands import _membership_wait, local
+from raftctl.commands.cluster import local
+from raftctl.commands.node import membership_wait
+from raftctl.discovery.cluster_files import ClusterDirectory, NodeRecord
+from raftctl.discovery.process import ProcessIdentity
 from raftd.errors import ExitCode
 from tests.raftctl.cluster.conftest import FAKE
 from tests.raftctl.cluster.test_command_line import FakeNodes
@@ -154,7 +155,7 @@ def raftctl(
     monkeypatch.setattr(local, "LocalNodes", nodes)
     monkeypatch.setattr("raftctl.sdk.Client", lambda *_, **__: admin(made))
     monkeypatch.setattr(local, "Launcher", functools.partial(Launcher, command=RaftdCommand(FAKE)))
-    monkeypatch.setattr(_membership_wait, "POLL_S", 0.01)
+    monkeypatch.setattr(membership_wait, "POLL_S", 0.01)
     monkeypatch.setenv("RAFTCTL_CLUSTER", launcher.name)
     made("cluster", "up", "-n", "3")
     made.admin = FakeAdmin(launcher.directory)

@@ -8,8 +8,8 @@ from collections.abc import Mapping
 import pytest
 
 from raftctl.cluster import nodes
-from raftctl.cluster.layout import NodeRecord
 from raftctl.cluster.nodes import ClusterView, NodeView, NotReady
+from raftctl.discovery.cluster_files import NodeRecord
 
 LEADER = NodeView("n1", "leader", "n1", term=4, commit_index=9, last_applied=9, slots_ready=True, pid=11)
 FOLLOWER = dataclasses.replace(LEADER, name="n2", role="follower", commit_index=8, pid=12)

@@ -10,8 +10,8 @@ from collections.abc import Iterator
 
 import pytest
 
-from raftctl.cluster import process
-from raftctl.cluster.process import ProcessState
+from raftctl.discovery import process
+from raftctl.discovery.process import ProcessState
 from tests.raftctl.cluster.conftest import half_ended_process
 from tests.support import wait_until
 

@@ -8,8 +8,8 @@ from typing import Any
 
 import pytest
 
-from raftctl import last
-from raftctl.app import run
+from raftctl.cli.app import run
+from raftctl.discovery import last
 from tests.raftctl.fake_server import FakeCluster
 
 

@@ -6,7 +6,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from raftctl.commands._arrays import parse_each, split_lines
+from raftctl.commands.submit.arrays import parse_each, split_lines
 from raftctl.errors import UsageError
 from raftd.errors import ExitCode
 from raftd.scheduler.file_names import from_utf8, to_utf8

@@ -7,10 +7,10 @@ from collections.abc import Iterator
 
 import pytest
 
-from raftctl.bench import measurements, timing
-from raftctl.bench.measurements import Conditions, Figure, Measurement, Workbench, findings
 from raftctl.client.async_client import AsyncClient
-from raftctl.commands import bench
+from raftctl.commands.bench import command as bench
+from raftctl.commands.bench import measurements, timing
+from raftctl.commands.bench.measurements import Conditions, Figure, Measurement, Workbench, findings
 from raftd.errors import ExitCode
 from tests.raftctl.commands.conftest import Shell
 from tests.raftctl.conftest import with_client

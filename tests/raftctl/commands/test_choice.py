@@ -9,12 +9,13 @@ from pathlib import Path
 
 import pytest
 
-from raftctl import config, root
-from raftctl.app import run
+from raftctl.cli import root
+from raftctl.cli.app import run
 from raftctl.cluster.launcher import Launcher
-from raftctl.cluster.layout import ClusterDirectory
 from raftctl.cluster.spawn import RaftdCommand
-from raftctl.commands import local
+from raftctl.commands.cluster import local
+from raftctl.discovery import defaults
+from raftctl.discovery.cluster_files import ClusterDirectory
 from raftd.errors import ExitCode
 from tests.raftctl.fake_server import FakeCluster
 
@@ -126,7 +127,7 @@ def choose(way: str, meant: FakeCluster, file: str, monkeypatch: pytest.MonkeyPa
         case "RAFTCTL_CLUSTER":
             monkeypatch.setenv("RAFTCTL_CLUSTER", "meant")
         case "cluster use":
-            config.write_setting("cluster", "meant")
+            defaults.write_setting("cluster", "meant")
         case "--address":
             return ["--address", addresses, "-c", "meant"]
         case "-c":

@@ -6,8 +6,8 @@ from pathlib import Path
 
 import pytest
 
-from raftctl import config
-from raftctl.context import Invocation
+from raftctl.cli.options import Invocation
+from raftctl.discovery import defaults
 from raftd.errors import ExitCode
 from tests.raftctl.commands.conftest import Shell
 
@@ -33,7 +33,7 @@ def test_an_option_overrides_a_variable_which_overrides_the_file(
 
 
 def test_changes_keep_the_rest_of_the_file(shell: Shell) -> None:
-    file = config.config_file()
+    file = defaults.config_file()
     file.parent.mkdir()
     file.write_text('# my defaults\ncluster = "a"\noutput = "wide"\n')
     assert "wide" in shell("config", "cluster=b", "output=table").out
@@ -51,13 +51,13 @@ def test_changes_keep_the_rest_of_the_file(shell: Shell) -> None:
 @pytest.mark.parametrize("change", ["colour=red", "cluster=../etc", "timeout=soon", "output=xml", "cluster"])
 def test_an_invalid_default_is_refused(shell: Shell, change: str) -> None:
     assert shell("config", "output=wide", change).code == ExitCode.USAGE
-    assert not config.config_file().exists()
+    assert not defaults.config_file().exists()
 
 
 @pytest.mark.parametrize("text", ["cluster = 3", 'colour = "red"', "cluster", 'output = "xml"'])
 def test_an_invalid_file_is_named(shell: Shell, text: str) -> None:
-    config.config_file().parent.mkdir()
-    config.config_file().write_text(text)
+    defaults.config_file().parent.mkdir()
+    defaults.config_file().write_text(text)
     ran = shell("task", "list")
     assert ran.code == ExitCode.USAGE
     assert "config.toml" in ran.err

@@ -13,12 +13,12 @@ from pathlib import Path
 import pytest
 
 from raftctl import __version__
-from raftctl.app import run
-from raftctl.cluster.layout import ClusterDirectory
-from raftctl.cluster.process import identify
+from raftctl.cli.app import run
 from raftctl.cluster.spawn import MARK_VARIABLE, mark_of
 from raftctl.commands import doctor
 from raftctl.commands.doctor import Situation
+from raftctl.discovery.cluster_files import ClusterDirectory
+from raftctl.discovery.process import identify
 from raftd.errors import ExitCode
 from tests.operations import rows, shape
 from tests.raftctl.commands.conftest import Shell

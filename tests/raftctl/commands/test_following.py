@@ -12,13 +12,13 @@ from typing import Any
 import pytest
 from msgspec.structs import replace
 
-from raftctl import output
+from raftctl.cli import output
+from raftctl.cli.options import Invocation
 from raftctl.client import errors
 from raftctl.client.models import Attempt, AttemptOutcome, LogChunk, OutputStream, Task, TaskState
-from raftctl.commands import _following
-from raftctl.commands._following import Printer, TaskWatch, follow_task, transcript_of
-from raftctl.commands._transcript import OutputDiffers
-from raftctl.context import Invocation
+from raftctl.commands.waiting import following as _following
+from raftctl.commands.waiting.following import Printer, TaskWatch, follow_task, transcript_of
+from raftctl.commands.waiting.transcript import OutputDiffers
 from tests.raftctl.views.samples import attempt, task
 
 RUNNING, SUCCEEDED, LOST = AttemptOutcome.RUNNING, AttemptOutcome.SUCCEEDED, AttemptOutcome.LOST

@@ -10,7 +10,7 @@ from typing import Any
 
 import pytest
 
-from raftctl import parsing, root
+from raftctl.cli import parsing, root
 from raftctl.commands import kinds
 from raftd.errors import ExitCode, InvalidArguments
 from raftd.tasks import registry

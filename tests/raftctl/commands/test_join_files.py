@@ -7,9 +7,9 @@ from pathlib import Path
 import msgspec
 import pytest
 
-from raftctl.app import run
-from raftctl.client.peek import newest_tasks
-from raftctl.connecting import find_endpoints
+from raftctl.cli.app import run
+from raftctl.client.reads.peek import newest_tasks
+from raftctl.discovery.find import find_endpoints
 from raftd.backup.archive import Restoration, checksum_of, encode_about, encode_member
 from raftd.errors import ExitCode
 from raftd.pb.scheduler_pb2 import Submission, SubmitRequest

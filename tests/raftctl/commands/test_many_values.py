@@ -9,8 +9,8 @@ from pathlib import Path
 
 import pytest
 
-from raftctl.client import task_output
-from raftctl.commands import _affected
+from raftctl.client.reads import task_output
+from raftctl.commands.task import affected
 from raftd.errors import ExitCode
 from raftd.pb import scheduler_pb2 as pb
 from raftd.scheduler.file_names import STDOUT_RESULT_BYTES
@@ -152,7 +152,7 @@ def test_cancel_all_cancels_what_runs_last(
     shell: Shell, cluster: FakeCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Among the others, the newest is first: it may wait for the end of an older one."""
-    monkeypatch.setattr(_affected, "_TOGETHER", 1)
+    monkeypatch.setattr(affected, "_TOGETHER", 1)
     for words in (["--array", "1-1"], [], ["--array", "1-1"], []):
         shell("submit", "noop", *words)
     cluster.tasks["t1"].state = pb.TASK_STATE_RUNNING

@@ -8,9 +8,9 @@ from pathlib import Path
 
 import pytest
 
-from raftctl.choice import check_cluster_name
-from raftctl.commands._misunderstood import note_terminal
-from raftctl.context import Invocation
+from raftctl.cli.options import Invocation
+from raftctl.commands.submit.misunderstood import note_terminal
+from raftctl.discovery.choice import check_cluster_name
 from raftctl.errors import UsageError
 from raftd.tasks.builtin import KINDS
 from tests.raftctl.commands.conftest import Shell

@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from raftctl.context import Invocation
+from raftctl.cli.options import Invocation
 from raftd.errors import ExitCode
 from tests.raftctl.commands.conftest import Shell
 from tests.raftctl.fake_server import FakeCluster

@@ -11,9 +11,9 @@ from typing import TextIO
 import pytest
 from rich.console import Group
 
+from raftctl.cli.output import Picture
 from raftctl.client.async_client import AsyncClient
 from raftctl.client.errors import TaskNotFound, Unauthenticated
-from raftctl.output import Picture
 from raftd.errors import ExitCode
 from raftd.pb import scheduler_pb2 as pb
 from tests.raftctl.commands.conftest import Ran, Shell

@@ -6,8 +6,8 @@ from pathlib import Path
 
 import pytest
 
-from raftctl.app import run
-from raftctl.client import survey
+from raftctl.cli.app import run
+from raftctl.client.routing import survey
 from raftd.errors import ExitCode
 from tests.raftctl.commands.conftest import Shell
 from tests.raftctl.fake_server import Failure, FakeCluster

@@ -10,11 +10,11 @@ from typing import Any, cast
 
 import pytest
 
+from raftctl.cli.options import Invocation
 from raftctl.cluster.launcher import UpOutcome
-from raftctl.cluster.layout import ClusterOptions, ClusterRecord, NodeRecord
-from raftctl.cluster.process import ProcessState
-from raftctl.commands import _rolling
-from raftctl.context import Invocation
+from raftctl.commands.cluster import rolling
+from raftctl.discovery.cluster_files import ClusterOptions, ClusterRecord, NodeRecord
+from raftctl.discovery.process import ProcessState
 
 ASKED = cast("Invocation", None)
 
@@ -59,20 +59,20 @@ class FakeCluster:
 
 def test_the_leader_is_restarted_last() -> None:
     cluster = FakeCluster()
-    _rolling.restart_in_turn(ASKED, cast("Any", cluster), 1, drain=False)
+    rolling.restart_in_turn(ASKED, cast("Any", cluster), 1, drain=False)
     assert cluster.done == ["stop n2", "stop n3", "stop n1"]
 
 
 def test_a_paused_node_is_restarted_too() -> None:
     """It would keep its old version and options if it were only resumed. A node that was down has the new ones."""
     cluster = FakeCluster(absent={"n2": ProcessState.PAUSED, "n3": ProcessState.GONE})
-    _rolling.restart_in_turn(ASKED, cast("Any", cluster), 1, drain=False)
+    rolling.restart_in_turn(ASKED, cast("Any", cluster), 1, drain=False)
     assert cluster.done == ["stop n2", "stop n1"]
 
 
 def test_no_further_node_is_stopped_if_one_does_not_start_again() -> None:
     cluster = FakeCluster(broken="n2")
-    outcome = _rolling.restart_in_turn(ASKED, cast("Any", cluster), 1, drain=False)
+    outcome = rolling.restart_in_turn(ASKED, cast("Any", cluster), 1, drain=False)
     assert cluster.done == ["stop n2"]
     assert outcome.failures
 
@@ -86,6 +86,6 @@ def test_each_node_is_empty_before_it_stops(monkeypatch: pytest.MonkeyPatch) -> 
         yield
         cluster.done.append(f"use {node}")
 
-    monkeypatch.setattr(_rolling, "drained", drained)
-    _rolling.restart_in_turn(ASKED, cast("Any", cluster), 1, drain=True)
+    monkeypatch.setattr(rolling, "drained", drained)
+    rolling.restart_in_turn(ASKED, cast("Any", cluster), 1, drain=True)
     assert cluster.done == ["drain n2", "stop n2", "use n2", "drain n1", "stop n1", "use n1"]

@@ -13,7 +13,8 @@ from types import SimpleNamespace
 
 import pytest
 
-from raftctl import app, config, context, root
+from raftctl.cli import app, options, root
+from raftctl.discovery import defaults
 from raftctl.errors import UsageError
 from raftd.errors import ExitCode
 
@@ -138,7 +139,7 @@ def test_a_traceback_is_shown_only_when_it_is_asked_for(
     def broken(*_: object) -> None:
         raise ZeroDivisionError("oops")
 
-    monkeypatch.setattr("raftctl.connecting.load_endpoints", broken)
+    monkeypatch.setattr("raftctl.discovery.find.load_endpoints", broken)
     code, _, err = said(capsys, "status")
     assert code == ExitCode.ERROR
     assert "ZeroDivisionError: oops" in err
@@ -162,8 +163,8 @@ def test_an_interrupted_command_exits_with_130(
     def interrupted(*_: object) -> None:
         raise KeyboardInterrupt
 
-    monkeypatch.setattr("raftctl.connecting.load_endpoints", interrupted)
-    monkeypatch.setattr("raftctl.suggestions.correction", interrupted)  # while an error is reported
+    monkeypatch.setattr("raftctl.discovery.find.load_endpoints", interrupted)
+    monkeypatch.setattr("raftctl.cli.suggestions.correction", interrupted)  # while an error is reported
     for word in ("status", "stauts"):
         code, _, err = said(capsys, word)
         assert code == ExitCode.INTERRUPTED
@@ -219,9 +220,9 @@ def test_the_cluster_is_chosen_in_the_documented_order(
 ) -> None:
     monkeypatch.setenv("XDG_CONFIG_HOME", str(tmp_path))
     monkeypatch.delenv("RAFTCTL_CLUSTER", raising=False)
-    asked = context.Invocation()
+    asked = options.Invocation()
     assert asked.cluster_name() == "default"
-    config.write_setting("cluster", "in-use")
+    defaults.write_setting("cluster", "in-use")
     assert asked.cluster_name() == "in-use"
     monkeypatch.setenv("RAFTCTL_CLUSTER", "of-env")
     assert asked.cluster_name() == "of-env"
@@ -264,7 +265,7 @@ class Interrupting:
             os.kill(os.getpid(), signal.SIGINT)
 sys.meta_path.insert(0, Interrupting())
 sys.argv = ["raftctl", "status", "--address", "127.0.0.1:1"]
-from raftctl.app import main
+from raftctl.cli.app import main
 main()
 """
     environment = {**os.environ, "XDG_STATE_HOME": str(tmp_path)}

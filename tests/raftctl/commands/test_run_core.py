@@ -6,7 +6,7 @@ import pytest
 from msgspec.structs import replace
 
 from raftctl.client.models import AttemptOutcome, Task, TaskState
-from raftctl.commands._run_core import Reaction, RunCore
+from raftctl.commands.submit.run_core import Reaction, RunCore
 from tests.raftctl.views.samples import attempt, task
 
 SUCCEEDED, FAILED, CANCELLED = TaskState.SUCCEEDED, TaskState.FAILED, TaskState.CANCELLED

@@ -7,12 +7,12 @@ import signal
 
 import pytest
 
-from raftctl.commands import _running
-from raftctl.commands._running import run
+from raftctl.cli import running
+from raftctl.cli.running import run
 
 
 def test_a_second_interrupt_ends_a_command_whose_tasks_hang(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(_running, "CLEANUP_S", 0.01)
+    monkeypatch.setattr(running, "CLEANUP_S", 0.01)
     has_cleaned_up = []
 
     async def command() -> None:

@@ -8,9 +8,9 @@ from collections.abc import Sequence
 
 import pytest
 
+from raftctl.cli.options import Invocation
 from raftctl.client.models import ArrayRange
-from raftctl.commands._shell_values import shell_words, user_shell
-from raftctl.context import Invocation
+from raftctl.commands.submit.shell_values import shell_words, user_shell
 from raftctl.errors import UsageError
 from raftd.scheduler.model import Value
 from raftd.scheduler.values import fill

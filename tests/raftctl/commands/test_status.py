@@ -9,9 +9,10 @@ from itertools import permutations
 
 import pytest
 
-from raftctl.client import cluster_view, survey
 from raftctl.client.async_client import AsyncClient
 from raftctl.client.models import Quorum
+from raftctl.client.reads import cluster_view
+from raftctl.client.routing import survey
 from raftd.errors import ExitCode
 from tests.raftctl.commands.conftest import Shell
 from tests.raftctl.fake_server import FakeCluster
@@ -133,7 +134,7 @@ def test_a_cluster_that_is_down_is_unreachable(shell: Shell, cluster: FakeCluste
 @pytest.fixture
 def endless(monkeypatch: pytest.MonkeyPatch) -> None:
     """Make the default timeouts endless, so that a test hangs if a command waits for them."""
-    monkeypatch.setattr("raftctl.endpoints.DEFAULT_TIMEOUT_S", 3_600.0)
+    monkeypatch.setattr("raftctl.discovery.endpoints.DEFAULT_TIMEOUT_S", 3_600.0)
     monkeypatch.setattr(survey, "NODE_ANSWERS_S", 3_600.0)
 
 
@@ -204,7 +205,7 @@ def test_raft_status_asks_each_node(shell: Shell, cluster: FakeCluster) -> None:
 def test_one_address_is_enough_to_learn_the_others(
     cluster: FakeCluster, capsys: pytest.CaptureFixture[str], joined: str
 ) -> None:
-    from raftctl.app import run
+    from raftctl.cli.app import run
 
     assert run(["status", "-o", "json", "--address", cluster.nodes["n2"].address]) == 0
     value = json.loads(capsys.readouterr().out)

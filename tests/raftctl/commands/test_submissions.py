@@ -8,8 +8,8 @@ from pathlib import Path
 import pytest
 
 from raftctl.client.models import ArrayRange, Backoff, Condition, Dependency, Graph, GraphEdge, Submission
-from raftctl.commands import _option_values as typed
-from raftctl.commands._submission_file import from_file
+from raftctl.commands.submit import option_values as typed
+from raftctl.commands.submit.submission_file import from_file
 from raftctl.errors import UsageError
 
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from raftctl.client.models import LogChunk, OutputStream
-from raftctl.commands._task_output import last_lines
+from raftctl.commands.waiting.printing import last_lines
 from tests.raftctl.commands.conftest import Shell
 from tests.raftctl.fake_server import FakeCluster
 

@@ -13,8 +13,8 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from raftctl.client.models import LogChunk, OutputStream, TaskState
-from raftctl.commands import _transcript
-from raftctl.commands._transcript import OutputDiffers, Transcript
+from raftctl.commands.waiting import transcript as _transcript
+from raftctl.commands.waiting.transcript import OutputDiffers, Transcript
 from tests.raftctl.views.samples import task
 from tests.support import EFFORT
 

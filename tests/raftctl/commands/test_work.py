@@ -15,13 +15,13 @@ from typing import Any
 import grpc
 import pytest
 
-from raftctl import render
-from raftctl.client import submitter
+from raftctl.cli.root import SHORT_FORMS
 from raftctl.client.async_client import AsyncClient
+from raftctl.client.calls import requests
 from raftctl.client.errors import NoLeader, TaskNotFound
 from raftctl.client.models import Accepted, Submission
-from raftctl.commands.render import Rendering
-from raftctl.root import SHORT_FORMS
+from raftctl.commands.render import picture
+from raftctl.commands.render.command import Rendering
 from raftd.errors import ExitCode
 from raftd.pb import scheduler_pb2 as pb
 from raftd.tasks.render.frame import FrameSpec
@@ -328,8 +328,8 @@ def test_missing_output_is_reported_on_stderr(shell: Shell, cluster: FakeCluster
 
 def _tile(number: int) -> bytes:
     """Return tile `number` of a frame of 4x2 pixels that has two tiles of 2x2."""
-    header = render.HEADER.pack(
-        render.MAGIC, render.FORMAT_VERSION, 4, 2, 2, number, number * 2, 0, 2, 2, b"\x07" * 32
+    header = picture.HEADER.pack(
+        picture.MAGIC, picture.FORMAT_VERSION, 4, 2, 2, number, number * 2, 0, 2, 2, b"\x07" * 32
     )
     return header + struct.pack("<12f", *[0.1 * (number + 1)] * 12)
 
@@ -361,7 +361,7 @@ def test_render_collects_its_tiles_through_a_change_of_leader(
 
 
 def test_the_last_line_of_a_rendering_has_no_wrong_plurals() -> None:
-    rendering = Rendering(render.FrameOptions(None, None, None, (1, 1), None), Path("a.png"), "frame", 0)
+    rendering = Rendering(picture.FrameOptions(None, None, None, (1, 1), None), Path("a.png"), "frame", 0)
     summary = {
         "width": 4,
         "height": 2,
@@ -390,7 +390,7 @@ def test_accepted_tasks_are_printed_if_the_cluster_is_lost(
     shell: Shell, cluster: FakeCluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """With the printed request id the command can be repeated without submitting a task twice."""
-    monkeypatch.setattr(submitter, "BATCH_COUNT", 2)
+    monkeypatch.setattr(requests, "BATCH_COUNT", 2)
     file = tmp_path / "tasks"
     file.write_text(json.dumps([{"kind": "noop"}] * 5))
     submit_many, calls = AsyncClient.submit_many, itertools.count(1)

@@ -10,8 +10,8 @@ from typing import Any
 import msgspec
 import pytest
 
-from raftctl.client import follower_reads
 from raftctl.client.async_client import AsyncClient
+from raftctl.client.reads import follower_reads
 from raftctl.dashboard import feed as feeds
 from raftctl.dashboard.feed import Feed
 from raftd.pb import admin_pb2

@@ -9,7 +9,7 @@ from rich.console import Console, RenderableType
 
 from raftctl.client import models as m
 from raftctl.client import nodes as n
-from raftctl.client.cluster_view import ClusterView
+from raftctl.client.reads.cluster_view import ClusterView
 
 NOW = 1_700_000_100_000
 

@@ -6,11 +6,11 @@ import pytest
 from msgspec.structs import replace
 from rich.text import Text
 
+from raftctl.base.durations import clock
 from raftctl.client import models as m
 from raftctl.client import nodes
-from raftctl.client.cluster_view import ClusterView
 from raftctl.client.errors import NoQuorum
-from raftctl.durations import clock
+from raftctl.client.reads.cluster_view import ClusterView
 from raftctl.views import failures, raft, status, tasks
 from raftctl.views.status import places
 from raftctl.views.steady import Steady

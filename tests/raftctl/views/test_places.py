@@ -8,7 +8,7 @@ import pytest
 from msgspec.structs import replace
 
 from raftctl.client import models as m
-from raftctl.client.cluster_view import ClusterView
+from raftctl.client.reads.cluster_view import ClusterView
 from raftctl.views import data, status
 from raftctl.views.status import places
 from tests.raftctl.views.samples import NOW, drawn, node_info, node_row, view

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from msgspec.structs import replace
 
-from raftctl.client.cluster_view import ClusterView
+from raftctl.client.reads.cluster_view import ClusterView
 from raftctl.views import status
 from raftctl.views.steady import Steady
 from tests.raftctl.views.samples import NOW, drawn, view

@@ -1,0 +1,1 @@
+"""Small parts that all packages of ``raftctl`` use: records, durations and text."""

@@ -1,1 +1,0 @@
-"""Measures how fast a running cluster is, for ``raftctl bench`` and for the benchmarks in ``scripts/bench``."""

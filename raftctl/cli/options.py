@@ -1,0 +1,296 @@
+"""The global options of ``raftctl``, and which cluster they choose. They can stand before or after the command.
+
+`Invocation` contains the values from one command line. ``raftctl.cli.root`` adds the options to every command.
+
+A command reads the options like this::
+
+    def command(ctx: typer.Context) -> None:
+        asked = invocation(ctx)
+        name = asked.cluster_name()          # only for commands that need a local cluster
+        deadline_s = asked.timeout_s(60.0)   # --timeout, or this command's default
+"""
+
+import os
+import re
+from copy import copy
+from enum import StrEnum
+from functools import cache
+from pathlib import Path
+from typing import Annotated, Any
+
+import typer
+import typer.main
+from msgspec import Struct
+from msgspec.structs import replace
+
+from raftctl.base.durations import parse_duration_ms
+from raftctl.discovery import defaults
+from raftctl.discovery.choice import JOIN_FILE, address_variable, chosen_address, resolve_cluster
+from raftctl.errors import UsageError
+from raftd.errors import ExitCode
+
+DEFAULT_TIMEOUT_S = 10.0
+
+_COMMAND = r"\braftctl (?=[a-z])(?!cluster (up|down|list)\b)"
+"""Finds commands that accept ``-c NAME``. `cluster up` and `cluster down` have the name as an argument."""
+_ELSEWHERE = (
+    (r"\braftctl node (?:re)?start ([^,;:()]+)", r"start \1 on its machine"),
+    (r"\braftctl cluster start\b", "start the nodes on their machines"),
+    (
+        r"\braftctl cluster restart( --(?:allow \S+|fault-injection))",
+        r"start `raftd run` again with\1",
+    ),
+    (r"\braftctl cluster restart( --rolling)?", "start the nodes again"),
+)
+"""What to do instead of commands that only work on a local cluster."""
+_ANY_FILE = frozenset({"render", "result"})  # commands whose -o may also be a file to write
+
+
+class OutputFormat(StrEnum):
+    """The values of ``-o``. ``table`` and ``wide`` are for people, the others for programs."""
+
+    TABLE = "table"
+    WIDE = "wide"
+    JSON = "json"
+    YAML = "yaml"
+    NAME = "name"
+
+
+class Invocation(Struct):
+    """The global options of one command line. Those that are None were not given.
+
+    Attributes:
+        words: the command line after ``raftctl``, as it was typed.
+        cluster: the value of ``-c``, or the argument NAME of the commands for clusters.
+        address_option: the value of ``--address``, then `JOIN_FILE` and that of ``--join-file``. Commands use
+            `address`.
+        format: how the command prints its results.
+        has_format: whether an option has set ``format``. If not, the user's configuration decides.
+        output_file: the file that ``-o`` named, for commands that write one.
+        failure_code: the exit code of this command for all errors; None means that each error has its own.
+    """
+
+    words: tuple[str, ...] = ()
+    cluster: str | None = None
+    address_option: str | None = None
+    format: OutputFormat = OutputFormat.TABLE
+    has_format: bool = False
+    output_file: Path | None = None
+    quiet: bool = False
+    verbose: bool = False
+    timeout_ms: int | None = None
+    no_color: bool = False
+    failure_code: ExitCode | None = None
+
+    @property
+    def machine(self) -> bool:
+        """Whether stdout must contain only data for a program."""
+        return self.format in (OutputFormat.JSON, OutputFormat.YAML, OutputFormat.NAME)
+
+    def timeout_s(self, default_s: float | None = None) -> float:
+        """Return the first of these that is set, in seconds: ``--timeout``, `default_s`, the user's default, 10 s."""
+        chosen_s = self.chosen_timeout_s(default_s)
+        return DEFAULT_TIMEOUT_S if chosen_s is None else chosen_s
+
+    def chosen_timeout_s(self, default_s: float | None = None) -> float | None:
+        """Return the same as `timeout_s`, but None instead of 10 s: then the client of the cluster chooses."""
+        if self.timeout_ms is not None:
+            return self.timeout_ms / 1000
+        if default_s is not None:
+            return default_s
+        chosen = defaults.setting("timeout")
+        return None if chosen is None else parse_duration_ms(chosen.value) / 1000
+
+    @property
+    def address(self) -> str | None:
+        """The addresses of the cluster that this command line means; None if it means a local cluster by its name."""
+        return chosen_address(self.cluster, self.address_option)
+
+    def cluster_name(self) -> str:
+        """Return the name of the local cluster that this command line means.
+
+        Raises:
+            UsageError: it means the nodes at certain addresses.
+        """
+        if self.address is None:
+            return resolve_cluster(self.cluster)
+        if self.address_option is not None:
+            raise UsageError(
+                "this command needs a local cluster and cannot be used with --address or --join-file",
+                "-c NAME instead",
+            )
+        variable = address_variable()
+        raise UsageError(
+            f"this command needs a local cluster, but {variable} chooses the nodes of {os.environ[variable]}",
+            f"-c NAME, or unset {variable}",
+        )
+
+    def for_cluster(self, name: str) -> "Invocation":
+        """Return the same options for another local cluster."""
+        return replace(self, cluster=name)
+
+    def for_same_cluster(self, text: str) -> str:
+        """Adapt the raftctl commands that a text suggests, so that they work for the cluster of this command line.
+
+        Add ``-c NAME`` if the command line has named its cluster: otherwise they would use the default cluster. For
+        nodes on other machines, replace commands that only work on a local cluster. Nodes suggest such commands, too,
+        because they do not know how they were started.
+        """
+        if self.address is not None:
+            for local, instead in _ELSEWHERE:
+                text = re.sub(local, instead, text)
+        if self.cluster is None or f"-c {self.cluster}" in text:
+            return text
+        return re.sub(_COMMAND, f"raftctl -c {self.cluster} ", text)
+
+
+def invocation(ctx: typer.Context, cluster: str | None = None) -> Invocation:
+    """Return the global options of this command line.
+
+    Args:
+        cluster: the name of the cluster, if it is an argument of the command. It has the same effect as ``-c``.
+
+    Raises:
+        UsageError: ``-o`` names a file but this command writes none, or an option is empty.
+    """
+    asked = _kept(ctx)
+    asked.cluster = asked.cluster if cluster is None else cluster
+    _refuse_empty_options(ctx)
+    if not asked.has_format and (chosen := defaults.setting("output")) is not None:
+        if chosen.value not in set(OutputFormat):
+            raise UsageError(
+                f"{chosen.value!r} in {chosen.source} is not an output format",
+                f"one of: {', '.join(OutputFormat)}",
+            )
+        asked.format = OutputFormat(chosen.value)
+    if asked.output_file is not None and ctx.info_name not in _ANY_FILE:
+        instead = "-o table, wide, json, yaml or name"
+        if ctx.info_name in ("run", "submit"):  # Slurm has this option for the output of the program
+            instead = "raftctl run PROGRAM > FILE, to write the output of a program to a file"
+        raise UsageError(f"-o {asked.output_file} is not an output format", instead)
+    return asked
+
+
+def _refuse_empty_options(ctx: typer.Context) -> None:
+    """Raise UsageError if an option of this command is empty. Global options are checked in `_keep`."""
+    for parameter in ctx.command.params:
+        name = parameter.name or ""
+        source = ctx.get_parameter_source(name)
+        if parameter.param_type_name == "option" and source is not None and source.name == "COMMANDLINE":
+            _refuse_empty(parameter.opts[0], ctx.params.get(name))
+
+
+def _refuse_empty(option: str, value: Any) -> None:
+    """Raise UsageError if a value of an option is empty.
+
+    An empty value usually comes from a shell variable that is not set: ``--job "$JOB"`` must not select every job.
+    """
+    if value == "" or (isinstance(value, list | tuple) and "" in value):
+        raise UsageError(f"{option} is empty", f"leave out {option}, or give it a value")
+
+
+def _kept(ctx: typer.Context) -> Invocation:
+    found = ctx.find_root().obj
+    assert isinstance(found, Invocation), "raftctl.cli.root puts an Invocation into every context"
+    return found
+
+
+# --- the options -----------------------------------------------------------------------------------------------------
+
+
+def _keep(ctx: typer.Context, param: typer.CallbackParam, value: Any) -> Any:
+    """Store the value of a global option in the `Invocation`.
+
+    Typer calls this for the options before the command, and again for those after it. A missing option changes nothing.
+    """
+    _refuse_empty(param.opts[0], value)
+    if not value or ctx.resilient_parsing:
+        return value
+    kept = _kept(ctx)
+    if param.name == "timeout":
+        kept.timeout_ms = parse_duration_ms(value)
+    elif param.name == "output":
+        for word in value:
+            if word in set(OutputFormat):
+                kept.format, kept.has_format = OutputFormat(word), True
+            else:
+                kept.output_file = Path(word)
+    elif param.name == "address":
+        _, mark, file = (kept.address_option or "").partition(JOIN_FILE)
+        kept.address_option = value if JOIN_FILE in value else value + mark + file
+    elif param.name == "join_file":
+        kept.address_option = (kept.address_option or "").partition(JOIN_FILE)[0] + JOIN_FILE + value
+    elif param.name is not None:
+        setattr(kept, param.name, value)
+    if param.name == "no_color":
+        os.environ["NO_COLOR"] = "1"
+    return value
+
+
+def _option(*names: str, help: str, metavar: str | None = None) -> Any:
+    return typer.Option(*names, help=help, metavar=metavar, expose_value=False, show_default=False)
+
+
+def _declare_options(
+    cluster: Annotated[
+        str | None,
+        _option(
+            "--cluster",
+            "-c",
+            metavar="NAME",
+            help="Use this cluster. [default: RAFTCTL_CLUSTER]",
+        ),
+    ] = None,
+    address: Annotated[
+        str | None,
+        _option(
+            "--address",
+            metavar="HOST:PORT,...",
+            help="Connect to these nodes of the cluster. [default: RAFTCTL_ADDRESS]",
+        ),
+    ] = None,
+    join_file: Annotated[
+        str | None,
+        _option(
+            "--join-file",
+            metavar="FILE",
+            help="Connect to the cluster that this file belongs to. [default: RAFTCTL_JOIN_FILE]",
+        ),
+    ] = None,
+    output: Annotated[
+        list[str] | None,
+        _option("--output", "-o", metavar="FORMAT", help="Output format: table, wide, json, yaml or name."),
+    ] = None,
+    quiet: Annotated[
+        bool, _option("--quiet", "-q", help="Print only ids or names, and no messages.")
+    ] = False,
+    verbose: Annotated[
+        bool, _option("--verbose", "-v", help="Print progress, and the traceback of an error.")
+    ] = False,
+    timeout: Annotated[
+        str | None,
+        _option("--timeout", metavar="10s", help="How long to wait for the answer."),
+    ] = None,
+    no_color: Annotated[bool, _option("--no-color", help="Print no colours, as with NO_COLOR=1.")] = False,
+) -> None:
+    """Do nothing. This function only declares the options: typer reads them from its signature."""
+
+
+def global_parameters() -> list[Any]:
+    """Return the parameters to add to a command. Their values go to `Invocation`, not to the command's function.
+
+    The caller may change them: they are copies.
+    """
+    return [copy(parameter) for parameter in _parameters()]
+
+
+@cache
+def _parameters() -> list[Any]:
+    """Return the parameters of `_declare_options`. Typer needs a tenth of a short command's time to create them."""
+    donor = typer.Typer(add_completion=False)
+    donor.command()(_declare_options)
+    parameters: list[Any] = typer.main.get_command(donor).params
+    # Not with `typer.Option(callback=_keep)`: typer would inspect the function again for each option.
+    for parameter in parameters:
+        parameter.callback = _keep
+    return parameters

@@ -1,0 +1,339 @@
+"""Everything that ``raftctl`` prints: answers go to stdout, messages to stderr.
+
+A command passes its answer to `emit` in three forms: as data, as a list of names, and as a function that returns text
+or tables for people. `emit` prints the form that ``-o`` selects. The functions are in ``raftctl.views``. rich is
+imported only when a table is printed.
+
+No other module writes text to stdout or stderr (``tests/test_tidy.py`` checks this). Control characters are replaced
+here, so that the name of a task cannot control the terminal of the person who lists it.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import select
+import shutil
+import signal
+import sys
+from collections.abc import Callable, Iterable, Iterator
+from typing import TYPE_CHECKING, Any, Self, TextIO
+
+import typer
+
+from raftctl.base.text import printable, to_json
+from raftctl.cli.options import Invocation, OutputFormat
+from raftctl.errors import CliError, UsageError
+
+if TYPE_CHECKING:
+    from rich.console import Console, RenderableType
+    from rich.live import Live
+
+
+ENDLESS = 10_000  # the line width if stdout is a file or a pipe, in columns: so large that no text is cut
+
+
+def emit(
+    asked: Invocation,
+    value: Any,
+    names: Iterable[str],
+    draw: Callable[[], RenderableType | str],
+    *,
+    brief: Callable[[], RenderableType | str] | None = None,
+) -> None:
+    """Print the answer of a command in the format that ``-o`` selects.
+
+    Args:
+        value: the answer as data, for JSON and YAML.
+        names: the names or ids in the answer, for ``-o name`` and ``-q``.
+        draw: returns the answer for people.
+        brief: returns the answer for ``-q``, if names are not enough.
+
+    Raises:
+        CliError: the answer could not be written to stdout. If `draw` returns text, the error contains this text. So
+            the user learns, for example, that t3 was submitted, and does not submit it again.
+    """
+    _progress_line.remove()
+    try:
+        _write_answer(asked, value, names, draw, brief)
+        sys.stdout.flush()
+    except OSError as error:
+        said = draw()
+        if not isinstance(said, str) or not said:
+            raise
+        done = "; ".join(said.splitlines())
+        why = error.strerror
+        raise CliError(f"{done}, but this message could not be written to standard output: {why}") from error
+
+
+def _write_answer(
+    asked: Invocation,
+    value: Any,
+    names: Iterable[str],
+    draw: Callable[[], RenderableType | str],
+    brief: Callable[[], RenderableType | str] | None,
+) -> None:
+    if asked.format is OutputFormat.JSON:
+        json_document(value)
+    elif asked.format is OutputFormat.YAML:
+        from raftctl.views.data import to_yaml
+
+        write_data(to_yaml(value))
+    elif asked.format is OutputFormat.NAME or (asked.quiet and brief is None):
+        write_data("".join(f"{name}\n" for name in names))
+    else:
+        drawn = brief() if asked.quiet and brief is not None else draw()
+        if isinstance(drawn, str):
+            if drawn:
+                show(drawn)
+        else:
+            console().print(drawn)
+
+
+def check_lines(asked: Invocation) -> None:
+    """Raise UsageError if the format cannot be printed line by line."""
+    if asked.format in (OutputFormat.YAML, OutputFormat.NAME):
+        raise UsageError(
+            f"-o {asked.format} cannot be used with a command that prints continuously", "-o json"
+        )
+
+
+def json_document(value: Any) -> None:
+    """Print one value as indented JSON."""
+    write_data(to_json(value, indent=2) + "\n")
+
+
+def json_line(value: Any) -> None:
+    """Print one value as a line of JSON, without buffering."""
+    write_data(to_json(value, compact=True) + "\n")
+    sys.stdout.flush()
+
+
+def write_data(text: str) -> None:
+    """Write text for programs to stdout unchanged: JSON, YAML, names."""
+    sys.stdout.write(text)
+
+
+def show(text: str) -> None:
+    """Print text for people to stdout."""
+    _progress_line.remove()
+    typer.echo(_lines(text))
+
+
+def show_log(text: str) -> None:
+    """Print a part of a log file to stdout: it may begin and end in the middle of a line."""
+    _progress_line.remove()
+    typer.echo(_lines(text), nl=False)
+
+
+def write_output(data: bytes, *, stderr: bool = False) -> None:
+    """Write output of a task unchanged to stdout or stderr."""
+    _progress_line.remove()
+    stream = sys.stderr if stderr else sys.stdout
+    stream.flush()
+    file = getattr(stream.buffer, "raw", stream.buffer)
+    left = memoryview(data)
+    # Write without Python's buffer. It has a lock, and if this thread waits for a slow reader, raftctl could not end.
+    while left:
+        written = file.write(left)
+        if written is None:  # another program has made stdout non-blocking, and the pipe is full
+            select.select([], [file], [])
+        left = left[written or 0 :]
+
+
+def say(asked: Invocation, text: str) -> None:
+    """Print a message to stderr, unless ``-q`` was given. Adds ``-c NAME`` to suggested commands if necessary."""
+    if not asked.quiet:
+        print_error(asked.for_same_cluster(text))
+
+
+def print_error(text: str, *, title: str = "") -> None:
+    """Print a part of an error message to stderr, also with ``-q``; a title is red if there are colours.
+
+    If stderr cannot be written (a full disk), the command continues without the message.
+    """
+    _progress_line.remove()
+    if title:
+        red = sys.stderr.isatty() and "NO_COLOR" not in os.environ
+        title = f"{typer.style(title, fg='red') if red else title} "
+    try:
+        typer.echo(title + _lines(text), err=True)
+    except OSError:
+        _discard(sys.stderr)
+
+
+def _lines(text: str) -> str:
+    """Return the text with all control characters escaped, except line breaks."""
+    return "\n".join(map(printable, text.split("\n")))
+
+
+def drop_unwritten() -> None:
+    """Discard output that could not be written. Otherwise Python would try again at exit, and print an error."""
+    for stream in (sys.stdout, sys.stderr):
+        try:
+            stream.flush()
+        except OSError:
+            _discard(stream)
+
+
+def _discard(stream: TextIO) -> None:
+    nowhere = os.open(os.devnull, os.O_WRONLY)
+    os.dup2(nowhere, stream.fileno())
+    os.close(nowhere)
+
+
+class Picture:
+    """A picture that fills the terminal and is drawn again and again, until the ``with`` block ends.
+
+    Only lines that have changed are written, so that nothing flickers. The last picture stays in the terminal.
+    """
+
+    def __init__(self) -> None:
+        self.console = console()
+        self._lines: list[str] = []
+        self._size = (0, 0)
+        self._latest: RenderableType = ""
+
+    def __enter__(self) -> Self:
+        self._lines = []
+        self._write("\x1b[?1049h\x1b[?25l")  # the alternate screen, without a cursor
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self._write("\x1b[?25h\x1b[?1049l")
+        self.console.print(self._latest)
+
+    def show(self, drawn: RenderableType) -> None:
+        """Replace the picture. If it does not fit, leave out its last lines."""
+        size = (self.console.width, self.console.height)
+        with self.console.capture() as capture:
+            self.console.print(drawn)
+        lines = capture.get().splitlines()[: size[1]]
+        lines += [""] * (size[1] - len(lines))
+        before = self._lines if size == self._size else []
+        changed = [
+            "" if place < len(before) and line == before[place] else f"\x1b[K{line}"
+            for place, line in enumerate(lines)
+        ]
+        if any(changed):
+            self._write("\x1b[H" + "\r\n".join(changed))
+        self._lines, self._size, self._latest = lines, size, drawn
+
+    def suspend(self) -> None:
+        """Stop this process, as Ctrl-Z does, and show the picture again when it continues."""
+        self.__exit__()
+        os.kill(os.getpid(), signal.SIGSTOP)
+        self.__enter__()
+        self.show(self._latest)
+
+    def _write(self, text: str) -> None:
+        sys.stdout.write(text)
+        sys.stdout.flush()
+
+
+# --- progress --------------------------------------------------------------------------------------------------------
+
+
+class _ProgressLine:
+    """The terminal line that shows the progress of a command; it is redrawn in place.
+
+    All functions that print remove this line first. Otherwise their text would begin in the middle of the line, and the
+    next redraw would erase it.
+    """
+
+    def __init__(self) -> None:
+        self._live: Live | None = None
+
+    def show(self, drawn: RenderableType) -> None:
+        """Replace the content of the line; draw the line if it is not there."""
+        if self._live is not None:
+            self._live.update(drawn)
+            return
+        from rich.live import Live
+
+        self._live = Live(
+            drawn,
+            console=console(stderr=True),
+            refresh_per_second=_REDRAWS,
+            transient=True,
+            redirect_stdout=False,  # not needed, because all functions that print remove this line first
+            redirect_stderr=False,
+        )
+        self._live.start()
+
+    def remove(self) -> None:
+        """Erase the line and leave the cursor where it began."""
+        live, self._live = self._live, None
+        if live is not None:
+            live.stop()
+
+
+_REDRAWS = 12.5
+"""How often per second the progress line is redrawn: enough for a spinner."""
+
+_progress_line = _ProgressLine()
+
+
+@contextlib.contextmanager
+def progress(asked: Invocation) -> Iterator[Callable[[str], None]]:
+    """Yield a function that shows progress: with a spinner on a terminal, as lines with ``-v``, else not at all."""
+    if asked.quiet or not (sys.stderr.isatty() or asked.verbose):
+        yield lambda _: None
+    elif sys.stderr.isatty():
+        from rich.spinner import Spinner
+        from rich.text import Text
+
+        spinner = Spinner("dots")
+
+        def show(text: str) -> None:
+            spinner.update(text=Text(text))
+            _progress_line.show(spinner)
+
+        try:
+            yield show
+        finally:
+            _progress_line.remove()
+    else:
+        said: list[str] = []
+
+        def line(text: str) -> None:
+            if text not in said[-1:]:
+                said.append(text)
+                print_error(text)
+
+        yield line
+
+
+@contextlib.contextmanager
+def live_line(asked: Invocation) -> Iterator[Callable[[RenderableType], None] | None]:
+    """Yield a function that shows something in a line that is redrawn in place; None if stderr is not a terminal."""
+    if asked.quiet or not sys.stderr.isatty() or os.environ.get("TERM", "") == "dumb":
+        yield None
+        return
+    try:
+        yield _progress_line.show
+    finally:
+        _progress_line.remove()
+
+
+def console(*, stderr: bool = False) -> Console:
+    """Return the rich console for stdout (or stderr). Its width is that of the terminal, or COLUMNS, or unlimited."""
+    from raftctl.views.style import Screen
+
+    stream = sys.stderr if stderr else sys.stdout
+    return Screen(file=stream, width=None if stream.isatty() else _width_of_pipe())
+
+
+def width_for_lines() -> int:
+    """Return how many columns a line on stdout can have."""
+    return shutil.get_terminal_size().columns if sys.stdout.isatty() else _width_of_pipe()
+
+
+def _width_of_pipe() -> int:
+    wanted = os.environ.get("COLUMNS", "")
+    return min(max(int(wanted), 40), ENDLESS) if wanted.isdecimal() else ENDLESS
+
+
+def interactive() -> bool:
+    """Whether stdout is a terminal that can be redrawn."""
+    return sys.stdout.isatty() and os.environ.get("TERM", "") != "dumb"

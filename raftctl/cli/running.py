@@ -1,0 +1,143 @@
+"""Runs the coroutines of commands, until they have ended or the command is interrupted."""
+
+from __future__ import annotations
+
+import asyncio
+import errno
+import os
+import select
+import signal
+import sys
+from collections.abc import AsyncIterator, Coroutine, Iterator
+from contextlib import asynccontextmanager, contextmanager
+from typing import Any, TypeVar
+
+from msgspec.structs import replace
+
+from raftctl.cli import interrupts
+from raftctl.cli.options import Invocation
+from raftctl.client.async_client import AsyncClient
+from raftctl.discovery import last
+from raftctl.discovery.find import find_endpoints
+
+T = TypeVar("T")
+
+CHECK_EVERY_S = 0.5
+
+CLEANUP_S = 2.0
+"""If Ctrl-C has interrupted the event loop, how long the remaining asyncio tasks may take to end."""
+
+
+def connect(asked: Invocation, *, timeout_s: float | None = None) -> AsyncClient:
+    """Return the client for a command line. `timeout_s` is the command's default for ``--timeout``."""
+    limit_s = asked.chosen_timeout_s(timeout_s)
+    endpoints = find_endpoints(asked.cluster, asked.address)
+    if len(endpoints.addresses) > 1:
+        # Ask the last known leader first, so that a lost first node does not delay each command.
+        endpoints = replace(endpoints, last_leader=last.noted_leader(), note_leader=last.note_leader)
+    return AsyncClient(endpoints, timeout_s=endpoints.timeout_s(limit_s))
+
+
+def run(coroutine: Coroutine[Any, Any, T]) -> T:
+    """Run a coroutine in a new event loop. Ctrl-C cancels it and raises KeyboardInterrupt.
+
+    A second Ctrl-C also interrupts the code that cleans up.
+    """
+    presses = 0
+    main: asyncio.Task[T] | None = None
+
+    def interrupt() -> None:
+        nonlocal presses
+        presses += 1
+        if presses > 1:
+            raise KeyboardInterrupt
+        if main is not None and not main.done():
+            main.cancel()
+            main.get_loop().call_soon_threadsafe(lambda: None)  # wake the loop
+
+    runner = asyncio.Runner()
+    with interrupts.calling(interrupt), runner:
+        loop = runner.get_loop()
+        main = loop.create_task(coroutine)
+        if presses:
+            main.cancel()
+        try:
+            result = loop.run_until_complete(main)
+        except asyncio.CancelledError:
+            if presses:
+                raise KeyboardInterrupt from None
+            raise
+        except KeyboardInterrupt:
+            # A second Ctrl-C can interrupt asyncio while it wakes a task. The runner would wait for this task forever.
+            if asyncio.all_tasks(loop):
+                loop.call_later(CLEANUP_S, signal.default_int_handler, signal.SIGINT, None)
+            raise
+    if presses and not main.cancelling():  # Ctrl-C came after the coroutine had ended
+        raise KeyboardInterrupt
+    return result
+
+
+@asynccontextmanager
+async def task_group() -> AsyncIterator[asyncio.TaskGroup]:
+    """Run tasks together like ``asyncio.TaskGroup``, but raise the first failure without an ``ExceptionGroup``.
+
+    Do not use ``except*`` for this: if its block raises an exception, Python 3.11.2 (Debian 12) puts the exception into
+    a group again.
+    """
+    try:
+        async with asyncio.TaskGroup() as group:
+            yield group
+    except BaseExceptionGroup as failures:
+        first: BaseException = failures
+        while isinstance(first, BaseExceptionGroup):
+            first = first.exceptions[0]
+        raise first from None
+
+
+@asynccontextmanager
+async def stop_when_stdout_closes() -> AsyncIterator[None]:
+    """Run the block, but raise BrokenPipeError as soon as the program that reads stdout has ended.
+
+    ``raftctl logs -f t1 | head -1`` needs this, because ``head`` ends after one line. Without the check, the command
+    would notice that only when the task prints its next line.
+    """
+    async with task_group() as group:
+        checking = group.create_task(_wait_until_stdout_closes())
+        yield
+        checking.cancel()
+
+
+async def _wait_until_stdout_closes() -> None:
+    stdout = select.poll()
+    try:
+        stdout.register(sys.stdout, 0)  # 0: report only that the reader has closed stdout
+    except OSError:
+        return  # stdout is an object without a file descriptor, which no other program reads
+    while True:
+        if stdout.poll(0):
+            raise BrokenPipeError(errno.EPIPE, os.strerror(errno.EPIPE))
+        await asyncio.sleep(CHECK_EVERY_S)
+
+
+@contextmanager
+def caught_signals() -> Iterator[asyncio.Queue[int]]:
+    """Collect the signals that would end this process. Those that are ignored, for example by nohup, stay ignored."""
+    loop, signals = asyncio.get_running_loop(), asyncio.Queue[int]()
+    caught = {
+        number: handler
+        for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
+        if (handler := signal.getsignal(number)) is not signal.SIG_IGN
+    }
+    for number in caught:
+        loop.add_signal_handler(number, signals.put_nowait, number)
+    try:
+        yield signals
+    finally:
+        for number, handler in caught.items():
+            loop.remove_signal_handler(number)  # this installs Python's default, and not the earlier handler
+            signal.signal(number, handler)
+
+
+def only_timeout_s(asked: Invocation) -> float | None:
+    """Return ``--timeout`` in seconds for commands that wait without a default limit; None waits forever."""
+    return None if asked.timeout_ms is None else asked.timeout_ms / 1000

@@ -1,0 +1,215 @@
+"""Stores the input files of tasks in the cluster, and downloads the output files of tasks."""
+
+from __future__ import annotations
+
+import asyncio
+import glob
+import os
+import subprocess
+from collections.abc import Iterable, Iterator, Mapping
+from contextlib import contextmanager
+from pathlib import Path
+
+from raftctl.client import errors
+from raftctl.client.blobs.store import BlobStore
+from raftctl.client.models import ArrayRange, BlobRef, Task
+from raftd.scheduler.file_names import INLINE_BYTES, PROJECT, STDIN, name_for_index
+from raftd.scheduler.model import MAX_FILES
+from raftd.scheduler.values import fill, has_placeholder
+from raftd.tasks.files import (
+    HERE,
+    check_name,
+    check_pattern,
+    check_special,
+    files_below,
+    pack,
+    special_below,
+    unpack,
+)
+
+__all__ = [
+    "INLINE_BYTES",
+    "PROJECT",
+    "STDIN",
+    "FileTransfers",
+    "check_pattern",
+    "fill",
+    "input_names",
+    "special_below",
+]
+
+_LEFT_OUT = {".git", ".venv", "__pycache__"}
+
+
+class FileTransfers(BlobStore):
+    """The methods of `AsyncClient` for the files of tasks."""
+
+    async def upload_files(
+        self, *paths: str | os.PathLike[str], array: ArrayRange | None = None
+    ) -> dict[str, str]:
+        """Store files and directories for a task that reads them. Return the value for `Submission.files`.
+
+        A program finds copies of the files in its working directory. A file below the current directory keeps its path,
+        such as ``data/a.csv``. Any other file only keeps its name: ``/tmp/b.csv`` becomes ``b.csv``.
+
+        Args:
+            paths: files, directories with all that they contain, and patterns such as ``*.csv``.
+            array: the `Submission.array` of the task. ``{}`` in a path then stands for the array index, and each task
+                gets only its own file.
+
+        Raises:
+            InvalidRequest: two files have the same name, or there are too many.
+            OSError: a file does not exist or cannot be read.
+        """
+        files = await asyncio.to_thread(input_names, paths, array)
+        return {name: (await self._upload(name, path)).digest for name, path in files.items()}
+
+    async def upload_project(self, directory: str | os.PathLike[str]) -> dict[str, str]:
+        """Store a Python project for programs that run in it. Return the value for `Submission.files`.
+
+        The program runs in a copy of the project, with the packages that ``uv.lock`` or ``requirements.txt`` names. A
+        node installs them once, with uv, and keeps them for later tasks.
+
+        Args:
+            directory: if it belongs to a git repository, the files that git ignores are left out; otherwise only
+                ``.venv`` and ``__pycache__`` are.
+
+        Raises:
+            InvalidRequest: the project has no lock file.
+        """
+        files = await asyncio.to_thread(project_files, Path(directory))
+        if not files.keys() & {"uv.lock", "requirements.txt"}:
+            raise errors.InvalidRequest(
+                f"{directory} has neither uv.lock nor requirements.txt, which name the packages of a project",
+                "uv lock, or pip freeze > requirements.txt",
+            )
+        return {PROJECT: (await self._upload_archive(files)).digest}
+
+    async def _upload(self, name: str, path: Path) -> BlobRef:
+        if not name.endswith("/"):
+            return await self.blob_put_file(path)
+        return await self._upload_archive(await asyncio.to_thread(files_below, path))
+
+    async def _upload_archive(self, files: Mapping[str, Path]) -> BlobRef:
+        from tempfile import TemporaryDirectory  # slow to import
+
+        with TemporaryDirectory(prefix="raftctl-") as directory:
+            archive = Path(directory, "archive.tar")
+            await asyncio.to_thread(pack, files, archive)
+            return await self.blob_put_file(archive)
+
+    async def download_files(self, task: Task, directory: str | os.PathLike[str]) -> list[Path]:
+        """Write the output files of a task to a directory, and return their paths. Existing files are replaced.
+
+        Args:
+            task: a task that has succeeded, as `task` and `wait` return it.
+            directory: created if it does not exist.
+
+        Raises:
+            BlobNotFound: no node has a file any more.
+            NotInBackup: the cluster was made from a backup without the files.
+            OSError: a file cannot be written.
+        """
+        written = []
+        for name, ref in sorted(task.output_files.items()):
+            target = Path(directory, check_name(name))
+            with naming_task(task.task_id):
+                await self._download(name, ref.digest, target)
+            written.append(target)
+        return written
+
+    async def _download(self, name: str, digest: str, target: Path) -> None:
+        from tempfile import TemporaryDirectory  # slow to import
+
+        if name.endswith("/"):
+            with TemporaryDirectory(prefix="raftctl-") as temporary:
+                archive = Path(temporary, "archive.tar")
+                await self.blob_get_file(digest, archive)
+                await asyncio.to_thread(unpack, archive, target)
+        else:
+            await asyncio.to_thread(os.makedirs, target.parent, exist_ok=True)
+            await self.blob_get_file(digest, target)
+
+
+@contextmanager
+def naming_task(task_id: str) -> Iterator[None]:
+    """Name the task in the error if the cluster was made from a backup without its results."""
+    try:
+        yield
+    except errors.NotInBackup:
+        raise errors.NotInBackup(
+            f"the result of {task_id} is not in the backup from which this cluster was made",
+            "submit the task again, or get the result from the old cluster",
+        ) from None
+
+
+def project_files(directory: Path) -> dict[str, Path]:
+    """Return the files of a project by name, without those that git ignores."""
+    listing = ("git", "-C", str(directory), "ls-files", "-z", "--cached", "--others", "--exclude-standard")
+    try:
+        listed = subprocess.run(listing, capture_output=True, check=True).stdout
+    except (OSError, subprocess.CalledProcessError):  # there is no git, or no repository
+        found = files_below(directory)
+        return {name: path for name, path in found.items() if _LEFT_OUT.isdisjoint(name.split("/"))}
+    names = filter(None, os.fsdecode(listed).split("\0"))
+    return {name: directory / name for name in names if (directory / name).is_file()}
+
+
+def input_names(paths: Iterable[str | os.PathLike[str]], array: ArrayRange | None = None) -> dict[str, Path]:
+    """Return the input files by the names under which the task finds them. The names of directories end with ``/``.
+
+    For a task array, a path can contain ``{}``, which stands for the index of a task. Only this task gets the file, and
+    `name_for_index` returns the file's name in the result.
+
+    Raises:
+        InvalidRequest: two files have the same name, there are too many, or one is for example a named pipe.
+        FileNotFoundError: there is no such file.
+    """
+    found: dict[str, Path] = {}
+    for index, one in _each_path(paths, array):
+        for path in _matches(one):
+            check_special(path)
+            name = _name_of(path) if index is None else name_for_index(index, _name_of(path))
+            known = found.setdefault(name, path)
+            if not known.samefile(path):
+                raise errors.InvalidRequest(
+                    f"two input files would have the name {name}: {known} and {path}",
+                    "put them into one directory, and send the directory",
+                )
+    if len(found) > MAX_FILES:
+        raise errors.InvalidRequest(
+            f"{len(found)} input files are too many: the limit is {MAX_FILES}", "send their directory instead"
+        )
+    return found
+
+
+def _each_path(
+    paths: Iterable[str | os.PathLike[str]], array: ArrayRange | None
+) -> Iterator[tuple[int | None, str]]:
+    """Yield (None, path) for each path. In an array, yield (index, path) for each index if the paths differ."""
+    for given in paths:
+        path = os.fspath(given)
+        if array is None or not has_placeholder(path, array):
+            yield None, path
+        else:
+            yield from ((index, fill(path, index, array.values_at(index))) for index in array.indexes)
+
+
+def _matches(text: str) -> Iterator[Path]:
+    """Yield the paths that match a pattern such as ``*.csv``. If the text is not a pattern, yield it as a path."""
+    if os.path.exists(text) or not glob.has_magic(text):
+        yield Path(text)
+        return
+    names = sorted(glob.glob(text, recursive=True))
+    if not names:
+        raise FileNotFoundError(2, "no file matches this pattern", text)
+    yield from map(Path, names)
+
+
+def _name_of(path: Path) -> str:
+    name = os.path.normpath(path)
+    if os.path.isabs(name) or name.startswith(".."):
+        name = Path(name).resolve().name or "root"
+    if not path.is_dir():
+        return check_name(name)
+    return HERE if name == "." else check_name(f"{name}/")

@@ -1,0 +1,182 @@
+"""Calling functions on the cluster: the methods that `AsyncClient` and `Client` share."""
+
+from __future__ import annotations
+
+import logging
+import reprlib
+import sys
+import threading
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import contextmanager
+from typing import Any, ParamSpec, TypeVar
+
+from msgspec.structs import fields, replace
+
+from raftctl.client import pickling, wire
+from raftctl.client.calls import futures
+from raftctl.client.calls.core import Call
+from raftctl.client.calls.driver import Calls
+from raftctl.client.calls.futures import Future
+from raftctl.client.models import Submission
+from raftctl.client.parts import NO_CALL, pickle_call
+from raftctl.client.program.surroundings import ProgramSurroundings, SentSurroundings
+from raftd.pb import scheduler_pb2 as pb
+from raftd.scheduler.file_names import PROJECT
+
+log = logging.getLogger(__name__)  # without other settings, Python prints its warnings to stderr
+
+P = ParamSpec("P")
+T = TypeVar("T")
+
+LARGE_BYTES = 1_000_000
+"""The client warns about larger calls."""
+
+_LARGE_CALL = (
+    "a call of %s has %.1f MB: its arguments, and the global variables and objects that it uses. Equal parts of "
+    "several calls are sent only once, but each call reads all of them. Is this too slow? Then load the data in the "
+    "function, or do more in each call"
+)
+
+_NO_OPTIONS = frozenset({"kind", "args", "payload", "array", "request_id"})
+"""The fields of `Submission` that `Caller` sets for each call. So users cannot choose them."""
+
+PLAIN = Submission("python", args=(f"{sys.version_info.major}.{sys.version_info.minor}",))
+"""A call without options. Its argument is the version of Python, because pickled code does not run on another one."""
+
+
+class Caller:
+    """Calls functions on the cluster, on nodes that allow tasks of the kind ``python``."""
+
+    def __init__(self, calls: Calls, surroundings: ProgramSurroundings, template: Submission = PLAIN) -> None:
+        self._calls = calls
+        self._surroundings = surroundings
+        self._template = template
+        # Functions are usually called many times. So store the message for each function name, without the arguments.
+        self._messages: dict[str, pb.Submission] = {}
+        self._sent = SentSurroundings()  # the environment and modules in `_messages`
+        self._batch = threading.local()  # empty outside of `batch`
+        self._warned: set[str] = set()  # the names of functions whose calls are large
+
+    def __repr__(self) -> str:
+        return f"<{type(self).__name__} {self._calls}>"
+
+    @property
+    def calls(self) -> Calls:
+        """The object that manages the calls of this client. `RaftExecutor` uses it."""
+        return self._calls
+
+    def call(self, fn: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> Future[T]:
+        """Run ``fn(*args, **kwargs)`` on the cluster. Returns its future at once.
+
+            quotient, remainder = client.call(divmod, 17, 5).result()
+
+        The function and its arguments are pickled with cloudpickle before this method returns. The pickle includes
+        lambdas, closures and everything that the main program defines. Functions and classes of modules are imported on
+        the node. The nodes need the same minor version of Python. If a node is lost, the function may run more than
+        once; only one result counts.
+
+        An argument can be the future of another call. The new call then starts when the other one has ended, and gets
+        its result as the argument. If the other call fails, the new one fails with the same error. Type checkers accept
+        a future as an argument if `fn` is a ``Callable[..., T]``.
+
+        All errors, including those of pickling, are raised by the future.
+        """
+        call = self.prepare(fn, args, kwargs)
+        self.send(call)
+        return call.future
+
+    def map(self, fn: Callable[..., T], /, *iterables: Iterable[Any]) -> list[Future[T]]:
+        """Run `fn` once for each tuple of ``zip(*iterables)``; return the futures in that order.
+
+        All calls get the environment and the directory that this program has now.
+        """
+        with self.batch():
+            return [self.call(fn, *row) for row in zip(*iterables, strict=False)]
+
+    @contextmanager
+    def batch(self) -> Iterator[None]:
+        """Give all calls that this thread makes in the block the environment and directory of the first one.
+
+        Finding out whether these have changed takes a third of the time that this process needs for a call.
+        """
+        self._batch.is_open = True
+        try:
+            yield
+        finally:
+            vars(self._batch).clear()
+
+    def _find_surroundings(self) -> SentSurroundings:
+        batch = vars(self._batch)
+        if not batch:
+            return self._surroundings.sent()
+        if "sent" not in batch:
+            batch["sent"] = self._surroundings.sent()
+        found: SentSurroundings = batch["sent"]
+        return found
+
+    def with_options(self, **options: Any) -> Caller:
+        """Return a caller whose calls have these options. An option is a field of `Submission`, such as ``retries``.
+
+            client.with_options(retries=3, priority=5).map(fn, xs)
+
+        There is one more option, ``send_modules``. With False, nodes on other machines do not get the modules of this
+        program. Choose this if the modules are installed there.
+
+        Raises:
+            TypeError: `Submission` has no such field, or `call` itself sets this field, for example ``args``.
+            InvalidRequest: there is no such directory, or an environment variable is invalid.
+        """
+        names = {"cwd", "inherit_env", "env", "send_modules", "setup"}
+        own: dict[str, Any] = {name: options.pop(name) for name in names & options.keys()}
+        if PROJECT in options.get("files", {}):
+            own["send_modules"] = False  # the task already gets all modules with the files of its project
+        surroundings = self._surroundings.with_options(**own) if own else self._surroundings
+        known = {field.name for field in fields(Submission)} - _NO_OPTIONS
+        for name in options.keys() - known:
+            raise TypeError(f"{name!r} is not an option of a call; try: {', '.join(sorted(known))}")
+        return Caller(self._calls, surroundings, replace(self._template, **options))
+
+    def prepare(self, fn: Callable[..., T], args: tuple[Any, ...], kwargs: dict[str, Any]) -> Call:
+        """Return a new call, without sending it. If it cannot be pickled, its future fails."""
+        if not callable(fn):
+            raise TypeError(
+                f"{reprlib.repr(fn)} cannot be called; for a task that is not a function, try: "
+                "Client().submit(Submission('shell', ('echo', 'hello')))"
+            )
+        future = Future[T](self._calls)
+        try:
+            sent = self._find_surroundings()
+            message = self._message(self._template.name or pickling.name_of(fn, args), sent)
+            args, kwargs, awaited = futures.without_futures(args, kwargs)
+            pickled = pickle_call(fn, args, kwargs, by_name=sent.by_name)
+        except Exception as error:  # pickling runs code of the user's classes, which can raise anything
+            future.set_exception(error)
+            return Call(future, pb.Submission(), NO_CALL)
+        if pickled.size_bytes > LARGE_BYTES and message.name not in self._warned:
+            self._warned.add(message.name)
+            log.warning(_LARGE_CALL, message.name, pickled.size_bytes / 1_000_000)
+        # A manager deletes an object with its last proxy, which may be among the arguments.
+        kept = (fn, args, kwargs) if "multiprocessing.managers" in sys.modules else None
+        return Call(future, message, pickled, sent.blobs, awaited, kept=kept)
+
+    def _message(self, name: str, sent: SentSurroundings) -> pb.Submission:
+        """Return the submission for a call with this name. Raises InvalidRequest if an option is not valid."""
+        if sent is not self._sent:
+            self._messages.clear()
+            self._sent = sent
+        message = self._messages.get(name)
+        if message is None:
+            submission = replace(
+                self._template,
+                name=name,
+                priority=self._template.priority + self._calls.notice.priority,
+            )
+            message = wire.submission_to_wire(submission)
+            sent.add_to(message)
+            self._messages[name] = message
+        return message
+
+    def send(self, call: Call) -> None:
+        """Send a call that `prepare` returned."""
+        if not call.future.done():
+            self._calls.start(call)

@@ -1,0 +1,234 @@
+"""The connection to the leader on which a client submits tasks and receives their results.
+
+`NodeSearch` decides which node to try next. `Runs` keeps the connection open while it is needed. If it
+breaks, `Runs` opens one to the next node. `call_core` decides what is sent, and what is sent again.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import math
+from collections import deque
+from collections.abc import Sequence
+from typing import Protocol
+
+from grpc import aio
+
+from raftctl.client import errors
+from raftctl.client.routing.leaders import until_replaced
+from raftctl.client.routing.router import RoundTimes, Router
+from raftd.pb import scheduler_pb2 as pb
+from raftd.transport.stream import Stream
+
+LINGER_S = 10.0  # keep an idle connection this long: the next submission often comes soon
+
+
+class Observer(Protocol):
+    """Uses the connection. Its methods are called on the event loop and must not block."""
+
+    @property
+    def is_idle(self) -> bool:
+        """Whether no connection is needed now."""
+
+    def connected(self) -> None:
+        """A connection is open. `Runs.write` can be called."""
+
+    def send(self) -> None:
+        """The connection has room for more messages."""
+
+    def received(self, response: pb.RunResponse) -> bool:
+        """The cluster has sent a message. Return whether it serves this client."""
+
+    def disconnected(self) -> None:
+        """The connection has ended, or could not be opened. Messages may have been lost."""
+
+    def heard(self) -> None:
+        """A node has answered."""
+
+    def interrupted(self, why: errors.Unavailable) -> None:
+        """A node did not answer or cannot accept tasks now. Other nodes are tried next."""
+
+    def failed(self, error: errors.RaftdError) -> None:
+        """The cluster refuses to serve this client. Nothing is tried until `start` is called again."""
+
+
+class NodeSearch:
+    """Decides which node to connect to."""
+
+    def __init__(self) -> None:
+        self._tried: set[str] = set()  # nodes that failed since a node last accepted or completed a task
+
+    def next(self, addresses: Sequence[str]) -> str | None:
+        """Return the first of these nodes that did not fail. None if all have failed: then try all again."""
+        address = next((one for one in addresses if one not in self._tried), None)
+        if address is None:
+            self._tried.clear()
+        return address
+
+    def on_failure(self, address: str) -> None:
+        """Use other nodes first."""
+        self._tried.add(address)
+
+    def on_progress(self) -> None:
+        """Trust all nodes again, because the cluster handles tasks."""
+        self._tried.clear()
+
+
+class _EndError(Exception):
+    """The connection is not needed any more, or another node leads."""
+
+
+class Runs:
+    """Keeps a connection to the leader open while it is needed, and for a while after that.
+
+    Args:
+        router: finds the nodes.
+        observer: sends and receives the messages.
+    """
+
+    def __init__(self, router: Router, observer: Observer) -> None:
+        self._router = router
+        self._observer = observer
+        self._search = NodeSearch()
+        self._times = RoundTimes()
+        self._received_at_s = 0.0
+        self._serving: asyncio.Task[None] | None = None
+        self._end: asyncio.Future[None]  # done when the stream must end
+        self._unsent: deque[pb.RunRequest] | None = (
+            None  # with the one that is being written; None without a stream
+        )
+        self._has_unsent = asyncio.Event()
+
+    @property
+    def has_room(self) -> bool:
+        """Whether `write` can be called now. If not, `Observer.send` is called later.
+
+        There is no room while a message is being written. So calls collect in the core, and share the next message.
+        """
+        return self._unsent is not None and not self._unsent
+
+    def write(self, message: pb.RunRequest) -> None:
+        """Send a message."""
+        assert self._unsent is not None, "`has_room` must be True"
+        self._unsent.append(message)
+        self._has_unsent.set()
+
+    def start(self) -> None:
+        """Open a connection, unless there is one."""
+        if self._serving is None:
+            self._serving = asyncio.create_task(self._serve())
+
+    def leave(self, why: Exception) -> None:
+        """End the connection with this error, and use the next node."""
+        if not self._end.done():
+            self._end.set_exception(why)
+
+    def stop(self) -> list[asyncio.Task[None]]:
+        """Close the connection. Return the asyncio tasks that the caller must wait for."""
+        serving, self._serving = self._serving, None
+        if serving is None or serving is asyncio.current_task():
+            return []
+        serving.cancel()
+        return [serving]
+
+    # --- connections --------------------------------------------------------------------------------------------------
+
+    async def _serve(self) -> None:
+        self._observer.heard()  # the timeout for unreachable nodes counts from now, not from the last answer
+        self._search, self._times = NodeSearch(), RoundTimes()
+        try:
+            while self._serving is asyncio.current_task() and not self._observer.is_idle:
+                if (address := self._search.next(self._router.order())) is None:
+                    await self._times.pause(math.inf)
+                    continue
+                try:
+                    await self._router.reach(address, self._times.probe_s)
+                    # If `reach` has found out that another node leads, use that one.
+                    if address == self._search.next(self._router.order()):
+                        await self._stream(address)
+                except errors.Unavailable as error:
+                    self._search.on_failure(address)
+                    self._observer.interrupted(error)
+        except errors.RaftdError as error:
+            self._observer.failed(error)
+        finally:
+            if self._serving is asyncio.current_task():
+                self._serving = None
+
+    async def _stream(self, address: str) -> None:
+        """Use a stream to this node until the stream is idle, or until another node leads."""
+        stream = Stream(self._router.stubs(address).scheduler.Run(metadata=self._router.metadata))
+        self._received_at_s = _now_s()
+        self._end = asyncio.get_running_loop().create_future()
+        works = [
+            asyncio.ensure_future(work)
+            for work in (
+                self._write(stream),
+                self._read(stream),
+                self._end_when_replaced(address),
+                self._end_when_idle(),
+                self._end,
+            )
+        ]
+        try:
+            with self._router.detecting_close():
+                done, _ = await asyncio.wait(works, return_when=asyncio.FIRST_EXCEPTION)
+                for work in done:
+                    work.result()
+        except _EndError:
+            return
+        except aio.AioRpcError as error:
+            raise self._router.note_failure(address, error) from error
+        finally:
+            stream.call.cancel()
+            for work in works:
+                work.cancel()
+            self._unsent = None
+            self._observer.disconnected()
+            await asyncio.gather(*works, return_exceptions=True)
+
+    async def _end_when_replaced(self, address: str) -> None:
+        """End the stream when another node leads. A leader that is paused or isolated cannot end it itself."""
+        await until_replaced(self._router, address, self._report)
+        raise _EndError
+
+    def _report(self, why: errors.Unavailable | None) -> None:
+        if why is None:
+            self._observer.heard()
+        else:
+            self._observer.interrupted(why)
+
+    async def _end_when_idle(self) -> None:
+        """End the stream when it was not needed for `LINGER_S` seconds."""
+        while True:
+            await asyncio.sleep(LINGER_S)
+            if self._observer.is_idle and _now_s() - self._received_at_s >= LINGER_S:
+                raise _EndError
+
+    # --- messages -----------------------------------------------------------------------------------------------------
+
+    async def _write(self, stream: Stream[pb.RunRequest, pb.RunResponse]) -> None:
+        """Send messages until the stream ends."""
+        await stream.call.wait_for_connection()
+        unsent = self._unsent = deque()
+        self._observer.connected()
+        while True:
+            self._has_unsent.clear()
+            while unsent:
+                await stream.write(unsent[0])
+                unsent.popleft()
+                self._observer.send()
+            await self._has_unsent.wait()
+
+    async def _read(self, stream: Stream[pb.RunRequest, pb.RunResponse]) -> None:
+        """Receive messages until the stream ends."""
+        while True:
+            response = await stream.read()
+            self._received_at_s = _now_s()
+            if self._observer.received(response):
+                self._search.on_progress()
+                self._times = RoundTimes()
+
+
+def _now_s() -> float:
+    return asyncio.get_running_loop().time()

@@ -1,0 +1,474 @@
+"""What a client submits, as a pure core: it decides what to send, and what the answers of the cluster mean.
+
+`CallCore` gets events, and returns the actions that the client must carry out, in this order. It does no input or
+output, so tests can try every order of events. `calls.Calls` connects it to futures, blobs and the cluster.
+
+A *call* runs a function, and the client wants its result. A *request* submits a task or array, and the client wants
+only the ids. All of them are in one dictionary, and each has a `Stage`:
+
+    call:     WAITING -> QUEUED <-> STORING
+                         QUEUED <-> SENT -> ACCEPTED -> FETCHING -> ENDED
+    request:             QUEUED <-> SENT                         -> ENDED
+
+If a connection breaks, the submissions without an answer return to the queue. The client sends them again with the same
+request ids, so the cluster creates no task twice.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import concurrent.futures
+import math
+from collections import deque
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from enum import IntEnum
+from itertools import groupby
+from typing import Any, TypeAlias, TypeVar
+
+from msgspec import Struct, field
+
+from raftctl.client import errors, wire
+from raftctl.client.calls.futures import Future
+from raftctl.client.calls.requests import Room, new_request_id, note_age
+from raftctl.client.models import Accepted
+from raftctl.client.parts import NO_CALL, PickledCall
+from raftd.base.pauses import GrowingPause
+from raftd.pb import scheduler_pb2 as pb
+from raftd.tasks.files import KEPT
+
+FIRST_PAUSE_S = 0.02
+LONGEST_PAUSE_S = 2.0
+OVERLOADED_PAUSE_S = 1.0  # about how long to send nothing after an overloaded leader has refused something
+IN_FLIGHT_BYTES = 4 * 1024**3  # with this many bytes in the cluster, further calls wait in this process
+WAIT_FOR_COUNT = 10_000  # one message can ask for the results of this many tasks
+
+
+class Stage(IntEnum):
+    """What happens to a call or request now. From STORING to ACCEPTED, a call uses room in the cluster."""
+
+    WAITING = 0
+    """It waits for the results of other calls, which are its arguments."""
+    QUEUED = 1
+    """It waits for a connection, and for its turn."""
+    STORING = 2
+    """The blobs that its task reads are being stored."""
+    SENT = 3
+    """It was sent, and the cluster has not answered yet."""
+    ACCEPTED = 4
+    """The cluster has the task. Its end is awaited."""
+    FETCHING = 5
+    """The task has ended, and its result is being fetched."""
+    ENDED = 6
+
+
+class Call(Struct, eq=False):
+    """A function call.
+
+    Attributes:
+        template: the submission of the call's task, without the payload and the request id.
+        pickled: the pickled call; empty after the cluster has accepted the call.
+        blobs: further blobs that the task reads and that other calls share, by digest.
+        arguments: futures whose results are arguments of the call. The call is sent when they have ended.
+        request_id: the id of the submission; empty until it is sent.
+        stored_bytes: how many bytes the cluster must store for this call, and for no earlier one.
+        kept: objects that must exist until the call has ended.
+    """
+
+    future: Future[Any]
+    template: pb.Submission
+    pickled: PickledCall
+    blobs: Mapping[str, bytes] = field(default_factory=dict)
+    arguments: Sequence[concurrent.futures.Future[Any]] = ()
+    stage: Stage = Stage.WAITING
+    request_id: str = ""
+    stored_bytes: int = 0
+    kept: object = None
+
+    def digests(self) -> Iterator[str]:
+        """Yield the digests of all blobs that the task reads."""
+        yield from self.blobs
+        yield from self.pickled.parts
+
+    def message(self) -> pb.Submission:
+        """Return the message for the next try."""
+        # Create the id only now: it contains the current time, and the cluster refuses ids that are too old.
+        self.request_id = self.request_id or new_request_id()
+        submission = pb.Submission()
+        submission.CopyFrom(self.template)
+        submission.request_id = self.request_id
+        submission.payload = self.pickled.payload()
+        for digest in self.pickled.parts:
+            submission.files[KEPT + digest] = digest
+        note_age(submission)
+        return submission
+
+
+class Request(Struct, eq=False):
+    """A task or array that a caller submits, and whose ids it wants."""
+
+    future: asyncio.Future[Accepted | Exception]
+    submission: pb.Submission
+    stage: Stage = Stage.WAITING
+
+    def message(self) -> pb.Submission:
+        """Return the message for the next try."""
+        note_age(self.submission)
+        return self.submission
+
+
+Submitted = TypeVar("Submitted", bound="Call | Request")
+
+
+# --- actions ----------------------------------------------------------------------------------------------------------
+
+
+class Send(Struct, frozen=True):
+    """Send this message over the connection."""
+
+    message: pb.RunRequest
+
+
+class Store(Struct, frozen=True):
+    """Store the blobs that all these calls read. Then pass each call to `CallCore.on_stored`, or to `CallCore.end`."""
+
+    calls: Sequence[Call]
+
+
+class Report(Struct, frozen=True):
+    """Note that the cluster has a call whose task did not end at once.
+
+    Attributes:
+        is_running: whether the task has started.
+    """
+
+    call: Call
+    is_running: bool
+
+
+class End(Struct, frozen=True):
+    """Complete the future of a call. If the result is a blob, fetch it first, and then call `CallCore.end`."""
+
+    call: Call
+    end: pb.TaskEnd
+
+
+class Answer(Struct, frozen=True):
+    """Complete the future of a request, or let the future of a call fail."""
+
+    submitted: Call | Request
+    answer: Accepted | Exception
+
+
+class CancelTask(Struct, frozen=True):
+    """Cancel the task of a call that was cancelled."""
+
+    task_id: str
+
+
+class Wake(Struct, frozen=True):
+    """Call `CallCore.send` at this time."""
+
+    at_s: float
+
+
+class Leave(Struct, frozen=True):
+    """End the connection and use another node, because this one cannot accept tasks now."""
+
+    why: errors.Unavailable
+
+
+Action: TypeAlias = Send | Store | Report | End | Answer | CancelTask | Wake | Leave
+
+
+class CallCore:
+    """Decides what happens to the calls and requests of a client.
+
+    Args:
+        max_in_flight: how many calls may be in the cluster at a time.
+        are_stored: returns whether the cluster certainly has these blobs.
+        jitter: returns a random factor, so that the clients of an overloaded leader do not all come back together.
+
+    Attributes:
+        why: the most useful reason why requests have not been answered; None if the last ones were.
+    """
+
+    def __init__(
+        self,
+        max_in_flight: int,
+        are_stored: Callable[[Iterable[str]], bool],
+        jitter: Callable[[], float],
+    ) -> None:
+        self._max_in_flight = max_in_flight
+        self._are_stored = are_stored
+        self._jitter = jitter
+        self.why: errors.RaftdError | None = None
+        self._open: dict[object, Call | Request] = {}  # everything that has not ended, by its future
+        # The following only find what is in `_open`. The queues have the order in which to send. They may still
+        # contain what has ended; it is skipped.
+        self._sent: dict[str, Call] = {}  # by request id: calls that were sent at least once
+        self._calls: deque[Call] = deque()
+        self._stored: deque[Call] = deque()  # calls whose blobs have just been stored; they are sent first
+        self._requests: deque[Request] = deque()
+        self._asked: list[Request] = []  # the requests that were sent together, until they are answered
+        self._in_cluster_count = 0  # how many calls may be in the cluster
+        self._in_cluster_bytes = 0
+        # How many calls may be in the cluster. It becomes finite when the cluster refuses calls because its queue is
+        # full. Without it, all waiting calls would be sent again and again, with their inputs.
+        self._window = math.inf
+        self._is_connected = False
+        self._to_await: list[str] = []  # accepted tasks whose ends this connection does not report yet
+        self._pause = GrowingPause(FIRST_PAUSE_S, LONGEST_PAUSE_S)
+        self._send_calls_at_s = 0.0  # the queue was full: send no calls before this time
+        self._send_at_s = 0.0  # the leader was overloaded: send nothing before this time
+        self._actions: list[Action] = []
+
+    # --- questions ----------------------------------------------------------------------------------------------------
+
+    @property
+    def calls(self) -> list[Call]:
+        """All calls that have not ended."""
+        return [one for one in tuple(self._open.values()) if isinstance(one, Call)]
+
+    @property
+    def is_idle(self) -> bool:
+        """Whether everything has ended."""
+        return not self._open
+
+    # --- events from the callers --------------------------------------------------------------------------------------
+
+    def add(self, submitted: Call | Request) -> None:
+        """Send a call or request as soon as possible. A call with unknown arguments waits until it is added again."""
+        if not self._open:
+            self.why = None
+        self._open[submitted.future] = submitted
+        if isinstance(submitted, Request):
+            submitted.stage = Stage.QUEUED
+            self._requests.append(submitted)
+        elif not submitted.arguments:
+            submitted.stage = Stage.QUEUED
+            self._calls.append(submitted)
+
+    def cancel(self, future: object) -> list[Action]:
+        """Handle that the caller has cancelled a future. If the cluster has the task of a call, cancel the task."""
+        found = self._open.get(future)
+        if isinstance(found, Call) and found.request_id in self._sent and found.stage is not Stage.FETCHING:
+            if found.stage is Stage.ACCEPTED:
+                self._cancel_task(found)
+            # Otherwise it is unknown whether the cluster has the task. The next answer says so.
+        elif found is not None:
+            self.end(found)
+        return self._take_actions()
+
+    def end(self, submitted: Call | Request) -> None:
+        """Remove a call or request, because its future has ended."""
+        if self._open.pop(submitted.future, None) is not None:
+            self._move(submitted, Stage.ENDED)
+            if isinstance(submitted, Call):
+                self._sent.pop(submitted.request_id, None)
+
+    def end_all(self) -> Sequence[Call | Request]:
+        """Remove everything that has not ended, and return it."""
+        ended = tuple(self._open.values())
+        for submitted in ended:
+            self.end(submitted)
+        return ended
+
+    # --- events from the connection -----------------------------------------------------------------------------------
+
+    def on_connected(self) -> None:
+        """Use a new connection: ask for the ends of all accepted tasks, and send everything else."""
+        self._is_connected = True
+        self._to_await = [
+            call.future.task_id
+            for call in self._sent.values()
+            if call.stage is Stage.ACCEPTED and call.future.task_id is not None
+        ]
+
+    def on_disconnected(self) -> None:
+        """Return everything that was not answered to the queue."""
+        self._is_connected = False
+        self._queue_again(self._calls, [call for call in self._sent.values() if call.stage is Stage.SENT])
+        self._queue_again(self._requests, self._asked)
+        self._asked.clear()
+
+    def on_response(self, response: pb.RunResponse, now_s: float) -> list[Action]:
+        """Handle a message of the cluster."""
+        for answer in response.answers:
+            self._take_answer(answer.replies, now_s)
+        for end in response.ended:
+            self._take_end(end)
+        if refused := [call for reply in response.replies if (call := self._take_reply(reply)) is not None]:
+            self._queue_again(self._calls, refused)
+            self._window = max(self._in_cluster_count, 1)
+            self._send_calls_at_s = now_s + self._pause.take()
+            self._do(Wake(self._send_calls_at_s))
+        elif response.ended or response.replies:
+            self._pause.reset()
+            if self._window < math.inf:
+                self._window += max(self._window // 8, 1)  # find out whether there is more room now
+        for request_id in response.running:
+            if request_id in self._sent:
+                self._do(Report(self._sent[request_id], is_running=True))
+        if response.missing:
+            self._miss(frozenset(response.missing))
+        return self._take_actions()
+
+    def on_stored(self, call: Call) -> None:
+        """Handle the answer to `Store`: the call can be sent."""
+        if call.stage is Stage.STORING:
+            self._move(call, Stage.QUEUED)
+            self._stored.append(call)
+
+    # --- sending ------------------------------------------------------------------------------------------------------
+
+    def send(self, now_s: float) -> list[Action]:
+        """Return the next message to send, and what must be done for later ones. Repeat this until nothing is left."""
+        if not self._is_connected:
+            return []
+        if self._to_await:
+            self._do(Send(pb.RunRequest(wait_for=self._to_await[:WAIT_FOR_COUNT])))
+            del self._to_await[:WAIT_FOR_COUNT]
+        elif now_s >= self._send_at_s:
+            # Until the last requests are answered, collect further ones. Then send them together. So a thousand tasks
+            # that are submitted one by one cost little more than one task.
+            if not self._asked:
+                self._asked = self._send(1, self._requests)
+            if now_s >= self._send_calls_at_s:
+                calls = self._send(0, self._stored, self._calls)
+                self._sent.update((call.request_id, call) for call in calls)
+        return self._take_actions()
+
+    def _send(self, number: int, *queues: deque[Submitted]) -> list[Submitted]:
+        """Send as many calls or requests as fit into one message with this number. Return them.
+
+        Calls whose blobs are not stored are left out, and calls for which the cluster has no room.
+        """
+        if not any(queues):
+            return []
+        message = pb.RunRequest(number=number)
+        sent: list[Submitted] = []
+        unstored: list[Call] = []
+        room = Room()
+        while (queue := next(filter(None, queues), None)) is not None:
+            one = queue[0]
+            if one.stage is Stage.QUEUED:
+                if isinstance(one, Call) and self._is_full:
+                    break
+                if isinstance(one, Request) or self._are_stored(one.digests()):
+                    submission = one.message()
+                    if not room.takes(submission):
+                        break
+                    sent.append(one)
+                    message.submit.submissions.append(submission)
+                    self._move(one, Stage.SENT)
+                else:
+                    self._move(one, Stage.STORING)
+                    unstored.append(one)
+            queue.popleft()
+        # All calls of a program's first `map` wait for the same blob, its environment.
+        for _, calls in groupby(unstored, key=lambda call: tuple(call.digests())):
+            self._do(Store(list(calls)))
+        if sent:
+            self._do(Send(message))
+        return sent
+
+    @property
+    def _is_full(self) -> bool:
+        limit = min(self._max_in_flight, self._window)
+        return self._in_cluster_count >= limit or self._in_cluster_bytes >= IN_FLIGHT_BYTES
+
+    def _queue_again(self, queue: deque[Submitted], submitted: Sequence[Submitted]) -> None:
+        """Return calls or requests to the front of their queue, in the same order."""
+        for one in reversed(submitted):
+            if one.stage is not Stage.ENDED:
+                self._move(one, Stage.QUEUED)
+                queue.appendleft(one)
+
+    def _move(self, submitted: Call | Request, stage: Stage) -> None:
+        """Change the stage of a call or request, and count what is in the cluster."""
+        if isinstance(submitted, Call):
+            was_in = Stage.STORING <= submitted.stage <= Stage.ACCEPTED
+            is_in = Stage.STORING <= stage <= Stage.ACCEPTED
+            if is_in and not was_in:
+                submitted.stored_bytes = submitted.stored_bytes or submitted.pickled.count_new_bytes()
+            self._in_cluster_count += is_in - was_in
+            self._in_cluster_bytes += (is_in - was_in) * submitted.stored_bytes
+        submitted.stage = stage
+
+    # --- answers of the cluster ---------------------------------------------------------------------------------------
+
+    def _take_answer(self, replies: Sequence[pb.SubmitReply], now_s: float) -> None:
+        """Handle the replies to the requests of one message."""
+        answers = [wire.accepted(reply) for reply in replies]
+        if unavailable := [one for one in answers if isinstance(one, errors.Unavailable)]:
+            self._do(Leave(unavailable[0]))
+            return
+        asked, self._asked = self._asked, []
+        if isinstance(answers[0], errors.Overloaded):  # an overloaded leader refuses all of them
+            self.why = answers[0]
+            self._queue_again(self._requests, asked)
+            self._send_at_s = now_s + OVERLOADED_PAUSE_S * self._jitter()
+            self._do(Wake(self._send_at_s))
+            return
+        self.why = None
+        for request, answer in zip(asked, answers, strict=True):
+            if request.stage is Stage.SENT:  # otherwise the caller does not wait any more
+                self.end(request)
+                self._do(Answer(request, answer))
+
+    def _take_reply(self, reply: pb.SubmitReply) -> Call | None:
+        """Handle the reply to a call. If the cluster has no room for the call now, return it."""
+        call = self._sent.get(reply.request_id)
+        if call is None or call.stage is not Stage.SENT:
+            return None
+        if reply.HasField("accepted"):
+            call.future.task_id = reply.accepted.task_id
+            call.pickled = NO_CALL  # free the memory
+            self._move(call, Stage.ACCEPTED)
+            if call.future.cancelled():
+                self._cancel_task(call)
+            else:
+                self._do(Report(call, is_running=False))
+            return None
+        error = wire.refusal(reply.refusal)
+        if isinstance(error, errors.Unavailable):
+            self._do(Leave(error))
+        elif isinstance(error, errors.RaftdError) and error.retryable:
+            return call
+        else:
+            self._fail(call, error)
+        return None
+
+    def _take_end(self, end: pb.TaskEnd) -> None:
+        """Handle the end of a call's task. It can be reported twice."""
+        call = self._sent.get(end.request_id)
+        if call is None or call.stage is Stage.FETCHING:
+            return
+        call.future.task_id = end.task_id
+        if end.HasField("blob") and not call.future.cancelled():
+            self._move(call, Stage.FETCHING)
+        else:
+            self.end(call)
+        self._do(End(call, end))
+
+    def _miss(self, task_ids: frozenset[str]) -> None:
+        """Fail the calls with these tasks, which the cluster does not know any more."""
+        for call in [one for one in self._sent.values() if one.future.task_id in task_ids]:
+            gone = f"the record of {call.future.task_id} has been deleted, and its result with it"
+            self._fail(call, errors.TaskNotFound(gone))
+
+    def _cancel_task(self, call: Call) -> None:
+        assert call.future.task_id is not None, "the cluster has accepted the call"
+        self._do(CancelTask(call.future.task_id))
+        self.end(call)
+
+    def _fail(self, call: Call, error: Exception) -> None:
+        self.end(call)
+        self._do(Answer(call, error))
+
+    def _do(self, action: Action) -> None:
+        self._actions.append(action)
+
+    def _take_actions(self) -> list[Action]:
+        actions, self._actions = self._actions, []
+        return actions

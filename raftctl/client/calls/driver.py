@@ -1,0 +1,465 @@
+"""Everything that a client submits: the tasks of function calls, and the submissions of its callers.
+
+`Calls` works on the client's event loop. `call_core` decides what to send, and `runs` keeps the connection. The event
+loop unpickles only results of built-in types. Unpickling others can execute any code, so it happens on another thread
+(`futures.Completer`).
+"""
+
+from __future__ import annotations
+
+import asyncio
+import concurrent.futures
+import contextlib
+import random
+import threading
+from collections import deque
+from collections.abc import Awaitable, Callable, Coroutine, Iterable, Mapping, Sequence
+from functools import partial
+from typing import TYPE_CHECKING, Any, TypeVar
+
+from raftctl.base.text import count_of
+from raftctl.client import errors, pickling, wire
+from raftctl.client.calls import core as call_core
+from raftctl.client.calls import futures
+from raftctl.client.calls.connection import Runs
+from raftctl.client.calls.core import Action, Call, CallCore, Request, Stage
+from raftctl.client.calls.futures import Completer, Future
+from raftctl.client.calls.shared_blobs import SharedBlobs
+from raftctl.client.calls.waiting_notice import WaitingNotice
+from raftctl.client.home_process import HomeProcess
+from raftctl.client.models import Accepted
+from raftctl.client.routing.router import Router, more_useful
+from raftd.base.pauses import GrowingPause
+from raftd.pb import scheduler_pb2 as pb
+
+if TYPE_CHECKING:
+    from raftctl.client.async_client import AsyncClient
+
+
+T = TypeVar("T")
+
+MAX_IN_FLIGHT = 10_000
+UNREACHABLE_TIMEOUT_S = 120.0
+FIRST_PAUSE_S = 0.1
+LONGEST_PAUSE_S = 2.0
+BLOBS_AT_ONCE = 8
+FLUSH_S = 5.0  # how long `close` waits for the cluster to cancel the last calls
+
+
+class Calls:
+    """Sends what one client submits, and completes the futures.
+
+    Args:
+        cluster: the client.
+        router: the connections of the client.
+        max_in_flight: how many calls may be in the cluster at a time; others wait in this process.
+        unreachable_timeout_s: if no node answers for this many seconds, all futures fail.
+    """
+
+    def __init__(
+        self,
+        cluster: AsyncClient,
+        router: Router,
+        max_in_flight: int = MAX_IN_FLIGHT,
+        unreachable_timeout_s: float = UNREACHABLE_TIMEOUT_S,
+    ) -> None:
+        self.home = HomeProcess()
+        self._cluster = cluster
+        self._shared = SharedBlobs(lambda data: self._in_turn(partial(cluster.blob_put, data)))
+        self._core = CallCore(max_in_flight, self._shared.are_stored, lambda: random.uniform(0.5, 1.5))
+        self._runs = Runs(router, self)
+        self.notice = WaitingNotice(router, self.failed)
+        self._unreachable_timeout_s = unreachable_timeout_s
+        self._loop: asyncio.AbstractEventLoop | None = None
+        self._completer = Completer()
+        self._inbox: deque[Call] = deque()  # calls from all threads that the core does not know yet
+        self._is_woken = False  # whether the event loop is going to run `_take_inbox`
+        self._transfers: set[asyncio.Task[None]] = set()
+        self._heard_at_s = 0.0  # when a node last answered
+        self._to_cancel: list[str] = []  # ids of tasks to cancel
+        self._cancelling: asyncio.Task[None] | None = None
+        self._changed = asyncio.Event()  # set whenever a call may have ended
+        self._blobs = asyncio.Semaphore(BLOBS_AT_ONCE)
+        self._closed = False
+        self._ending = threading.RLock()  # held so that no call starts while `close` runs
+        self.latest = ("", "")  # what this client has submitted last: the id of the task, and its request id
+        self.on_lost: Callable[[errors.ClusterLost], None] | None = None
+        self._handlers: dict[type[Action], Callable[[Any], object]] = {
+            call_core.Send: lambda action: self._runs.write(action.message),
+            call_core.Store: lambda action: self._start_transfer(self._upload(action.calls)),
+            call_core.Report: self._report,
+            call_core.End: self._end_call,
+            call_core.Answer: lambda action: self._answer(action.submitted, action.answer),
+            call_core.CancelTask: self._cancel_task,
+            call_core.Wake: lambda action: asyncio.get_running_loop().call_at(action.at_s, self.send),
+            call_core.Leave: lambda action: self._runs.leave(action.why),
+        }
+
+    async def store(self, blobs: Mapping[str, bytes]) -> None:
+        """Store blobs that several tasks read, given by digest, each only once. Raises like `Client.blob_put`."""
+        await self._shared.store(blobs)
+
+    @property
+    def under_way(self) -> int:
+        """How many calls have not ended."""
+        return len(self._inbox) + len(self._core.calls)
+
+    def __str__(self) -> str:
+        state = "closed" if self._closed else f"{count_of(self.under_way, 'call')} under way"
+        return f"{self._cluster.title}: {state}"
+
+    def attach(self, loop: asyncio.AbstractEventLoop) -> None:
+        """Set the event loop. If this is not called, use the loop that runs when the user first submits a function."""
+        self._loop = loop
+
+    def start(self, call: Call) -> None:
+        """Send a call, after the futures among its arguments have ended. Returns at once; safe to call from any thread.
+
+        Raises RaftdError in a fork of the process that created the client.
+        """
+        self.home.check()
+        if self._loop is None:
+            self._loop = asyncio.get_running_loop()
+        if asyncio._get_running_loop() is self._loop:
+            call.future.bind_to_thread()
+        self._enqueue(call, self._loop)
+
+    def _enqueue(self, call: Call, loop: asyncio.AbstractEventLoop) -> None:
+        with self._ending:
+            if not self._closed:
+                self._inbox.append(call)
+                if not self._is_woken:  # wake the loop only once, for all new calls
+                    self._is_woken = True
+                    loop.call_soon_threadsafe(self._take_inbox)
+                return
+        self._completer.fail(call.future, _closed_before(call))
+
+    def _take_inbox(self) -> None:
+        self._empty_inbox()
+        self.send()
+
+    def _empty_inbox(self) -> None:
+        self._is_woken = False  # set this first: `_enqueue` must schedule `_take_inbox` again for later calls
+        while self._inbox:
+            call = self._inbox.popleft()
+            if call.future.done():  # it was cancelled, or one of its arguments has failed
+                self._core.end(call)
+                continue
+            self._core.add(call)
+            if call.arguments:
+                self._await_arguments(call)
+
+    async def submit(
+        self, submissions: Sequence[pb.Submission], timeout_s: float
+    ) -> list[Accepted | Exception]:
+        """Submit tasks and arrays. Return for each its ids, or why it was refused.
+
+        Raises:
+            Overloaded, Unavailable: no answer came in time.
+        """
+        loop = asyncio.get_running_loop()
+        requests = [Request(loop.create_future(), submission) for submission in submissions]
+        for request in requests:
+            self._core.add(request)
+        # The answers to one message wake all its callers, which often submit again. So send in the next turn of the
+        # event loop. Otherwise the first new request would be sent alone, and the others would wait for its answer.
+        if not self._is_woken:
+            self._is_woken = True
+            loop.call_soon(self._take_inbox)
+        try:
+            async with asyncio.timeout(timeout_s):
+                return [await request.future for request in requests]
+        except TimeoutError:
+            raise self._core.why or errors.NodeUnreachable("no node answered in time") from None
+        finally:
+            for request in requests:
+                self._core.end(request)
+
+    def join(self) -> None:
+        """Wait until every future has been completed. Call it after `close`, and not on the event loop."""
+        self._completer.join()
+
+    async def close(self) -> None:
+        """Fail all futures that have not ended. Their tasks continue, except those that were cancelled."""
+        if self._closed:
+            return
+        with self._ending:
+            self._closed = True
+        try:
+            with contextlib.suppress(TimeoutError):  # no node answers, so nothing can be cancelled
+                async with asyncio.timeout(FLUSH_S):
+                    await self._flush_cancels()
+        finally:  # also after Ctrl-C: every future must end
+            self._give_up(_closed_before)
+            stopped = self._stop()
+            self.notice.close()
+            self._completer.close()
+        for task in stopped:
+            with contextlib.suppress(asyncio.CancelledError, errors.RaftdError):
+                await task
+
+    # --- futures as arguments -----------------------------------------------------------------------------------------
+
+    def _await_arguments(self, call: Call) -> None:
+        """Send a call when the futures among its arguments have ended."""
+        loop = asyncio.get_running_loop()
+
+        def ended(_: concurrent.futures.Future[Any]) -> None:
+            with contextlib.suppress(RuntimeError):  # if the loop is closed, all calls have failed already
+                loop.call_soon_threadsafe(self._await_arguments, call)
+
+        unended = next((future for future in call.arguments if not future.done()), None)
+        if unended is None:
+            self._completer.run(partial(self._add_values, call, loop))
+        else:
+            # `unended.add_done_callback` would run `ended` on the thread for the user's callbacks, and a slow callback
+            # would delay this call.
+            concurrent.futures.Future.add_done_callback(unended, ended)
+
+    def _add_values(self, call: Call, loop: asyncio.AbstractEventLoop) -> None:
+        """Replace the futures among a call's arguments by their results, and send the call.
+
+        If one of these futures has failed, the call fails with the same error.
+        """
+        try:
+            call.pickled = call.pickled.with_values([future.result() for future in call.arguments])
+            call.arguments = ()
+        except concurrent.futures.CancelledError:
+            call.future.cancel()
+        except BaseException as error:  # a call can raise anything, also SystemExit
+            with contextlib.suppress(concurrent.futures.InvalidStateError):  # the future was cancelled
+                call.future.set_exception(error)
+        self._enqueue(call, loop)
+
+    # --- sending ------------------------------------------------------------------------------------------------------
+
+    def send(self) -> None:
+        """See `runs.Observer`. Also call this after every event that can allow the core to send something."""
+        while self._runs.has_room and (actions := self._core.send(self._now_s())):
+            self._carry_out(actions)
+        if self._core.is_idle:
+            self.notice.end_calls()
+        else:
+            self._runs.start()
+        self._changed.set()
+
+    def _carry_out(self, actions: Iterable[Action]) -> None:
+        for action in actions:
+            self._handlers[type(action)](action)
+
+    def _start_transfer(self, coroutine: Coroutine[Any, Any, None]) -> None:
+        task = asyncio.create_task(coroutine)
+        self._transfers.add(task)
+        task.add_done_callback(self._transfers.discard)
+
+    async def _upload(self, calls: Sequence[Call]) -> None:
+        """Store the blobs of these calls before they are sent. All of them read the same blobs."""
+        first = calls[0]
+        blobs = {**first.blobs, **{digest: part.data for digest, part in first.pickled.parts.items()}}
+        try:
+            await self._until_answered(partial(self._shared.store, blobs))
+        except Exception as error:  # of any type: otherwise the future would never end
+            for call in calls:
+                self._core.end(call)
+                self._completer.fail(call.future, error)
+        else:
+            for call in calls:
+                self._core.on_stored(call)
+        # Other calls that read the same blobs continue in this turn of the event loop. Send all of them together.
+        asyncio.get_running_loop().call_soon(self.send)
+
+    async def _until_answered(self, ask: Callable[[], Awaitable[T]]) -> T:
+        """Repeat a request until the cluster answers.
+
+        Raises:
+            ClusterLost: no node has answered for `unreachable_timeout_s` seconds; all futures have failed.
+            DiskFull: the disks of too many nodes are full.
+            RaftdError: a node has refused the request, and would refuse a repetition too.
+        """
+        since_s = self._now_s()
+        pause = GrowingPause(FIRST_PAUSE_S, LONGEST_PAUSE_S)
+        while True:
+            try:
+                answer = await ask()
+            except errors.DiskFull:
+                raise
+            except errors.Unavailable as error:
+                if self._now_s() - max(since_s, self._heard_at_s) >= self._unreachable_timeout_s:
+                    raise self._fail_all(error) from error
+            else:
+                self.heard()
+                return answer
+            await asyncio.sleep(pause.take())
+
+    async def _in_turn(self, transfer: Callable[[], Awaitable[T]]) -> T:
+        """Transfer a blob, but at most BLOBS_AT_ONCE at the same time. Otherwise they could be slow and time out."""
+        async with self._blobs:
+            return await transfer()
+
+    def _now_s(self) -> float:
+        return asyncio.get_running_loop().time()
+
+    # --- cancelling ---------------------------------------------------------------------------------------------------
+
+    def cancelled(self, future: Future[Any]) -> None:
+        """Cancel the task of a future that was cancelled in this process. Safe to call from any thread."""
+        if self._loop is not None:
+            with contextlib.suppress(RuntimeError):  # the client and its loop are closed
+                self._loop.call_soon_threadsafe(self._cancel, future)
+
+    def call_back(self, fn: Callable[[Any], object], future: concurrent.futures.Future[Any]) -> None:
+        """Run a callback of a future that has ended, but never on the event loop."""
+        self._completer.call_back(fn, future)
+
+    def _cancel(self, future: Future[Any]) -> None:
+        futures.notify_cancelled(future)
+        self._carry_out(self._core.cancel(future))
+        self.send()
+
+    def _cancel_task(self, action: call_core.CancelTask) -> None:
+        self._to_cancel.append(action.task_id)
+        if self._cancelling is None:
+            self._cancelling = asyncio.create_task(self._send_cancels())
+
+    async def _send_cancels(self) -> None:
+        try:
+            while self._to_cancel:
+                ids, self._to_cancel = self._to_cancel, []
+                with contextlib.suppress(errors.ClusterLost):  # every future has failed already
+                    await self._until_answered(partial(self._cluster.cancel, *ids))
+        finally:
+            if self._cancelling is asyncio.current_task():
+                self._cancelling = None
+
+    # --- connection.Observer -------------------------------------------------------------------------------
+
+    @property
+    def is_idle(self) -> bool:
+        """See `runs.Observer`."""
+        return self._core.is_idle
+
+    def connected(self) -> None:
+        """See `runs.Observer`."""
+        self._core.on_connected()
+        self.send()
+
+    def received(self, response: pb.RunResponse) -> bool:
+        """See `runs.Observer`."""
+        actions = self._core.on_response(response, self._now_s())
+        is_served = bool(response.ended or response.replies or response.answers) and not any(
+            isinstance(action, call_core.Leave) for action in actions
+        )
+        if is_served:
+            self.heard()
+        self._carry_out(actions)
+        self.send()
+        return is_served
+
+    def disconnected(self) -> None:
+        """See `runs.Observer`."""
+        self._core.on_disconnected()
+
+    def heard(self) -> None:
+        """Store the time at which a node has answered, for `interrupted`."""
+        self._heard_at_s = self._now_s()
+
+    def interrupted(self, why: errors.Unavailable) -> None:
+        """Fail all futures if no node has answered for `unreachable_timeout_s` seconds."""
+        self._core.why = more_useful(self._core.why, why)
+        if self._now_s() - self._heard_at_s >= self._unreachable_timeout_s:
+            self._fail_all(why)
+
+    def failed(self, error: errors.RaftdError) -> None:
+        """Fail all futures, because the cluster refuses to serve this client, for example because of a wrong token."""
+        self._give_up(lambda _: error)
+        self._stop()  # calls whose futures have failed must not be sent later
+
+    # --- results ------------------------------------------------------------------------------------------------------
+
+    def _report(self, action: call_core.Report) -> None:
+        if action.is_running:
+            futures.begin(action.call.future)
+        # If this program runs in a task, tell its node that the task waits for a call. The node can then run another
+        # task, for example the call itself. So tell it only now, when the cluster has accepted the call. Earlier, the
+        # node might have started an unrelated task. Short calls need no notice: they end before they are reported.
+        self.notice.begin_calls()
+
+    def _answer(self, submitted: Call | Request, answer: Accepted | Exception) -> None:
+        if isinstance(submitted, Request):
+            if not submitted.future.done():  # otherwise the caller was cancelled
+                submitted.future.set_result(answer)
+        elif isinstance(answer, Exception):
+            self._completer.fail(submitted.future, answer)
+
+    def _end_call(self, action: call_core.End) -> None:
+        """Set the result of a call. If the result was stored as a blob, fetch the blob first."""
+        self.latest = action.end.task_id, action.end.request_id
+        if action.call.stage is Stage.FETCHING:
+            self._start_transfer(self._fetch(action.call, action.end))
+        else:
+            self._complete(action.call.future, action.end, action.end.inline)
+
+    def _complete(self, future: Future[Any], end: pb.TaskEnd, data: bytes) -> None:
+        if end.state == pb.TASK_STATE_SUCCEEDED:
+            # Unpickle results of built-in types here, which is quick. `load_plain` fails for all others. Unpickling
+            # them can run the user's code, so `futures.end` does it on the callback thread.
+            with contextlib.suppress(Exception):
+                self._completer.succeed(future, pickling.load_plain(data))
+                return
+        self._completer.run(partial(futures.end, future, wire.task_end(end), data))
+
+    async def _fetch(self, call: Call, end: pb.TaskEnd) -> None:
+        get = partial(self._cluster.blob_get, end.blob.digest, size_bytes=end.blob.size_bytes)
+        try:
+            data = await self._until_answered(partial(self._in_turn, get))
+        except Exception as error:  # of any type: otherwise the future would never end
+            self._completer.fail(call.future, error)
+        else:
+            self._complete(call.future, end, data)
+        finally:
+            self._core.end(call)
+
+    # --- closing ------------------------------------------------------------------------------------------------------
+
+    def _fail_all(self, why: errors.Unavailable) -> errors.ClusterLost:
+        lost = errors.ClusterLost(
+            f"no node has answered for {self._unreachable_timeout_s:g} s: {why.message}", why.try_
+        )
+        if self.on_lost is not None:
+            self.on_lost(lost)
+        self._give_up(lambda call: lost)
+        self._stop()  # the next call starts again with a new connection and the full timeout
+        return lost
+
+    def _stop(self) -> list[asyncio.Task[Any]]:
+        """Cancel the asyncio tasks that send and receive calls, except the current one. Return them."""
+        under_way = (self._cancelling, *self._transfers)
+        self._cancelling = None
+        stopped = [
+            task
+            for task in under_way
+            if task is not None and not task.done() and task is not asyncio.current_task()
+        ]
+        for task in stopped:
+            task.cancel()
+        return [*stopped, *self._runs.stop()]
+
+    async def _flush_cancels(self) -> None:
+        """Wait until the cluster has cancelled all calls that were cancelled in this process."""
+        while any(call.future.cancelled() for call in self._core.calls):
+            self._changed.clear()
+            await self._changed.wait()
+        if self._cancelling is not None:
+            await asyncio.shield(self._cancelling)
+
+    def _give_up(self, because: Callable[[Call | Request], errors.RaftdError]) -> None:
+        self._empty_inbox()
+        for submitted in self._core.end_all():
+            self._answer(submitted, because(submitted))
+        self.notice.end_calls()
+
+
+def _closed_before(submitted: Call | Request) -> errors.ClientClosed:
+    if isinstance(submitted, Request):
+        return errors.ClientClosed("the client was closed before the cluster had answered")
+    return errors.ClientClosed(f"the client was closed before {submitted.future.task_id or 'a call'} ended")

@@ -1,0 +1,1 @@
+"""What tasks get from the program that submits them: directory, environment, modules. Read `surroundings` first."""

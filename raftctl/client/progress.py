@@ -1,0 +1,186 @@
+"""`TaskProgress`: one line that shows how many tasks have ended, redrawn in place on a terminal.
+
+    j1 ━━━━━━━╸──── 12/20, 3 running, 0 failed, 40 s left
+
+Both the commands and the SDK use this line, so it depends on neither of them. `CallProgress` is the same for calls of
+Python functions. Draw the line with rich::
+
+    with rich.live.Live(progress, transient=True):
+        ...  # call progress.update()
+
+rich is imported only when the line is drawn. The import is slow, and most programs that use the SDK do not need it.
+"""
+
+from __future__ import annotations
+
+import concurrent.futures
+import contextlib
+import contextvars
+import sys
+import threading
+import time
+import weakref
+from collections.abc import Callable, Iterator, Sequence
+from typing import TYPE_CHECKING, Any, TypeVar
+
+from raftctl.base.text import count_of
+
+if TYPE_CHECKING:
+    from rich.text import Text
+
+    from raftctl.client.calls.futures import Future
+
+WIDTH = 20
+
+
+def bar(fraction: float, width: int) -> Text:
+    """Return a bar that is `width` columns long. Its empty part is a thinner line, also visible without colours."""
+    from rich.text import Text
+
+    halves = round(min(max(fraction, 0.0), 1.0) * width * 2)
+    filled = "━" * (halves // 2) + "╸" * (halves % 2)
+    return Text(filled, style="cyan").append("─" * (width - len(filled)), style="bright_black")
+
+
+def rough_time(seconds: float) -> str:
+    """Return a duration, rounded to one unit: ``40 s``, ``3 min``, ``2 h``."""
+    if seconds < 60:
+        return f"{max(round(seconds), 1)} s"
+    minutes = round(seconds / 60)
+    return f"{minutes} min" if minutes < 60 else f"{round(minutes / 60)} h"
+
+
+class TaskProgress:
+    """The progress of a group of tasks, as a renderable of rich.
+
+    Args:
+        name: what is shown before the bar, for example the id of a job.
+        total: how many tasks there are.
+        now_s: returns a time in seconds that never goes back.
+    """
+
+    def __init__(self, name: str, total: int, now_s: Callable[[], float] = time.monotonic) -> None:
+        self._name = name
+        self._total = total
+        self._now_s = now_s
+        self._ended = self._running = self._failed = 0
+        # The time of the first update, and how many tasks had ended by then.
+        self._first: tuple[float, int] | None = None
+        self._latest_s = 0.0  # when the number of ended tasks changed last
+
+    def update(self, *, ended: int, running: int, failed: int) -> None:
+        """Set how many tasks have ended in any way, how many run now, and how many have failed."""
+        now_s = self._now_s()
+        if self._first is None:
+            self._first = now_s, ended
+        if ended != self._ended:
+            self._latest_s = now_s
+        self._ended, self._running, self._failed = ended, running, failed
+
+    def _left_s(self) -> float | None:
+        """Return the time until the last task ends, if the next tasks end as fast as those before; None if unknown."""
+        if self._first is None or self._ended <= self._first[1]:
+            return None
+        began_s, ended_before = self._first
+        each_s = (self._latest_s - began_s) / (self._ended - ended_before)
+        return (self._total - self._ended) * each_s - (self._now_s() - self._latest_s)
+
+    def __rich__(self) -> Text:
+        from rich.text import Text
+
+        line = Text(f"{self._name} ", no_wrap=True, overflow="ellipsis")
+        line.append_text(bar(self._ended / self._total if self._total else 1.0, WIDTH))
+        line.append(f" {self._ended}/{self._total}, {self._running} running, ")
+        line.append(f"{self._failed} failed", style="red" if self._failed else "")
+        left_s = self._left_s()
+        if left_s is not None and self._ended < self._total:
+            line.append(f", {rough_time(left_s)} left")
+        return line
+
+
+T = TypeVar("T")
+
+REDRAWS = 4  # per second
+
+
+class CallProgress:
+    """Counts how many of the given futures have ended. Does not keep their results in memory."""
+
+    def __init__(self, futures: Sequence[Future[Any]]) -> None:
+        self._total = len(futures)
+        self._alive = weakref.WeakSet(futures)
+        self._failed: list[None] = []  # one None for each failed call: unlike +=, append is thread-safe
+        self._line = TaskProgress(count_of(self._total, "call"), self._total)
+        for future in futures:
+            future.on_end(self._note_end)
+
+    def _note_end(self, future: concurrent.futures.Future[Any]) -> None:
+        if not future.cancelled() and future.exception() is not None:
+            self._failed.append(None)
+
+    def look(self) -> TaskProgress:
+        """Return the line with the present counts."""
+        unended = [future for future in self._alive if not future.done()]
+        running = sum(future.running() for future in unended)
+        self._line.update(ended=self._total - len(unended), running=running, failed=len(self._failed))
+        return self._line
+
+
+@contextlib.contextmanager
+def showing(progress: CallProgress) -> Iterator[None]:
+    """Show the progress of calls while the block runs, if stdout is a terminal or a notebook."""
+    if (display := _notebook_display()) is not None:
+        with _showing_in_notebook(progress, display):
+            yield
+        return
+    from rich.errors import LiveError
+    from rich.live import Live
+
+    live = Live(get_renderable=progress.look, refresh_per_second=REDRAWS, transient=True)
+    with contextlib.ExitStack() as stack:
+        with contextlib.suppress(LiveError):  # the program already shows a live display of rich
+            stack.enter_context(live)
+        yield
+
+
+def _notebook_display() -> Callable[..., Any] | None:
+    """Return IPython's function ``display`` if this program runs in a notebook; None otherwise."""
+    ipython = sys.modules.get("IPython")
+    if ipython is None or not hasattr(ipython.get_ipython(), "kernel"):
+        return None
+    display: Callable[..., Any] = ipython.display.display
+    return display
+
+
+@contextlib.contextmanager
+def _showing_in_notebook(progress: CallProgress, display: Callable[..., Any]) -> Iterator[None]:
+    """Show the progress as one line of text, which is updated in place. Its last state stays in the notebook.
+
+    rich would need the package ipywidgets for this.
+    """
+
+    def line() -> dict[str, str]:
+        return {"text/plain": progress.look().__rich__().plain}
+
+    shown = display(line(), raw=True, display_id=True)
+    ended = threading.Event()
+
+    def update() -> None:
+        while not ended.wait(1 / REDRAWS):
+            shown.update(line(), raw=True)
+
+    # The context says to which cell of the notebook the output belongs.
+    thread = threading.Thread(target=contextvars.copy_context().run, args=(update,), daemon=True)
+    thread.start()
+    try:
+        yield
+    finally:
+        ended.set()
+        thread.join()
+        shown.update(line(), raw=True)
+
+
+def shown(results: Iterator[T], progress: CallProgress) -> Iterator[T]:
+    """Yield the results of calls, and show the progress until all results were yielded."""
+    with showing(progress):
+        yield from results

@@ -1,0 +1,219 @@
+"""The state of the whole cluster, as far as nodes answer.
+
+If the leader answers, `view_cluster` returns the leader's state. Otherwise it asks every node for its leader, its term
+and its state. Most nodes usually agree on the leader and the term. From these nodes, it returns the state of the one
+that has applied the most log entries. So it does not return the old state of a node that is isolated.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import re
+from collections import defaultdict
+from collections.abc import Iterable, Mapping
+
+from msgspec import field
+from msgspec.structs import replace
+
+from raftctl.base.record import Record
+from raftctl.client import errors
+from raftctl.client.models import NodeRow, Quorum, Status
+from raftctl.client.nodes import NodeInfo
+from raftctl.client.routing import survey
+from raftctl.client.routing.diagnosis import no_node_answers
+from raftctl.client.routing.router import Router
+from raftd.pb import scheduler_pb2 as pb
+
+LEADER_S = 0.3  # how long `view_cluster` waits for the election of a leader
+POLL_S = 0.05
+RECENT_COUNT = 10  # how many ended tasks a status contains, unless the caller chooses another number
+
+
+class ClusterView(Record):
+    """The state of the cluster, as far as nodes answer.
+
+    Attributes:
+        status: the status from the leader. Without a leader, that of another node, marked as stale.
+        infos: the `NodeInfo` of each node that answered, by name.
+        silent: the names (or addresses) of nodes that did not answer.
+        problem: why the leader did not answer; None if it did, or was not asked.
+        cuts: pairs of nodes; messages from the first to the second are dropped by fault injection.
+        absent: for silent nodes on this machine: ``down`` or ``paused``.
+        clocks_ahead_ms: how far the clock of each node is ahead of this machine's, by name; negative if it is behind.
+    """
+
+    status: Status
+    infos: Mapping[str, NodeInfo]
+    silent: tuple[str, ...]
+    problem: errors.RaftdError | None
+    cuts: tuple[tuple[str, str], ...] = ()
+    absent: Mapping[str, str] = field(default_factory=dict)
+    clocks_ahead_ms: Mapping[str, float] = field(default_factory=dict)
+
+    @property
+    def stale(self) -> bool:
+        """Whether the status may be old."""
+        return self.status.read.stale
+
+    @property
+    def degraded(self) -> bool:
+        """Whether there is a problem: no leader, a node that is down, a full disk, a wrong log or different states."""
+        return (
+            self.stale
+            or self.status.leader is None
+            or not self.status.quorum.ok
+            or self.status.quorum.up < self.status.quorum.voters
+            or any(node.health != "up" and not node.is_removed for node in self.status.nodes)
+            or any(info.disk_full for info in self.infos.values())
+            or bool(self.silent)
+            or bool(with_lost_entries(self.infos.values()))
+            or bool(self.different_states)
+        )
+
+    @property
+    def different_states(self) -> dict[str, errors.RaftdError]:
+        """The members whose states differed from the leader's in the last comparison, with what to do about each."""
+        leader = survey.leading(self.infos.values())
+        return {} if leader is None else {name: self._different(name) for name in leader.other_states}
+
+    def _different(self, name: str) -> errors.RaftdError:
+        if name in self.infos:  # it would have ended if its state had differed from that of a majority
+            return errors.RaftdError(
+                f"the states of {name} and the leader differ, and no majority agrees",
+                "compare what they show with raftctl status --stale --address HOST:PORT, then replace the wrong one",
+            )
+        return errors.RaftdError(
+            f"{name} has ended, because its state differed from that of a majority",
+            f"raftctl node replace {name}",
+        )
+
+    @property
+    def old_versions(self) -> Mapping[str, str]:
+        """The version of each node that has an older one than another node, by name."""
+        versions = {name: info.version for name, info in self.infos.items()}
+        newest = max(versions.values(), key=_release, default="")
+        return {name: version for name, version in versions.items() if version != newest}
+
+
+def _release(version: str) -> tuple[int, ...]:
+    return tuple(int(part) for part in re.findall(r"\d+", version))
+
+
+async def view_cluster(
+    router: Router, timeout_s: float, recent_count: int, *, stale: bool, leader_timeout_s: float
+) -> ClusterView:
+    """Ask every node for its `NodeInfo` and, unless `stale`, the leader for the status of the cluster.
+
+    Args:
+        timeout_s: how long the leader may take to answer.
+        leader_timeout_s: how long to wait for a leader while no node leads.
+
+    Raises:
+        NodeUnreachable: no node answers at all.
+    """
+    loop = asyncio.get_running_loop()
+    request = None if stale else pb.StatusRequest(recent_count=recent_count)
+    give_up_at = loop.time() + min(timeout_s, leader_timeout_s)
+    answers = survey.Survey(router, min(timeout_s, survey.NODE_ANSWERS_S))
+    while True:
+        await answers.ask(router.addresses, request, timeout_s)
+        # A task on a worker knows only its own node, which has no status. So also ask the leader that it names.
+        if all(info.role == "worker" for info in answers.infos.values()):
+            for info in answers.infos.values():
+                router.learn(info.leader or "", info.leader_address or "")
+            await answers.ask(set(router.addresses) - answers.asked, request, timeout_s)
+        if answers.status is not None or stale or not answers.infos or loop.time() >= give_up_at:
+            break
+        await asyncio.sleep(POLL_S)
+    chosen, problem = answers.status, None
+    if chosen is None:
+        chosen = choose(await answers.stale_statuses(recent_count), answers.infos)
+        if chosen is None:
+            raise no_node_answers(router)
+        problem = None if stale else answers.problem or _no_leader(chosen.quorum)
+    for row in chosen.nodes:
+        if row.is_member:
+            router.learn(row.name, row.address)
+    workers = [row for row in chosen.nodes if row.role == "worker" and row.health == "up" and row.address]
+    # With --address, the client knows only some nodes at first. It has learned the others from their answers.
+    await answers.ask([one for one in router.addresses if one not in answers.asked])
+    # Ask the workers, too. Do not add them to the router: it would send them requests that only members can answer.
+    await answers.ask([row.address for row in workers], names={row.address: row.name for row in workers})
+    absent = {name: why for name, why in answers.absent.items() if name not in answers.infos}
+    silent = answers.silent_names()
+    if answers.status is not None:
+        # An old join file also names members that were replaced. The leader does not list them any more.
+        known = {*router.addresses, *(row.name for row in chosen.nodes)}
+        silent = tuple(name for name in silent if name in known)
+    return ClusterView(
+        _without_absent(_with_infos(chosen, answers.infos), absent),
+        answers.infos,
+        silent,
+        problem,
+        tuple(sorted(answers.cuts)),
+        absent,
+        answers.clocks_ahead_ms,
+    )
+
+
+def _no_leader(quorum: Quorum) -> errors.RaftdError:
+    """Return the error that explains why no leader has answered."""
+    if quorum.up <= quorum.voters // 2:
+        return errors.NoQuorum(f"no quorum: {quorum.up} of {quorum.voters} voters are up")
+    return errors.NoLeader("no node leads")
+
+
+def choose(statuses: Iterable[Status], infos: Mapping[str, NodeInfo]) -> Status | None:
+    """Choose the state to show when the leader does not answer, as the docstring of this module explains."""
+    groups: dict[tuple[int, str | None], list[Status]] = defaultdict(list)
+    for status in statuses:
+        groups[status.read.term, status.read.leader].append(status)
+    if not groups:
+        return None
+
+    def applied(status: Status) -> tuple[int, int]:
+        return status.read.term, status.read.applied_index
+
+    group = max(groups.values(), key=lambda group: (len(group), max(map(applied, group))))
+    best = max(group, key=applied)
+    leader = best.leader if best.leader in infos else None  # ignore a leader that does not answer
+    voters = [node for node in best.nodes if node.role == "voter"]
+    up = sum(1 for node in voters if node.name in infos)
+    return replace(
+        best,
+        leader=leader,
+        quorum=Quorum(len(voters), up, leader is not None and up > len(voters) // 2),
+        read=replace(best.read, stale=True),
+    )
+
+
+def _with_infos(status: Status, infos: Mapping[str, NodeInfo]) -> Status:
+    """Add the information that only each node itself has: its pid and its Raft role."""
+
+    def row(node: NodeRow) -> NodeRow:
+        info = infos.get(node.name)
+        if info is None:
+            return replace(node, pid=None, raft_role="unknown")
+        role = info.role
+        if role == "leader" and node.name != status.leader:
+            role = "unknown"  # an old leader, which has not noticed yet that there is a new one
+        if node.name == status.leader:
+            role = "leader"
+        return replace(node, pid=info.pid or None, raft_role=role, incarnation=info.incarnation)
+
+    return replace(status, nodes=tuple(row(node) for node in status.nodes))
+
+
+def _without_absent(status: Status, absent: Mapping[str, str]) -> Status:
+    """Do not count voters as up if their processes are down or paused. The leader notices this only later."""
+    gone = sum(1 for node in status.nodes if node.role == "voter" and node.reachable and node.name in absent)
+    if status.read.stale or not gone:
+        return status
+    voters, up = status.quorum.voters, status.quorum.up - gone
+    return replace(status, quorum=Quorum(voters, up, status.quorum.ok and up > voters // 2))
+
+
+def with_lost_entries(infos: Iterable[NodeInfo]) -> tuple[str, ...]:
+    """Return the nodes whose logs have lost acknowledged entries, according to the leader. They must be replaced."""
+    leader = survey.leading(infos)
+    return () if leader is None else tuple(peer.name for peer in leader.peers if peer.progress == "lost")

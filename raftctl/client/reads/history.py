@@ -1,0 +1,137 @@
+"""The history of a cluster: all attempts that are kept, as columns of numbers.
+
+It can have many rows, for example to draw them. As objects, they would need far more memory and time.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from array import array
+from contextlib import aclosing
+
+from raftctl.base.record import Record
+from raftctl.client import errors
+from raftctl.client.models import AttemptOutcome
+from raftctl.client.routing.router import Router
+from raftd.pb import scheduler_pb2 as pb
+
+SILENCE_S = 2.0
+"""If a node sends nothing for this long, another one is asked."""
+PAUSE_S = 0.2
+
+_COLUMNS = (
+    "task_ids", "numbers", "nodes", "slots", "started_at_ms", "ended_at_ms", "outcomes", "job_ids",
+    "array_indexes", "names",
+)  # fmt: skip
+OUTCOMES: dict[int, AttemptOutcome] = {
+    number: AttemptOutcome(name.removeprefix("ATTEMPT_OUTCOME_").lower())
+    if number
+    else AttemptOutcome.RUNNING
+    for name, number in pb.AttemptOutcome.items()
+}
+"""What the numbers in `AttemptHistory.outcomes` mean."""
+
+
+class AttemptRow(Record):
+    """One attempt of an `AttemptHistory`.
+
+    Attributes:
+        number: counts the attempts of a task, from 1.
+        ended_at_ms: None if it still runs. A lost attempt ended when its node was last heard.
+        name: the name of the task, or else its kind.
+    """
+
+    task_id: str
+    number: int
+    node: str
+    slot: int
+    started_at_ms: int
+    ended_at_ms: int | None
+    outcome: AttemptOutcome
+    job_id: str | None
+    array_index: int | None
+    name: str
+
+
+class AttemptHistory(Record):
+    """Attempts as columns: the values at one position belong to one attempt. `row` returns them together.
+
+    Attributes:
+        task_ids: 17 for t17.
+        numbers: counts the attempts of a task, from 1.
+        nodes, names: positions in `texts`.
+        ended_at_ms: 0 if the attempt still runs.
+        outcomes: numbers of the enum ``AttemptOutcome`` in ``scheduler.proto``; 0 if the attempt still runs.
+        job_ids: 3 for j3; 0 if the task belongs to no job.
+        array_indexes: -1 if the task belongs to no array.
+        next_index: the log index from which `AsyncClient.watch` continues this history.
+    """
+
+    task_ids: array[int]
+    numbers: array[int]
+    nodes: array[int]
+    slots: array[int]
+    started_at_ms: array[int]
+    ended_at_ms: array[int]
+    outcomes: array[int]
+    job_ids: array[int]
+    array_indexes: array[int]
+    names: array[int]
+    texts: tuple[str, ...]
+    next_index: int
+
+    def __len__(self) -> int:
+        return len(self.task_ids)
+
+    def row(self, position: int) -> AttemptRow:
+        """Return the attempt at a position."""
+        job_id, index = self.job_ids[position], self.array_indexes[position]
+        return AttemptRow(
+            task_id=f"t{self.task_ids[position]}",
+            number=self.numbers[position],
+            node=self.texts[self.nodes[position]],
+            slot=self.slots[position],
+            started_at_ms=self.started_at_ms[position],
+            ended_at_ms=self.ended_at_ms[position] or None,
+            outcome=OUTCOMES.get(self.outcomes[position], AttemptOutcome.RUNNING),
+            job_id=f"j{job_id}" if job_id else None,
+            array_index=None if index < 0 else index,
+            name=self.texts[self.names[position]],
+        )
+
+
+async def read_history(router: Router, timeout_s: float) -> AttemptHistory:
+    """Return all attempts that a node knows. Ask a follower if one answers, so that the leader has no work.
+
+    Raises:
+        RaftdError: no node has sent the list in time.
+    """
+    failure: errors.RaftdError = errors.NodeUnreachable("no node answered in time")
+    try:
+        async with asyncio.timeout(timeout_s):
+            while True:
+                try:
+                    await router.reach(router.order()[0], SILENCE_S)  # find out which node leads
+                    return await _receive(router, router.another(router.leader_address or ""))
+                except errors.Unavailable as error:
+                    failure = error
+                await asyncio.sleep(PAUSE_S)
+    except TimeoutError:
+        raise failure from None
+
+
+async def _receive(router: Router, address: str) -> AttemptHistory:
+    columns = {name: array("q") for name in _COLUMNS}
+    texts: list[str] = []
+    next_index = 0
+    stream = router.stream(address, lambda s: s.scheduler.ListAttempts, pb.ListAttemptsRequest(), SILENCE_S)
+    async with aclosing(stream) as responses:
+        async for response in responses:
+            if response is None:
+                router.note_silence(address)
+                raise errors.NodeUnreachable(f"{router.name_of(address)} does not answer in time")
+            for name, column in columns.items():
+                column.extend(getattr(response, name))
+            texts += response.new_texts
+            next_index = response.next_index
+    return AttemptHistory(**columns, texts=tuple(texts), next_index=next_index)

@@ -1,0 +1,155 @@
+"""Downloads of the output of tasks. If a connection breaks, another node is asked."""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import AsyncGenerator, Callable
+
+from msgspec.structs import replace
+
+from raftctl.client import errors, wire
+from raftctl.client.models import LogChunk, OutputStream, Task, TaskState
+from raftctl.client.routing.router import LONGEST_PAUSE_S, RoundTimes, Router
+from raftd.pb import scheduler_pb2 as pb
+from raftd.scheduler.file_names import STDOUT_RESULT_BYTES
+
+CONFIRM_BYTES = 4 * 1024 * 1024
+"""After this many bytes, a program that reads a complete output confirms them. Its node then deletes them."""
+
+CONFIRM_S = 0.1
+"""If no output arrives for this long, everything is confirmed: the task may wait until its node has space again."""
+
+CONFIRM_TIMEOUT_S = 10.0
+
+QUIET_S = 60.0
+"""How often a program that need not confirm anything wakes up while no output arrives."""
+
+CONSUME_TRIES = 120
+"""How often to connect again, with pauses of 0.5 s, before a program loses a complete output."""
+
+REPORTED_FAILURES = 2
+"""Tell the caller after this many failures in a row. After a single one, another node usually answers."""
+
+
+def stdout_in_record(task: Task) -> bytes | None:
+    """Return all of a program's stdout if the record of its task has it. The record survives the loss of the node."""
+    if task.kind != "shell" or task.state is not TaskState.SUCCEEDED:
+        return None
+    stdout = b"" if task.result is None else task.result.inline
+    return stdout if stdout is not None and len(stdout) < STDOUT_RESULT_BYTES else None
+
+
+class Seen:
+    """Drops output that the caller already has. After a reconnect, the node sends all output again."""
+
+    def __init__(self) -> None:
+        self._ends = dict.fromkeys(OutputStream, 0)
+
+    def positions(self) -> tuple[int, int]:
+        """Return up to which positions of stdout and stderr the caller has everything."""
+        return self._ends[OutputStream.STDOUT], self._ends[OutputStream.STDERR]
+
+    def fresh(self, chunk: LogChunk) -> LogChunk | None:
+        """Return the part of a chunk that is new, or None."""
+        seen = max(self._ends[chunk.stream] - chunk.offset, 0)
+        size = chunk.left_out_bytes or len(chunk.data)
+        if seen >= size:
+            return None
+        self._ends[chunk.stream] = chunk.offset + size
+        left_out = max(chunk.left_out_bytes - seen, 0)
+        return replace(chunk, data=chunk.data[seen:], offset=chunk.offset + seen, left_out_bytes=left_out)
+
+
+class TaskOutput:
+    """Downloads the output of tasks.
+
+    Args:
+        router: finds the nodes.
+    """
+
+    def __init__(self, router: Router) -> None:
+        self._router = router
+
+    async def read(
+        self,
+        task_id: str,
+        attempt: int,
+        *,
+        follow: bool,
+        consume: bool = False,
+        on_interruption: Callable[[str], None] | None = None,
+    ) -> AsyncGenerator[LogChunk, None]:
+        """Yield the output of a task's attempt; with `follow`, until the attempt ends.
+
+        Args:
+            consume, on_interruption: see `AsyncClient.logs`.
+
+        Raises:
+            TaskNotFound, LogsGone: there is no output to show.
+            Unavailable: no node answers.
+        """
+        seen = Seen()
+        failures = 0
+        most_failures = CONSUME_TRIES if consume else 3 * len(self._router.addresses)
+        times = RoundTimes(pause_s=LONGEST_PAUSE_S)  # long pauses, so that a node can restart meanwhile
+        # A node that is cut off answers, but cannot get the output. So try the others before the same one again.
+        tried: set[str] = set()
+        unreachable: set[str] = set()
+        while True:
+            others = [one for one in self._router.order() if one not in tried | unreachable]
+            if not others:
+                tried.clear()
+            address = (others or self._router.order())[0]
+            request = pb.LogsRequest(task_id=task_id, attempt=attempt, follow=follow, consume=consume)
+            try:
+                await self._router.reach(address, times.probe_s)
+                async with contextlib.aclosing(self._read_from(address, request, seen)) as chunks:
+                    async for chunk in chunks:
+                        attempt = chunk.attempt  # read the same attempt after a reconnect
+                        failures = 0
+                        yield chunk
+                return
+            except errors.RaftdError as error:
+                failures += 1
+                if not isinstance(error, errors.Unavailable) or failures > most_failures:
+                    raise
+                if on_interruption is not None and failures >= REPORTED_FAILURES:
+                    on_interruption(error.message)
+                (unreachable if isinstance(error, errors.NodeUnreachable) else tried).add(address)
+            await times.pause(LONGEST_PAUSE_S)
+
+    async def _read_from(
+        self, address: str, request: pb.LogsRequest, seen: Seen
+    ) -> AsyncGenerator[LogChunk, None]:
+        """Yield what one node sends and the caller does not have yet. If the request says so, confirm it."""
+        confirmed = 0
+        silence_s = CONFIRM_S if request.consume else QUIET_S
+        responses = self._router.stream(
+            address, lambda s: s.output.Logs if request.consume else s.scheduler.Logs, request, silence_s
+        )
+        async with contextlib.aclosing(responses):
+            async for message in responses:
+                if message is not None:
+                    request.attempt = message.attempt
+                    if (fresh := seen.fresh(wire.LOG_CHUNK.from_message(message))) is not None:
+                        yield fresh
+                read = sum(seen.positions())
+                if request.consume and read - confirmed >= (CONFIRM_BYTES if message is not None else 1):
+                    await self._confirm(address, request, seen)
+                    confirmed = read
+        if request.consume and sum(seen.positions()) > confirmed:
+            with contextlib.suppress(
+                errors.Unavailable
+            ):  # the caller has everything, and the node gives up by itself
+                await self._confirm(address, request, seen)
+
+    async def _confirm(self, address: str, request: pb.LogsRequest, seen: Seen) -> None:
+        """Tell the node that runs the attempt how much of the output the caller has."""
+        stdout_bytes, stderr_bytes = seen.positions()
+        confirmation = pb.ConfirmOutputRequest(
+            task_id=request.task_id,
+            attempt=request.attempt,
+            stdout_bytes=stdout_bytes,
+            stderr_bytes=stderr_bytes,
+        )
+        await self._router.ask(address, lambda s: s.scheduler.ConfirmOutput, confirmation, CONFIRM_TIMEOUT_S)

@@ -1,0 +1,1 @@
+"""How a request finds a node that can answer it. Read `router` first."""

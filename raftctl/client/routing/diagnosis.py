@@ -1,0 +1,93 @@
+"""Finds out why a request has got no answer, by asking all nodes."""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Sequence
+
+from raftctl.client import errors
+from raftctl.client.nodes import NodeInfo
+from raftctl.client.routing import survey
+from raftctl.client.routing.router import Router
+from raftctl.discovery.endpoints import GO_THERE, NO_FILES, RUNNING_ON, after_lost_majority
+
+
+def no_node_answers(router: Router) -> errors.NodeUnreachable:
+    """Return the error to raise if no node answers."""
+    if router.refusal is not None:
+        return router.refusal
+    asked = len(router.addresses)
+    message = f"no node answers ({asked} asked)" if asked != 1 else f"{router.addresses[0]} does not answer"
+    by_state: dict[str, list[str]] = defaultdict(list)
+    for name, state in router.absent().items():
+        by_state[state].append(name)
+    known = "; ".join(f"{state}: {', '.join(names)}" for state, names in sorted(by_state.items()))
+    try_ = "raftctl cluster start" if router.cluster else "check the address, and whether raftd runs there"
+    if RUNNING_ON in known:
+        try_ = GO_THERE
+    return errors.NodeUnreachable(f"{message}; {known}" if known else message, try_)
+
+
+async def explain(router: Router, failure: errors.Unavailable) -> errors.RaftdError:
+    """Ask all nodes why a call may have failed. Return a more precise error, such as that too few voters are up."""
+    found = await _explained(router, failure)
+    if not isinstance(failure, errors.OutcomeUnknown):
+        return found
+    if found is failure:
+        return errors.OutcomeUnknown(failure.message)
+    return errors.OutcomeUnknown(
+        f"{found.message}; it is unknown whether the request was accepted", found.try_
+    )
+
+
+async def _explained(router: Router, failure: errors.Unavailable) -> errors.RaftdError:
+    answers = survey.Survey(router, survey.NODE_ANSWERS_S)
+    await answers.ask(router.addresses)
+    infos = answers.infos
+    if not infos:
+        return no_node_answers(router)
+    known = await survey.members(router, survey.NODE_ANSWERS_S)
+    strangers = [one.address for one in known if one.voter and one.address not in router.addresses]
+    if strangers and survey.leading(infos.values()) is None:
+        return _only_some_asked(failure, list(infos.values()), strangers)
+    voters = [member.name for member in known if member.voter]
+    voters = voters or [*infos, *answers.silent_names()]
+    down = [name for name in voters if name not in infos]
+    up = len(voters) - len(down)
+    if up <= len(voters) // 2:
+        problem = f"no quorum: {up} of {len(voters)} voters are up"
+        absent = router.absent()
+        lost = [name for name in down if absent.get(name) == NO_FILES]
+        if len(voters) - len(lost) <= len(voters) // 2:
+            return errors.MajorityLost(
+                f"{problem}; the files of {', '.join(lost)} are lost, and a lost majority cannot be replaced",
+                after_lost_majority(router.cluster),
+            )
+        return errors.NoQuorum(problem, router.wake(next(name for name in down if name not in lost)))
+    if any(info.role == "leader" for info in infos.values()) and not isinstance(failure, errors.NoQuorum):
+        return failure
+    full = [name for name in voters if name in infos and infos[name].disk_full]
+    if up - len(full) <= len(voters) // 2:
+        whose = (
+            f"the disks of {', '.join(full)} are full" if len(full) > 1 else f"the disk of {full[0]} is full"
+        )
+        only = f": {up - len(full)} of {len(voters)} voters can write" if len(voters) > 1 else ""
+        return errors.DiskFull(whose + only, "free some space; the cluster then continues by itself")
+    return errors.NoLeader(
+        f"no leader: {up} of {len(voters)} voters are up, but they have not elected one",
+        "raftctl heal" if answers.cuts else "raftctl raft status",
+    )
+
+
+def _only_some_asked(
+    failure: errors.Unavailable, asked: Sequence[NodeInfo], strangers: Sequence[str]
+) -> errors.RaftdError:
+    """Return the error to raise if ``--address`` names only some voters, and another one may be the leader."""
+    names = ", ".join(info.name for info in asked)
+    only = "no other node was asked"
+    if any(info.leader for info in asked):
+        message = failure.message
+    else:
+        message = f"{names} {'knows' if len(asked) == 1 else 'know'} no leader"
+    addresses = ",".join([*(info.address for info in asked), *strangers])
+    return errors.NoLeader(f"{message}; {only}", f"--address {addresses}")

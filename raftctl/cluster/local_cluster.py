@@ -1,0 +1,123 @@
+"""`LocalCluster`: a cluster on this machine that a Python program starts, uses and deletes."""
+
+from __future__ import annotations
+
+import atexit
+import secrets
+from collections.abc import Iterable
+from types import TracebackType
+from typing import Any, Self
+
+from raftctl.base.text import count_of
+from raftctl.client.executor import wait_at_exit
+from raftctl.client.home_process import HomeProcess
+from raftctl.cluster.launcher import Launcher
+from raftctl.cluster.nodes import LocalNodes
+from raftctl.cluster.request import DEFAULT_SIZE, MAX_SIZE, UpRequest, check_kinds
+from raftctl.cluster.start_errors import StartFailed
+from raftctl.discovery.cluster_files import ClusterDirectory
+from raftctl.errors import UsageError
+from raftctl.sdk import Client, RaftExecutor
+
+START_TIMEOUT_S = 60.0
+LOCK_TIMEOUT_S = 60.0
+
+
+class LocalCluster:
+    """A new cluster on this machine, with a free name. It is deleted at the end of the ``with`` block.
+
+        with LocalCluster(5) as cluster, cluster.executor() as executor:
+            sizes = list(executor.map(abs, [-1, -2, -3]))
+
+    In a notebook, call ``close()`` instead. A cluster that was not closed is deleted when the program ends, also after
+    an exception or Ctrl-C. If the program is killed, ``raftctl cluster down NAME`` deletes it.
+
+    Attributes:
+        name: its name, for ``Client(cluster.name)`` and ``raftctl -c NAME``.
+    """
+
+    def __init__(
+        self,
+        nodes: int = DEFAULT_SIZE,
+        *,
+        slots: int | None = None,
+        allow: Iterable[str] | None = None,
+        timeout_s: float = START_TIMEOUT_S,
+    ) -> None:
+        """Start a cluster, and wait until it is ready. The arguments are the options of ``raftctl cluster up``.
+
+        Args:
+            nodes: the number of nodes.
+            slots: how many tasks a node runs at once; None means 1.
+            allow: which of the kinds ``python`` and ``shell`` to allow; None means both.
+            timeout_s: how long to wait until it is ready, in seconds.
+
+        Raises:
+            UsageError: an argument is not valid.
+            CliError: the cluster did not start. Its files are deleted.
+        """
+        if not 1 <= nodes <= MAX_SIZE:
+            raise UsageError(f"a cluster cannot have {nodes} nodes", f"1 to {MAX_SIZE}")
+        if slots is not None and slots < 0:
+            raise UsageError(f"a node cannot have {slots} slots", "0 or more")
+        kinds = (allow,) if isinstance(allow, str) else None if allow is None else tuple(allow)
+        check_kinds(kinds or ())
+        self.name = f"local-{secrets.token_hex(4)}"
+        self._home = HomeProcess()
+        self._size = nodes
+        _open.add(self)
+        try:
+            directory = ClusterDirectory(self.name)
+            with LocalNodes(directory) as probe:
+                Launcher(directory, probe).up(UpRequest(nodes, slots, kinds), wait=True, timeout_s=timeout_s)
+        except BaseException as failure:
+            self.close()
+            if isinstance(failure, StartFailed):
+                failure.try_ = ""  # the suggested command is for this cluster, which was just deleted
+                for one in failure.failures:
+                    failure.add_note("\n  ".join((f"last log lines of {one.node}:", *one.log_lines)))
+            raise
+
+    def __repr__(self) -> str:
+        state = count_of(self._size, "node") if self in _open else "deleted"
+        return f"<LocalCluster {self.name!r}: {state}>"
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(
+        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
+    ) -> None:
+        self.close()
+
+    def client(self, **options: Any) -> Client:
+        """Return a client of this cluster. The options are those of `Client`, such as ``timeout_s``."""
+        return Client(self.name, **options)
+
+    def executor(self, max_workers: int | None = None, **options: Any) -> RaftExecutor:
+        """Return an executor for this cluster. The options are those of `RaftExecutor`, such as ``retries``."""
+        return RaftExecutor(max_workers, cluster=self.name, **options)
+
+    def close(self) -> None:
+        """Stop the nodes and delete their files, with all tasks and results. Idempotent.
+
+        Does nothing in a fork of the process that created the cluster.
+        """
+        if self not in _open or not self._home.is_here:
+            return
+        directory = ClusterDirectory(self.name)
+        with LocalNodes(directory) as probe:
+            Launcher(directory, probe, lock_timeout_s=LOCK_TIMEOUT_S).down(purge=True)
+        # Do this only after `down`. If Ctrl-C interrupts `down`, `_close_all` must call `close` again.
+        _open.discard(self)
+
+
+_open: set[LocalCluster] = set()
+
+
+@atexit.register
+def _close_all() -> None:
+    if any(cluster._home.is_here for cluster in _open):
+        wait_at_exit()  # executors that were not shut down may have unfinished calls, which need the cluster
+    for cluster in list(_open):
+        cluster.close()

@@ -1,0 +1,1 @@
+"""``raftctl bench``. ``scripts/bench`` uses its measurements, too."""

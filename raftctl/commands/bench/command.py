@@ -1,0 +1,228 @@
+"""``raftctl bench``: measure how fast a running cluster is."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping, Sequence
+from contextlib import nullcontext
+from typing import TYPE_CHECKING, Annotated, Any
+
+import typer
+from rich.console import Group, RenderableType
+from rich.text import Text
+
+from raftctl.base.durations import parse_duration_ms
+from raftctl.cli.options import Invocation, invocation
+from raftctl.cli.output import emit, progress, say
+from raftctl.cli.running import run
+from raftctl.errors import CliError, UsageError
+from raftctl.views import style
+from raftctl.views.data import record
+from raftd.errors import ExitCode
+
+if TYPE_CHECKING:
+    from raftctl.client.models import Status
+    from raftctl.commands.bench.measurements import Conditions, Figure, Finding, Workbench
+    from raftctl.commands.cluster.local import LocalCluster
+
+
+app = typer.Typer(add_completion=False)
+
+NAMES = ("commit", "commits", "bulk", "task", "array", "call", "calls")
+FAILOVER = "failover"
+
+
+@app.command()
+def bench(
+    ctx: typer.Context,
+    names: Annotated[
+        list[str] | None,
+        typer.Argument(metavar="NAME", help=f"Some of {', '.join(NAMES)}. [default: all]"),
+    ] = None,
+    duration: Annotated[
+        str, typer.Option("--duration", metavar="20s", help="About how long all measurements take together.")
+    ] = "20s",
+    kill_leader: Annotated[
+        bool,
+        typer.Option(
+            "--kill-leader",
+            help="Also kill the leader, and measure how long the cluster accepts no tasks. Only for local clusters.",
+        ),
+    ] = False,
+) -> None:
+    """Measure how fast a cluster is, and say what limits it.
+
+    The tasks of the cluster continue, and those of the benchmark are deleted. Use --duration 5m for steadier figures.
+
+    Examples:
+      raftctl bench
+      raftctl bench commit commits --duration 5s
+      raftctl bench --kill-leader
+    """
+    asked = invocation(ctx)
+    unknown = [name for name in names or () if name not in NAMES]
+    if unknown:
+        raise UsageError(f"there is no measurement {unknown[0]!r}", f"one of: {', '.join(NAMES)}")
+    run(_bench(asked, names or (), parse_duration_ms(duration) / 1000, kill_leader=kill_leader))
+
+
+async def _bench(asked: Invocation, names: Sequence[str], duration_s: float, *, kill_leader: bool) -> None:
+    from raftctl.cli.running import connect
+    from raftctl.commands.bench import measurements
+    from raftctl.commands.bench.measurements import MEASUREMENTS, Workbench
+    from raftctl.commands.cluster.local import local_cluster
+
+    with local_cluster(asked) if kill_leader else nullcontext() as cluster, progress(asked) as show:
+        async with connect(asked) as client:
+            status = await client.status(recent_count=0)
+            if cluster is not None:
+                _check_failover(status)
+            if status.pending or status.running:
+                say(asked, f"note: the figures are lower than usual, because of {_others(status)}")
+            chosen, skipped = _allowed(status, names)
+            share_s = duration_s / (len(chosen) + kill_leader)
+            bench = Workbench(client)
+            show("looking at the disks")
+            found = await measurements.look(bench, local=asked.address is None)
+            figures: dict[str, Figure] = {}
+            rows: list[dict[str, Any]] = []
+            for name in chosen:
+                one = MEASUREMENTS[name]
+                show(f"{name}: {one.what} ({len(rows) + 1} of {len(chosen) + kill_leader})")
+                figures[name] = await one.run(bench, share_s)
+                rows.append(_row(name, one.what, figures[name]))
+            if cluster is not None:
+                figure = await _failovers(bench, cluster, share_s, show)
+                rows.append(_row(FAILOVER, "from the leader's death to the next submission", figure))
+            name = client.cluster
+    said = measurements.findings(found, figures.get("commit"))
+    value = {
+        "cluster": name,
+        "leader": status.leader,
+        "nodes": sum(not row.is_removed for row in status.nodes),
+        "slots": sum(row.slots for row in status.nodes),
+        "measurements": rows,
+        "skipped": skipped,
+        **_conditions(found, said),
+    }
+    emit(asked, value, [row["name"] for row in rows], lambda: _page(value, said))
+
+
+def _allowed(status: Status, names: Sequence[str]) -> tuple[list[str], dict[str, str]]:
+    """Return the measurements that the cluster can run, and why it cannot run the others.
+
+    Raises:
+        CliError: it cannot run one that the user has named.
+    """
+    from raftctl.commands.bench.measurements import MEASUREMENTS
+
+    kinds = {kind for row in status.nodes for kind in row.kinds}
+    chosen, skipped = [], {}
+    for name in names or NAMES:
+        kind = MEASUREMENTS[name].kind
+        if kind in kinds:
+            chosen.append(name)
+            continue
+        why, allow = f"no node allows tasks of the kind {kind}", f"raftctl cluster restart --allow {kind}"
+        if names:
+            raise CliError(f"{name} cannot be measured: {why}", allow, ExitCode.REJECTED)
+        skipped[name] = f"{why}; {allow}"
+    return chosen, skipped
+
+
+def _others(status: Status) -> str:
+    return f"{status.running} running and {status.pending} waiting tasks"
+
+
+def _check_failover(status: Status) -> None:
+    """Raise CliError if killing the leader could disturb other work or lose the quorum."""
+    if status.pending or status.running:
+        raise CliError(
+            f"killing the leader would disturb other work: {_others(status)}",
+            "raftctl cluster wait --for idle",
+            ExitCode.REJECTED,
+        )
+    if status.quorum.up - 1 <= status.quorum.voters // 2:
+        raise CliError(
+            f"killing the leader would lose the quorum: {status.quorum.up} of {status.quorum.voters} voters are up",
+            "raftctl cluster start, or until three nodes are up: raftctl node add",
+            ExitCode.REJECTED,
+        )
+
+
+async def _failovers(
+    bench: Workbench, cluster: LocalCluster, duration_s: float, show: Callable[[str], None]
+) -> Figure:
+    """Kill the leader, and measure how long the cluster accepts no tasks. Repeat this for `duration_s` seconds."""
+    import time
+
+    from raftctl.commands.bench.measurements import Figure, kill_leader
+
+    figure = Figure()
+    end_s = time.monotonic() + duration_s
+    while not figure.times_ms or time.monotonic() < end_s:
+        show(f"{FAILOVER}: killing the leader (kill {len(figure.times_ms) + 1})")
+        figure.times_ms.append(await kill_leader(bench, cluster.launcher))
+    await bench.clean()
+    return figure
+
+
+# --- the output -------------------------------------------------------------------------------------------------------
+
+
+_COLOURS = {"good": "green", "slow_disk": "yellow", "busy_machine": "yellow"}
+
+
+def _row(name: str, what: str, figure: Figure) -> dict[str, Any]:
+    """Return one measurement as data for JSON. If only single operations were timed, `per_second` is null."""
+    return {
+        "name": name,
+        "what": what,
+        "p50_ms": _rounded(figure.p50_ms),
+        "p99_ms": _rounded(figure.p99_ms),
+        "per_second": _rounded(figure.per_second),
+        "count": len(figure.times_ms) or None,
+        "rounds": len(figure.rates) or None,
+    }
+
+
+def _conditions(found: Conditions, said: Sequence[Finding]) -> dict[str, Any]:
+    """Return the state of the nodes before the measurements, and the findings, as data for JSON."""
+    return {
+        **{key: _rounded(value) for key, value in record(found, fsync_ms="").items()},
+        "fsync_ms": {name: _rounded(value) for name, value in found.fsync_ms.items()},
+        "findings": [record(one, try_="try") for one in said],
+    }
+
+
+def _page(value: Mapping[str, Any], said: Sequence[Finding]) -> Group:
+    """Return the table of the measurements, and what they mean."""
+    table = style.table("Benchmark", "NAME", "MEASURED", ">P50", ">P99", ">A SECOND", note=_places(value))
+    for one in value["measurements"]:
+        table.add_row(
+            Text(one["name"], style="bold"),
+            one["what"],
+            _ms(one["p50_ms"]),
+            _ms(one["p99_ms"]),
+            "-" if one["per_second"] is None else f"{one['per_second']:,.0f}",
+        )
+    parts: list[RenderableType] = [table, Text()]
+    for why in dict.fromkeys(value["skipped"].values()):
+        names = ", ".join(name for name, its in value["skipped"].items() if its == why)
+        parts.append(Text(f"not measured: {names}: {why}", style="yellow"))
+    for one in said:
+        parts.append(Text(one.message, style=_COLOURS.get(one.code, "")))
+        if one.try_:
+            parts.append(Text(f"  {one.try_}", style="dim"))
+    return Group(*parts)
+
+
+def _places(value: Mapping[str, Any]) -> str:
+    return f"nodes {value['nodes']}, slots {value['slots']}, leader {value['leader']}"
+
+
+def _ms(value: float | None) -> str:
+    return "-" if value is None else f"{value:,.1f} ms" if value < 100 else f"{value:,.0f} ms"
+
+
+def _rounded(value: Any) -> Any:
+    return round(value, 3) if isinstance(value, float) else value

@@ -1,0 +1,344 @@
+"""The measurements of ``raftctl bench``, and its checks for slow disks and busy machines, which lower the figures.
+
+A measurement consists of rounds of about a second. `Workbench` submits the tasks of a round, and deletes them after it.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import secrets
+import signal
+import time
+from collections import defaultdict
+from collections.abc import Awaitable, Callable, Mapping
+from dataclasses import dataclass, field
+from statistics import median
+from typing import Any
+
+from msgspec.structs import replace
+
+from raftctl.client.async_client import AsyncClient
+from raftctl.client.calls.futures import Future
+from raftctl.client.models import ArrayRange, Submission
+from raftctl.cluster.launcher import Launcher
+from raftctl.cluster.start_errors import NotStarted
+from raftctl.commands.bench import timing
+from raftctl.discovery.process import send_signal
+from raftctl.errors import CliError
+from raftd.errors import ExitCode
+
+PYTHON = "python"
+ROUND_S = 1.0
+CALLERS = 64
+BURST = 1_000
+DELAY_MS = 3_600_000
+IDS_AT_ONCE = 2_000
+"""The cluster cancels or deletes at most this many tasks for one request."""
+
+
+class Workbench:
+    """Submits the tasks that are measured, and deletes them afterwards."""
+
+    def __init__(self, client: AsyncClient) -> None:
+        self.client = client
+        self._name = f"raftctl bench {secrets.token_hex(4)}"
+        self._noop = Submission("noop", name=self._name)
+        # This task never runs: it would start after an hour, but is deleted earlier.
+        self._stored = replace(self._noop, delay_ms=DELAY_MS)
+        self._caller = client.with_options(name=self._name)
+        self._tasks: list[str | Future[Any]] = []
+        self._jobs: list[str] = []
+
+    async def store(self) -> None:
+        """Submit a task that does not start; return when a majority has it on disk."""
+        self._tasks.append((await self.client.submit(self._stored)).task_id)
+
+    async def store_many(self, count: int) -> None:
+        """Submit several tasks that do not start, in one request."""
+        for reply in await self.client.submit_many([self._stored] * count):
+            if isinstance(reply, Exception):
+                raise reply
+            self._tasks.append(reply.task_id)
+
+    async def run_task(self) -> None:
+        """Run a no-op task, and wait until it has ended."""
+        accepted = await self.client.submit(self._noop)
+        self._tasks.append(accepted.task_id)
+        await self.client.wait([accepted.task_id])
+
+    async def run_array(self, count: int) -> None:
+        """Run an array of no-op tasks, and wait until all have ended."""
+        await self._run_array(self._noop, count)
+
+    async def run_programs(self, count: int) -> None:
+        """Run the program ``true`` many times, and wait until all have ended."""
+        await self._run_array(Submission("shell", ("true",), name=self._name), count)
+
+    async def _run_array(self, submission: Submission, count: int) -> None:
+        accepted = await self.client.submit(replace(submission, array=ArrayRange(0, count - 1)))
+        self._jobs.append(accepted.job_id)
+        await self.client.wait_job(accepted.job_id)
+
+    async def call(self) -> None:
+        """Call a Python function, and wait for its result."""
+        await self.call_many(1)
+
+    async def call_many(self, count: int) -> None:
+        """Call a Python function many times, and wait for all results. Each call is a separate submission."""
+        futures = self._caller.map(abs, range(count))
+        self._tasks += futures
+        await self.client.gather(futures)
+
+    async def clean(self) -> None:
+        """Cancel the submitted tasks that have not ended, and delete all of them."""
+        tasks, self._tasks = self._tasks, []
+        jobs, self._jobs = self._jobs, []
+        for first in range(0, len(tasks), IDS_AT_ONCE):
+            cancelled = await self.client.cancel(*tasks[first : first + IDS_AT_ONCE])
+            running = [one.id for one in cancelled if one.id and not one.state.terminal]
+            if running:
+                await self.client.wait(running)
+            await self.client.purge(*(one.id for one in cancelled if one.id))
+        for job_id in jobs:
+            await self.client.cancel(job_id)
+            await self.client.wait_job(job_id)
+            while (await self.client.purge(job_id)).count:
+                continue  # each request deletes a limited number of tasks
+
+    async def clean_after_error(self) -> None:
+        """Delete all tasks, also those whose ids are unknown because the error interrupted their submission."""
+        # Submit one more task. The client sends requests in order, so when this one is answered, the cluster also has
+        # all tasks of the interrupted submission. So the list of tasks is complete.
+        await self.store()
+        self._jobs = []
+        self._tasks = [task.task_id async for task in self.client.tasks() if task.name == self._name]
+        await self.clean()
+
+
+@dataclass(slots=True)
+class Figure:
+    """The result of a measurement: either times of single operations, or rates of whole rounds.
+
+    Attributes:
+        times_ms: how long each operation took.
+        rates: for each round, how many operations ended in a second.
+    """
+
+    times_ms: list[float] = field(default_factory=list)
+    rates: list[float] = field(default_factory=list)
+
+    @property
+    def p50_ms(self) -> float | None:
+        """The median of the times; None if only rates were measured."""
+        return timing.percentile(self.times_ms, 50) if self.times_ms else None
+
+    @property
+    def p99_ms(self) -> float | None:
+        """The time that 99 % of the operations do not exceed; None if only rates were measured."""
+        return timing.percentile(self.times_ms, 99) if self.times_ms else None
+
+    @property
+    def per_second(self) -> float | None:
+        """The median of the rates; None if only single operations were timed."""
+        return median(self.rates) if self.rates else None
+
+
+@dataclass(frozen=True, slots=True)
+class Measurement:
+    """A kind of work, and how one round of it is timed.
+
+    Attributes:
+        what: a few words for the table.
+        round: function that does the work of one round, and adds its times or its rate to the `Figure`.
+        kind: the kind of the tasks. At least one node must allow it.
+    """
+
+    what: str
+    round: Callable[[Workbench, Figure], Awaitable[None]]
+    kind: str = "noop"
+
+    async def run(self, bench: Workbench, duration_s: float) -> Figure:
+        """Run rounds for about this long, but at least one. Delete the tasks of each round, also after an error."""
+        figure = Figure()
+        end_s = time.monotonic() + duration_s
+        while True:
+            began_s = time.monotonic()
+            try:
+                await self.round(bench, figure)
+            except BaseException:  # this includes Ctrl-C
+                await bench.clean_after_error()
+                raise
+            await bench.clean()
+            now_s = time.monotonic()
+            # Stop if less than half of the time of a round is left.
+            if now_s + (now_s - began_s) / 2 >= end_s:
+                return figure
+
+
+def _single(pick: Callable[[Workbench], timing.Action]) -> Callable[[Workbench, Figure], Awaitable[None]]:
+    """Return a function for `Measurement.round`. It repeats one operation, and stores how long each one took."""
+
+    async def round_(bench: Workbench, figure: Figure) -> None:
+        figure.times_ms += await timing.one_at_a_time(pick(bench), ROUND_S)
+
+    return round_
+
+
+def _burst(
+    pick: Callable[[Workbench], Callable[[int], Awaitable[None]]],
+) -> Callable[[Workbench, Figure], Awaitable[None]]:
+    """Return a function for `Measurement.round`. It starts many operations together, and stores their rate."""
+
+    async def round_(bench: Workbench, figure: Figure) -> None:
+        figure.rates.append(await timing.burst(pick(bench), BURST))
+
+    return round_
+
+
+async def _callers(bench: Workbench, figure: Figure) -> None:
+    figure.rates.append(await timing.at_once(bench.store, CALLERS, ROUND_S))
+
+
+MEASUREMENTS = {
+    "commit": Measurement("submissions, one at a time", _single(lambda bench: bench.store)),
+    "commits": Measurement(f"submissions by {CALLERS} callers", _callers),
+    "bulk": Measurement(f"{BURST:,} submissions in one request", _burst(lambda bench: bench.store_many)),
+    "task": Measurement("no-op tasks, one at a time", _single(lambda bench: bench.run_task)),
+    "array": Measurement(f"an array of {BURST:,} no-op tasks", _burst(lambda bench: bench.run_array)),
+    "call": Measurement("Python calls, one at a time", _single(lambda bench: bench.call), PYTHON),
+    "calls": Measurement(f"{BURST:,} Python calls at once", _burst(lambda bench: bench.call_many), PYTHON),
+}
+
+
+PROBES = 20
+SLOW_FSYNC_MS = 10.0
+LATE_MS = 100.0
+"""If a timer in a node's event loop fires this late, the node had to wait for a processor."""
+BUSY_LOAD = 1.5
+"""With more runnable processes per core than this, the machine counts as busy."""
+
+
+@dataclass(frozen=True, slots=True)
+class Conditions:
+    """The state of the nodes before the measurements, when the cluster had little to do.
+
+    Attributes:
+        fsync_ms: for each node, how long a write to its log takes, with its fsync (median).
+        fsync_max_ms: the slowest such write of all nodes since they started.
+        late_ms: the longest delay of a clock tick on any node in the last 10 to 20 seconds.
+        load: runnable processes per core of this machine; None if the nodes run elsewhere.
+    """
+
+    fsync_ms: Mapping[str, float]
+    fsync_max_ms: float
+    late_ms: float
+    load: float | None
+
+    @property
+    def commit_fsync_ms(self) -> float:
+        """The time in which a majority of the nodes can write an entry to disk: the disk's part of a commit."""
+        ordered = sorted(self.fsync_ms.values())
+        return ordered[len(ordered) // 2] if ordered else 0.0
+
+
+@dataclass(frozen=True, slots=True)
+class Finding:
+    """One sentence about the figures, for example that the disk is slow.
+
+    Attributes:
+        code: good, slow_disk, busy_machine or limit.
+    """
+
+    code: str
+    message: str
+    try_: str = field(default="")
+
+
+async def look(bench: Workbench, *, local: bool) -> Conditions:
+    """Submit a few tasks. After each one, ask the nodes how long the last write to their logs took."""
+    before = await bench.client.node_infos()
+    load = os.getloadavg()[0] / (os.cpu_count() or 1) if local else None
+    writes: defaultdict[str, list[float]] = defaultdict(list)
+    infos = before
+    for _ in range(PROBES):
+        await bench.store()
+        infos = await bench.client.node_infos()
+        for name, info in infos.items():
+            if info.role != "worker":
+                writes[name].append(info.fsync_ms)
+    await bench.clean()
+    return Conditions(
+        fsync_ms={name: median(found) for name, found in sorted(writes.items())},
+        fsync_max_ms=max((info.fsync_max_ms for info in infos.values()), default=0.0),
+        late_ms=max((info.late_ms for info in before.values()), default=0.0),
+        load=load,
+    )
+
+
+def findings(found: Conditions, commit: Figure | None) -> list[Finding]:
+    """Return what the figures mean: whether something slows the cluster down, and what limits a commit."""
+    said = []
+    slow = [f"{name} {ms:.0f} ms" for name, ms in found.fsync_ms.items() if ms > SLOW_FSYNC_MS]
+    if slow:
+        said.append(
+            Finding(
+                "slow_disk",
+                f"slow disk: a write with fsync takes {SLOW_FSYNC_MS:.0f} ms or more ({', '.join(slow)})",
+                "put the data directories on a faster disk",
+            )
+        )
+    busy = []
+    if found.load is not None and found.load > BUSY_LOAD:
+        busy.append(f"{found.load:.1f} programs compete for each core")
+    if found.late_ms > LATE_MS:
+        busy.append(f"a node reacted {found.late_ms:.0f} ms late")
+    if busy:
+        said.append(
+            Finding(
+                "busy_machine",
+                f"busy machine: before the measurements, {' and '.join(busy)}",
+                "measure again when other programs have ended",
+            )
+        )
+    if not said:
+        said.append(Finding("good", "good: neither the disks nor other programs slow the cluster down"))
+    if commit is not None and commit.p50_ms is not None:
+        said.append(_limit(found.commit_fsync_ms, commit.p50_ms))
+    return said
+
+
+def _limit(fsync_ms: float, commit_ms: float) -> Finding:
+    """Say whether a commit spends most of its time on writing to disks."""
+    disk_ms = min(fsync_ms, commit_ms)
+    share = f"the disk takes {disk_ms:.1f} of {commit_ms:.1f} ms"
+    if disk_ms >= commit_ms / 2:
+        return Finding("limit", f"a commit mostly waits for the disk: {share}", "a faster disk helps")
+    text = f"a commit mostly waits for processors and the network: {share}"
+    return Finding("limit", text, "a faster disk would help little")
+
+
+START_TIMEOUT_S = 60.0
+
+
+async def kill_leader(bench: Workbench, launcher: Launcher) -> float:
+    """Kill the leader. Return how long it takes until the cluster accepts a task again, in milliseconds.
+
+    Before returning, start the killed node again and wait until all nodes are ready.
+
+    Raises:
+        CliError: the leader does not run on this machine.
+        NotStarted: the node does not start again.
+    """
+    leader = (await bench.client.status(recent_count=0)).leader
+    process = launcher.directory.process(leader) if leader else None
+    if leader is None or process is None:
+        raise CliError("the leader has no process on this machine", "raftctl status", ExitCode.UNAVAILABLE)
+    began_s = time.monotonic()
+    send_signal(process.identity, signal.SIGKILL)
+    await bench.store()
+    took_ms = 1000 * (time.monotonic() - began_s)
+    outcome = await asyncio.to_thread(launcher.start, wait=True, timeout_s=START_TIMEOUT_S)
+    if outcome.failures:
+        raise NotStarted(outcome.started, outcome.failures)
+    return took_ms

@@ -1,0 +1,100 @@
+"""``raftctl cluster recover``: write a backup with what is left of a local cluster that has lost a majority."""
+
+from __future__ import annotations
+
+import json
+import shlex
+from collections.abc import Collection
+from pathlib import Path
+from typing import Annotated
+
+import typer
+
+from raftctl.base.durations import iso
+from raftctl.cli.options import invocation
+from raftctl.cli.output import emit, say
+from raftctl.cluster.start_errors import text_after
+from raftctl.commands.cluster.local import LocalCluster, Name, local_cluster
+from raftctl.discovery.cluster_files import ClusterRecord
+from raftctl.discovery.process import ProcessState
+from raftctl.errors import CliError
+
+
+def recover(
+    ctx: typer.Context,
+    name: Name = None,
+    *,
+    lost: Annotated[
+        str, typer.Option(metavar="NODE,...", help="The nodes whose files are lost for good.")
+    ] = "",
+    into: Annotated[Path, typer.Option(metavar="FILE", help="The backup to write.")],
+    dry_run: Annotated[bool, typer.Option("--dry-run", help="Only say what can be recovered.")] = False,
+    accept_loss: Annotated[
+        bool, typer.Option("--accept-loss", help="Go on if a part of the log is lost on all disks.")
+    ] = False,
+    force: Annotated[
+        bool, typer.Option("--force", help="Go on even if a majority of the nodes seems able to start.")
+    ] = False,
+) -> None:
+    """Save what is left after a majority of the disks is lost.
+
+    Stop all nodes first. The command reads their files, also damaged ones, and writes a backup. Tasks that only the
+    lost disks know are missing in it.
+
+    `raftctl cluster up NAME --from FILE` makes a new cluster from it.
+
+    This is also the way to upgrade a cluster of version 0.2.0. --force stops such a cluster first.
+
+    Examples:
+      raftctl cluster recover farm --lost n1,n2 --into farm.backup --dry-run
+      raftctl cluster recover farm --lost n1,n2 --into farm.backup
+    """
+    asked = invocation(ctx, name)
+    with local_cluster(asked) as cluster:
+        record = cluster.directory.require(may_be_old=True)
+        if record.is_old and force and not dry_run and (stopped := cluster.launcher.stop()):
+            say(asked, f"{cluster.name}: stopped {', '.join(stopped)}")
+        directories = _directories(cluster, record, [node for node in lost.split(",") if node])
+        arguments = ["recover", *directories, "--into", str(into), "-o", "json"]
+        arguments += ["--dry-run"] * dry_run + ["--accept-loss"] * accept_loss + ["--force"] * force
+        cluster.launcher.progress("reading the disks")
+        code, stdout, stderr = cluster.launcher.command.program(arguments).run(retcode=None)
+        if code:
+            raise _error(code, stderr)
+    found = json.loads(stdout)
+    found["last_at"] = iso(found.pop("last_date_ms"))
+    emit(asked, found, [] if dry_run else [str(into)], lambda: found["text"])
+    if not dry_run:
+        say(asked, f"try: raftctl cluster up {cluster.name}-2 --from {shlex.quote(str(into))}")
+
+
+def _directories(cluster: LocalCluster, record: ClusterRecord, lost: Collection[str]) -> list[str]:
+    """Return the data directories that are left. No node may run, because it could change them."""
+    for name in lost:
+        record.node(name)
+    running = [name for name in record.names if cluster.directory.state(name) is not ProcessState.GONE]
+    if running:
+        raise CliError(f"these nodes still run: {', '.join(running)}", f"raftctl cluster stop {cluster.name}")
+    found = []
+    for node in record.nodes:
+        if node.name in lost:
+            continue
+        if cluster.directory.has_store(node.name):
+            found.append(str(cluster.directory.data(node.name)))
+        elif not node.worker:
+            raise CliError(
+                f"{node.name} has no data directory",
+                f"add it to the lost nodes: --lost {','.join([*lost, node.name])}",
+            )
+    if not found:
+        raise CliError(
+            "no data directory is left, so nothing can be recovered", "raftctl cluster up NAME --from FILE"
+        )
+    return found
+
+
+def _error(code: int, stderr: str) -> CliError:
+    """Return the error that raftd has printed."""
+    lines = stderr.splitlines()
+    message = text_after("error: ", lines) or f"raftd has failed with exit code {code}: {stderr}"
+    return CliError(message, text_after("try: ", lines))

@@ -1,0 +1,120 @@
+"""``raftctl record`` and ``raftctl replay``: keep what the web page shows in a file, and play it again."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+from functools import partial
+from pathlib import Path
+from typing import Annotated, BinaryIO
+
+import typer
+
+from raftctl.base.durations import parse_duration_ms
+from raftctl.base.text import printable
+from raftctl.cli import output
+from raftctl.cli.options import Invocation, invocation
+from raftctl.cli.running import caught_signals, run
+from raftctl.commands.dashboard.page_server import OpenOption, PortOption, check_packages, serve_page
+from raftctl.errors import UsageError, naming_file
+
+app = typer.Typer(add_completion=False)
+
+LAST_MESSAGES_S = 1.0
+"""Messages can be this much later than what they report. So the recording goes on for this long after Ctrl-C."""
+
+
+@app.command()
+def record(
+    ctx: typer.Context,
+    file: Annotated[Path, typer.Argument(metavar="FILE", help="The new file. It is compressed with gzip.")],
+    for_: Annotated[
+        str | None, typer.Option("--for", metavar="TIME", help="Stop after this time, such as 10m.")
+    ] = None,
+) -> None:
+    """Record what the web page of the cluster shows, until Ctrl-C.
+
+    The file begins with all tasks that the cluster still has. It can be played at any time, also if this command was
+    killed.
+
+    It contains the names and arguments of tasks, the reasons why they have failed, and the names of nodes. It does not
+    contain environment variables, output or results. Only you can read it: look at it before you give it to others.
+
+    Examples:
+      raftctl record monday.gz
+      raftctl record monday.gz --for 10m
+    """
+    length_s = None if for_ is None else parse_duration_ms(for_) / 1000
+    run(_record(invocation(ctx), file, length_s))
+
+
+async def _record(asked: Invocation, path: Path, length_s: float | None) -> None:
+    from raftctl.cli.running import connect
+    from raftctl.dashboard.feed import Feed
+    from raftctl.dashboard.recording import write_messages
+
+    async with connect(asked) as client:
+        await client.members()  # a wrong cluster or token is an error of this command
+        with caught_signals() as signals, naming_file(path), _create(path) as file:
+            output.say(asked, f"Recording to {printable(str(path))}. Ctrl-C ends it.")
+            feed = Feed(client, client.cluster or client.title)
+            writing = asyncio.create_task(write_messages(feed.messages(), file))
+            stopping = asyncio.create_task(signals.get())
+            await asyncio.wait({writing, stopping}, timeout=length_s, return_when=asyncio.FIRST_COMPLETED)
+            stopping.cancel()
+            await asyncio.wait({writing}, timeout=LAST_MESSAGES_S)
+            writing.cancel()
+            await asyncio.wait({writing})
+            if not writing.cancelled():
+                writing.result()  # it ends by itself only with an error
+            size_bytes = file.tell()
+    _print_complete(asked, path, size_bytes)
+
+
+def _print_complete(asked: Invocation, path: Path, size_bytes: int) -> None:
+    value = {"file": str(path), "size_bytes": size_bytes}
+    output.emit(asked, value, [str(path)], lambda: f"{printable(str(path))} is complete: {size_bytes} bytes")
+
+
+def _create(path: Path) -> BinaryIO:
+    """Create a file that only its owner can read. Do not replace a file: it may be an earlier recording."""
+    return open(path, "xb", opener=partial(os.open, mode=0o600))
+
+
+@app.command()
+def replay(
+    ctx: typer.Context,
+    file: Annotated[Path, typer.Argument(metavar="FILE", help="The recording.")],
+    port: PortOption = None,
+    open_: OpenOption = False,
+    html: Annotated[
+        Path | None,
+        typer.Option(metavar="OUT.html", help="Write a new file with the page and the recording instead."),
+    ] = None,
+) -> None:
+    """Play a recording on a web page. No cluster is needed.
+
+    With --html, the result is one file that every browser can open, without a server and without requests. Put it into
+    a bug report or a lecture. It contains the whole recording: `raftctl record --help` says what others can read in it.
+
+    Examples:
+      raftctl replay monday.gz --open
+      raftctl replay monday.gz --html monday.html
+    """
+    from raftctl.dashboard.one_file import recorded_page
+    from raftctl.dashboard.recording import read_messages
+
+    asked = invocation(ctx)
+    if html is not None:
+        if open_ or port is not None:
+            raise UsageError("--html writes a file, so it cannot be combined with --open or --port")
+        page = recorded_page(read_messages(file))
+        with naming_file(html), _create(html) as written:
+            size_bytes = written.write(page.encode())
+        _print_complete(asked, html, size_bytes)
+        return
+    check_packages()
+    from raftctl.dashboard.server import recording_app
+
+    page = recorded_page(read_messages(file))
+    run(serve_page(asked, port, partial(recording_app, page), before_token="/page/", opens=open_))

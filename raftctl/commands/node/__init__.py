@@ -1,0 +1,1 @@
+"""``raftctl node`` and ``raftctl chaos``."""

@@ -1,0 +1,164 @@
+"""Packs a user's scene into one blob: a zip of the XML file and all files that it names.
+
+The names are replaced by names in the zip (``files/<digest>-<name>``), so that paths on this machine do not matter and
+are not sent. The zip depends only on the contents of the files (sorted, without compression, with a fixed time), so
+that the same scene is always the same blob.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import io
+import re
+import xml.etree.ElementTree as ET
+import zipfile
+from collections.abc import Mapping
+from pathlib import Path
+from types import MappingProxyType
+from typing import Final
+
+from raftctl.cli.input_files import read_file
+from raftd.tasks.render.bundle import DATA_SUFFIXES, INTEGRATORS, name_attribute
+
+ROOT_NAME: Final = "scene.xml"
+MAX_INCLUDE_DEPTH: Final = 15
+_NO_PARAMETERS: Final[Mapping[str, str]] = MappingProxyType({})
+_EPOCH: Final = (1980, 1, 1, 0, 0, 0)
+_UNSAFE = re.compile(r"[^A-Za-z0-9._-]+")
+
+
+class BundleError(ValueError):
+    """The scene cannot be packed. The message names the file or the line of XML that is the reason."""
+
+
+def make_bundle(scene: Path, parameters: Mapping[str, str] = _NO_PARAMETERS) -> bytes:
+    """Pack a scene.
+
+    Args:
+        scene: the XML file. Files are searched relative to the XML file that names them, then relative to `scene`.
+        parameters: values that replace the ``<default>`` values in `scene`.
+
+    Returns:
+        The zip. Its SHA-256 is the digest to submit as ``--scene blob:<sha256>``.
+
+    Raises:
+        BundleError: the XML is not valid, a file is missing, the name of a file contains a parameter (``$name``), or
+            the scene does not have one of the `parameters`.
+        OSError: a file cannot be read.
+    """
+    files: dict[str, bytes] = {}
+    files[ROOT_NAME] = _rewrite(scene, scene.parent, files, depth=0, parameters=parameters)
+    return _zip(files)
+
+
+def _set_parameters(tree: ET.Element, parameters: Mapping[str, str], document: Path) -> None:
+    """Replace the values of the ``<default>`` elements with these names."""
+    for name, value in parameters.items():
+        found = [one for one in tree.iter("default") if one.get("name") == name]
+        if not found:
+            raise BundleError(
+                f'{document}: has no parameter {name}; it needs <default name="{name}" value="..."/>'
+            )
+        for element in found:
+            element.set("value", value)
+
+
+def frame_of(scene: Path, parameters: Mapping[str, str] = _NO_PARAMETERS) -> dict[str, int]:
+    """Return the ``width``, ``height`` and ``samples`` that a scene sets for its first camera.
+
+    A value is left out if the scene does not set it, sets it in an included file, or takes it from a parameter that has
+    no default.
+    """
+    tree = ET.fromstring(read_file(scene))
+    _set_parameters(tree, parameters, scene)
+    defaults = {f"${one.get('name')}": one.get("value", "") for one in tree.iter("default")}
+    places = {"width": "film/*[@name='width']", "height": "film/*[@name='height']"}
+    places["samples"] = "sampler/*[@name='sample_count']"
+    found = {}
+    for name, place in places.items():
+        element = tree.find(f".//sensor/{place}")
+        value = "" if element is None else element.get("value", "")
+        value = defaults.get(value, value)
+        if value.isdecimal() and int(value):
+            found[name] = int(value)
+    return found
+
+
+def _rewrite(
+    document: Path,
+    root: Path,
+    files: dict[str, bytes],
+    depth: int,
+    parameters: Mapping[str, str] = _NO_PARAMETERS,
+) -> bytes:
+    """Put every file that an XML file names into the dictionary `files`.
+
+    Return the XML. In it, the names inside the bundle replace the paths on this machine.
+    """
+    if depth > MAX_INCLUDE_DEPTH:
+        raise BundleError(
+            f"{document}: includes are nested more than {MAX_INCLUDE_DEPTH} deep; does a file include itself?"
+        )
+    try:
+        tree = ET.fromstring(read_file(document))
+    except (ET.ParseError, ValueError, LookupError) as error:
+        raise BundleError(f"{document}: not well-formed XML: {error}") from error
+    if tree.tag != "scene":
+        raise BundleError(f"{document}: not a Mitsuba scene: its root element is <{tree.tag}>")
+    _set_parameters(tree, parameters, document)
+    for element in tree.iter():
+        if element.tag == "path":
+            raise BundleError(
+                f"{document}: search paths (<path>) are not supported; name files relative to the scene"
+            )
+        kind = element.get("type", "")
+        if element.tag == "integrator" and "$" not in kind and kind not in INTEGRATORS:
+            raise BundleError(
+                f"{document}: an integrator of type {kind!r} cannot be rendered in tiles "
+                f"(allowed: {' '.join(sorted(INTEGRATORS))})"
+            )
+        attribute = name_attribute(element)
+        if attribute is None:
+            continue
+        source = _find(element.get(attribute, ""), document, root)
+        content = _rewrite(source, root, files, depth + 1) if element.tag == "include" else read_file(source)
+        name = _name_inside(source, content)
+        if Path(name).suffix.casefold() not in DATA_SUFFIXES:
+            raise BundleError(
+                f"{document}: names {source.name}, which is not scene data "
+                f"(allowed: {' '.join(sorted(DATA_SUFFIXES))})"
+            )
+        files[name] = content
+        element.set(attribute, name)
+    rewritten: bytes = ET.tostring(tree, encoding="utf-8", xml_declaration=True)
+    return rewritten
+
+
+def _find(name: str, document: Path, root: Path) -> Path:
+    if not name or "$" in name:
+        raise BundleError(
+            f"{document}: {name!r} cannot be used as a file name: only a path without parameters is supported"
+        )
+    for directory in (document.parent, root):
+        candidate = directory / name
+        if candidate.is_file():
+            return candidate
+    raise BundleError(f"{document}: names a file that does not exist: {name}")
+
+
+def _name_inside(source: Path, content: bytes) -> str:
+    digest = hashlib.sha256(content).hexdigest()[:16]
+    # Keep the suffix: the renderer detects the format by it.
+    return f"files/{digest}-{_UNSAFE.sub('_', source.name)}"
+
+
+def _zip(files: dict[str, bytes]) -> bytes:
+    buffer = io.BytesIO()
+    # Do not compress the files: compressed bytes depend on the version of zlib.
+    with zipfile.ZipFile(buffer, "w", zipfile.ZIP_STORED) as archive:
+        for name in sorted(files):
+            entry = zipfile.ZipInfo(name, _EPOCH)
+            entry.create_system = 3
+            entry.external_attr = 0o100644 << 16
+            archive.writestr(entry, files[name])
+    return buffer.getvalue()

@@ -1,0 +1,1 @@
+"""``raftctl status`` and ``raftctl events``."""

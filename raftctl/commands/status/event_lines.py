@@ -1,0 +1,101 @@
+"""Prints events line by line: changes in the log, and Raft events such as elections."""
+
+from __future__ import annotations
+
+import math
+from collections import deque
+from collections.abc import Sequence
+from contextlib import aclosing
+
+from raftctl.cli import output
+from raftctl.cli.options import Invocation
+from raftctl.client.async_client import AsyncClient
+from raftctl.client.models import Change
+from raftctl.client.nodes import RaftEvent, RaftUpdate
+from raftctl.views import data, raft_events, status
+
+
+def print_events(asked: Invocation, events: Sequence[RaftEvent]) -> None:
+    """Print a line for each Raft event: JSON with ``-o json``, otherwise text."""
+    console = None if asked.machine else output.console()
+    for event in events:
+        if console is None:
+            output.json_line(data.raft_event(event))
+        else:
+            console.print(raft_events.line(event), soft_wrap=True)
+
+
+def say_what_is_missing(asked: Invocation, update: RaftUpdate, shown: Sequence[RaftEvent]) -> None:
+    """Say on stderr which nodes do not answer, and which events are not known any more."""
+    for note in raft_events.notes(update, shown):
+        output.say(asked, note)
+
+
+class EventPrinter:
+    """Prints the changes in the log, and Raft events between them.
+
+    Args:
+        client: reads the changes.
+        job_id, task_id: print only changes of this job or task; empty means all.
+        tail: until `end_tail` is called, print nothing and keep the last ones, at most this many; None prints all.
+        shows_leader: whether to print which node leads, at the beginning and when another node leads.
+    """
+
+    def __init__(
+        self,
+        asked: Invocation,
+        client: AsyncClient,
+        job_id: str,
+        task_id: str,
+        tail: int | None,
+        *,
+        shows_leader: bool,
+    ) -> None:
+        self._asked = asked
+        self._client = client
+        self._about = {"job_id": job_id, "task_id": task_id}
+        self._shows_leader = shows_leader
+        self.earlier: deque[RaftEvent] = deque()
+        """Raft events to print between the changes, sorted by time."""
+        self._kept: deque[Change | RaftEvent] | None = None if tail is None else deque(maxlen=tail)
+
+    async def show_changes(self, from_index: int, to_index: int, *, warns: bool = False) -> None:
+        """Print the changes of these log entries; with `to_index` 0, continue until cancelled.
+
+        Args:
+            warns: whether to say that the first changes are not kept any more.
+        """
+        stream = self._client.watch(from_index=from_index, to_index=to_index, **self._about)
+        async with aclosing(stream) as batches:
+            async for batch in batches:
+                if batch.gap and warns:
+                    output.say(
+                        self._asked, "note: the first changes are missing: the cluster no longer keeps them"
+                    )
+                if batch.interruption is not None:
+                    output.say(self._asked, f"{batch.interruption}: connecting to another node")
+                for change in batch.changes:
+                    if change.change != "leader" or self._shows_leader:
+                        self.show_earlier(change.time_ms or 0)
+                        self._print(change)
+
+    def show_earlier(self, until_ms: float = math.inf) -> None:
+        """Print the Raft events up to this time."""
+        while self.earlier and self.earlier[0].at_ms <= until_ms:
+            self._print(self.earlier.popleft())
+
+    def end_tail(self) -> None:
+        """Print what was kept, and from now on everything at once."""
+        kept, self._kept = self._kept, None
+        for one in kept or ():
+            self._print(one)
+
+    def _print(self, one: Change | RaftEvent) -> None:
+        if self._kept is not None:
+            self._kept.append(one)
+        elif isinstance(one, RaftEvent):
+            print_events(self._asked, (one,))
+        elif self._asked.machine:
+            output.json_line(data.change(one))
+        else:
+            output.console().print(status.line(one), soft_wrap=True)

@@ -1,0 +1,88 @@
+"""``raftctl events``: print the changes of tasks, jobs and nodes, and the elections."""
+
+from __future__ import annotations
+
+from collections import deque
+from contextlib import aclosing
+from typing import Annotated
+
+import typer
+
+from raftctl.cli import output
+from raftctl.cli.options import Invocation, invocation
+from raftctl.cli.running import run, stop_when_stdout_closes, task_group
+
+app = typer.Typer(add_completion=False)
+
+
+@app.command()
+def events(
+    ctx: typer.Context,
+    follow: Annotated[
+        bool, typer.Option("--follow", "-f", help="Continue with new changes until Ctrl-C.")
+    ] = False,
+    from_index: Annotated[
+        int | None,
+        typer.Option(
+            "--from-index",
+            min=1,
+            metavar="N",
+            help="Start at this log index. [default: the first that is kept]",
+        ),
+    ] = None,
+    job: Annotated[str, typer.Option("--job", metavar="ID", help="Only changes of this job.")] = "",
+    task: Annotated[str, typer.Option("--task", metavar="ID", help="Only changes of this task.")] = "",
+    tail: Annotated[
+        int | None, typer.Option("--tail", "-n", metavar="N", min=0, help="Begin with the last N changes.")
+    ] = None,
+) -> None:
+    """Print what happens in the cluster: changes of tasks, jobs and nodes, and elections.
+
+    Elections, votes and cuts come from the memory of each node, and are sorted in by time. They are left out if
+    --from-index, --job or --task selects changes in the log. With -o json each line is one event; only changes in the
+    log have an index.
+
+    Examples:
+      raftctl events --follow
+      raftctl events --job last --tail 3
+    """
+    run(_events(invocation(ctx), follow=follow, from_index=from_index, job=job, task=task, tail=tail))
+
+
+async def _events(
+    asked: Invocation, *, follow: bool, from_index: int | None, job: str, task: str, tail: int | None
+) -> None:
+    from raftctl.cli.ids import named_job, named_task
+    from raftctl.cli.running import connect
+    from raftctl.client.routing.survey import NODE_ANSWERS_S
+    from raftctl.commands.status.event_lines import EventPrinter, print_events, say_what_is_missing
+
+    output.check_lines(asked)
+    async with connect(asked) as client:
+        job = await named_job(client, job) if job else ""
+        task = await named_task(client, task) if task else ""
+        selects = from_index is not None or bool(job or task)
+        # Whether to print first what has happened so far, and to continue from there.
+        ends = not follow or not selects or tail is not None
+        last = (await client.status(recent_count=0)).commit_index if ends else 0
+        printer = EventPrinter(asked, client, job, task, tail, shows_leader=follow and selects)
+        if selects:
+            await printer.show_changes(from_index or 1, last, warns=from_index is not None)
+            printer.end_tail()
+            if follow and ends:
+                await printer.show_changes(last + 1, 0)
+            return
+        answer_s = asked.timeout_s(NODE_ANSWERS_S)
+        async with aclosing(client.watch_raft(follow=follow, answer_s=answer_s)) as updates:
+            first = await anext(updates)
+            say_what_is_missing(asked, first, first.events)
+            printer.earlier = deque(first.events)
+            await printer.show_changes(1, last)
+            printer.show_earlier()
+            printer.end_tail()
+            if follow:
+                async with stop_when_stdout_closes(), task_group() as group:
+                    group.create_task(printer.show_changes(last + 1, 0))
+                    async for update in updates:
+                        say_what_is_missing(asked, update, ())
+                        print_events(asked, update.events)

@@ -1,0 +1,144 @@
+"""Reads the options that make an array of tasks: ``--array``, ``--each``, ``--each-line``, ``--at-once``."""
+
+from __future__ import annotations
+
+import csv
+import os
+import re
+from collections.abc import Iterable, Sequence
+
+from raftctl.base.text import count_of
+from raftctl.cli import output
+from raftctl.cli.options import Invocation
+from raftctl.cli.running import only_timeout_s
+from raftctl.client.models import ArrayRange
+from raftctl.client.placeholders import refuse_mistakes, used_in
+from raftctl.commands.submit.option_values import array_range, content
+from raftctl.commands.submit.task_options import TaskOptions
+from raftctl.errors import UsageError
+
+_NAME = r"\w[\w.-]*"
+_NUMBERS = r"(?a)(\d{1,18})\.\.(\d{1,18})"
+_MAX_NUMBERS = 1_000_000
+"""How many numbers ``1..10`` may stand for, to limit the memory of raftctl. The limit of the cluster is lower."""
+_BYTE_ORDER_MARK = b"\xef\xbb\xbf"
+
+
+def array_for(asked: Invocation, options: TaskOptions, args: Sequence[str]) -> ArrayRange | None:
+    """Return the array that the options describe; None for a single task.
+
+    Args:
+        args: the arguments of the task.
+
+    Raises:
+        UsageError: an option has a wrong value, options contradict each other, or values would not be used.
+    """
+    values: dict[str, Sequence[str]] = {}
+    if options.each_line is not None:
+        values[""] = _lines(asked, options)
+    elif options.null:
+        raise UsageError(
+            "--null is only for --each-line", "find . -print0 | raftctl run -0 --each-line - ..."
+        )
+    for text in options.each or ():
+        name, found = parse_each(text)
+        if name in values:
+            raise UsageError(f"--each {name} is there twice", f"--each {name}=A,B,C")
+        values[name] = found
+    if values and options.array is not None:
+        raise UsageError("--array cannot be combined with --each and --each-line", "--each n=0..9")
+    if values or options.array is not None:
+        _refuse_unused(options, args, tuple(values))
+    if values and "" not in values and any("{}" in word for word in args):  # as in `find {dir} -exec rm {} +`
+        output.say(asked, "note: {} becomes the index of the task; to keep it: --each 'text={}' and {text}")
+    if not values:
+        _note_single_index(asked, options.array)
+        return array_range(options.array, options.max_failures, options.at_once)
+    return ArrayRange.each(values, max_failures=options.max_failures, max_running=options.at_once)
+
+
+def parse_each(text: str) -> tuple[str, Sequence[str]]:
+    """Read ``lr=0.1,0.01``: a name and its values.
+
+    ``1..10`` stands for the numbers from 1 to 10, and ``001..100`` for numbers of three digits. A value that contains a
+    comma is in double quotes, as in CSV.
+    """
+    name, equals, listed = text.partition("=")
+    if not equals or not re.fullmatch(_NAME, name):
+        raise UsageError(f"--each {text!r} is not of the form NAME=A,B,C", "--each lr=0.1,0.01")
+    if not listed:
+        raise UsageError(f"--each {text} has no values", f"--each {name}=A,B,C")
+    try:
+        [values] = csv.reader([listed], strict=True)
+    except csv.Error as error:
+        raise UsageError(
+            f"--each {text}: {error}",
+            f"""a value with a comma is in double quotes: --each '{name}="A,B",C'""",
+        ) from None
+    return name, [one for value in values for one in _numbers(value)]
+
+
+def _numbers(value: str) -> Iterable[str]:
+    """Return the numbers that ``1..10`` stands for. Return another value unchanged."""
+    match = re.fullmatch(_NUMBERS, value)
+    if match is None:
+        return (value,)
+    first, last = int(match[1]), int(match[2])
+    if not first <= last < first + _MAX_NUMBERS:
+        raise UsageError(f"{value} must be 1 to {_MAX_NUMBERS} numbers in ascending order", "--each n=1..10")
+    padded = any(len(end) > 1 and end.startswith("0") for end in match.groups())
+    width = len(match[2]) if padded else 0
+    return [f"{number:0{width}}" for number in range(first, last + 1)]
+
+
+def _lines(asked: Invocation, options: TaskOptions) -> Sequence[str]:
+    path = options.each_line or ""
+    if path == "-" == options.stdin:
+        raise UsageError("--each-line and --stdin cannot both read standard input", "--each-line FILE")
+    lines, empty_count = split_lines(content(path, only_timeout_s(asked)), null=options.null)
+    if not lines:
+        raise UsageError(f"--each-line: {'standard input' if path == '-' else path} has no lines")
+    if empty_count:
+        output.say(asked, f"note: {count_of(empty_count, 'empty line')} left out")
+    return lines
+
+
+def split_lines(data: bytes, *, null: bool = False) -> tuple[list[str], int]:
+    """Return the lines of a text without their ends, and how many empty ones were left out.
+
+    Args:
+        null: a zero byte ends each line, as in the output of ``find -print0``. Then a line can contain any other byte.
+    """
+    parts = data.split(b"\0") if null else data.removeprefix(_BYTE_ORDER_MARK).split(b"\n")
+    if not parts[-1]:
+        parts.pop()  # the end of the last line is not a line
+    if not null:
+        parts = [part.removesuffix(b"\r") for part in parts]
+    lines = [os.fsdecode(part) for part in parts if part]
+    return lines, len(parts) - len(lines)
+
+
+def _refuse_unused(options: TaskOptions, args: Sequence[str], names: tuple[str, ...]) -> None:
+    """Raise UsageError for a placeholder in an option that does not replace it, and for a name that is not used."""
+    elsewhere = {"--env": options.env, "--cwd": [options.cwd or ""], "--stdin": [options.stdin or ""]}
+    for option, given in elsewhere.items():
+        if place := next(iter(used_in(given or (), names)), None):
+            raise UsageError(
+                f"{place} is not replaced in {option}, only in the command, --in and --out",
+                f"env NAME={place} PROGRAM ..." if option == "--env" else f"sh -c '... {place} ...'",
+            )
+    texts = (*args, *(options.inputs or ()), *(options.outputs or ()))
+    refuse_mistakes(texts, names)
+    used = {name for name, _ in used_in(texts, names).values()}
+    if unused := [f"{{{name}}}" for name in names if name not in used]:
+        raise UsageError(
+            f"{unused[0]} is not in the command, so all tasks would do the same",
+            f"write {unused[0]} where the value belongs",
+        )
+
+
+def _note_single_index(asked: Invocation, array: str | None) -> None:
+    """Tell a user who may want three tasks that ``--array 3`` makes one."""
+    if array is not None and array.isdecimal() and int(array) > 1:
+        last = int(array) - 1
+        output.say(asked, f"note: this is one task, with index {array}; for {array} tasks: --array 0-{last}")

@@ -1,0 +1,100 @@
+"""Command lines that ``submit`` and ``run`` could execute, but that probably mean something else."""
+
+from __future__ import annotations
+
+import os
+import re
+import stat
+import sys
+from collections.abc import Sequence
+from typing import TextIO
+
+from raftctl.cli.options import Invocation
+from raftctl.cli.other_tools import is_assignment, is_command_line, is_script, translations
+from raftctl.cli.output import say
+from raftctl.cli.parsing import command_line
+from raftctl.discovery.cluster_files import cluster_names
+from raftctl.errors import UsageError
+
+_WAITING = ("--wait", "--follow")
+_VALUES = ("{}", ":::")
+"""Arguments with which GNU parallel runs a program for several values."""
+
+_KNOW_VALUES = ("find", "fd", "xargs", "parallel")
+"""Programs that know these arguments themselves."""
+
+_READ_COMMANDS = ("bash", "sh", "zsh", "python", "python3", "ipython")
+"""Programs that read commands from the terminal if they have no arguments."""
+
+_DESCRIPTOR = r"(?:^|=)(/(?:dev|proc/self)/fd/[1-9][0-9]+)$"
+"""What a shell writes in place of ``<(...)``. bash and zsh choose numbers from 10 on."""
+
+
+def refuse_misunderstood(asked: Invocation, kind: str, args: Sequence[str]) -> None:
+    """Raise UsageError for a number after ``-c``, a script as a ``python`` task, and missing or wrong quotes."""
+    number = asked.cluster
+    if (
+        number is not None
+        and number.isdecimal()
+        and number not in cluster_names()
+        and (meant := _meant(asked))
+    ):
+        asked.cluster = None  # otherwise, `-c` would be added to the suggestion
+        raise UsageError(f"-c names a cluster, and there is no cluster {number!r}", meant)
+    program = args[0] if kind == "shell" and args else kind
+    if is_assignment(program):
+        raise UsageError(f"{program} sets a variable, and is not a program", _meant(asked))
+    if is_command_line(program):
+        raise UsageError(f"{program!r} is a whole command line, not the name of a program", _meant(asked))
+    if is_script(kind, *args):
+        raise UsageError("a python task calls a function, and does not run a script", _meant(asked))
+    for word in args:
+        if "/fd/" in word and (found := re.search(_DESCRIPTOR, word)) and os.path.exists(found[1]):
+            raise UsageError(
+                f"a task cannot open {found[1]}, which this shell has made for <(...) or >(...)",
+                "put the whole command line in quotes: raftctl run 'diff <(sort a) <(sort b)'",
+            )
+
+
+def not_a_kind(asked: Invocation, program: str) -> UsageError:
+    """Return the error for ``submit PROGRAM``. It suggests the whole command line, with its options and values."""
+    return UsageError(f"{program} is a program, and not a kind of task", _meant(asked))
+
+
+def _meant(asked: Invocation) -> str:
+    return ", or ".join(filter(None, map(command_line, translations(asked.words))))
+
+
+def note_misunderstood(asked: Invocation, kind: str, args: Sequence[str]) -> None:
+    """Print notes about a task that is submitted, if the user may expect something else."""
+    if kind == "shell" and args and args[-1] in _WAITING:
+        say(
+            asked,
+            f"note: {args[-1]} is an argument of the program here; write it before the word shell to wait",
+        )
+    if kind == "shell" and not asked.machine and _is_file(sys.stdout):
+        say(
+            asked,
+            f"note: the file gets only the id of the task; for its output: {command_line(['run', *args])}",
+        )
+
+
+def note_values(asked: Invocation, program: Sequence[str]) -> None:
+    """Print a note if one program runs with ``{}`` or ``:::`` as an argument, because no values were given."""
+    typed = next((word for word in program if word in _VALUES), "")
+    if typed and os.path.basename(program[0]) not in _KNOW_VALUES:
+        meant = ", or ".join(filter(None, map(command_line, translations(["parallel", *program]))))
+        say(asked, f"note: {typed} is an argument of the program here; to run it for each value: {meant}")
+
+
+def note_terminal(asked: Invocation, program: Sequence[str]) -> None:
+    """Print a note if a program without input reads commands from a terminal: it ends at once."""
+    if len(program) == 1 and os.path.basename(program[0]) in _READ_COMMANDS:
+        say(asked, f"note: {program[0]} gets no input, because tasks have no terminal")
+
+
+def _is_file(stream: TextIO) -> bool:
+    try:
+        return stat.S_ISREG(os.fstat(stream.fileno()).st_mode)
+    except OSError:  # it is closed, or an object that only collects text
+        return False

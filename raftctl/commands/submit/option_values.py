@@ -1,0 +1,107 @@
+"""Reads the values of options that submit tasks, such as ``--array 0-99%4`` and ``--after t17:any``."""
+
+from __future__ import annotations
+
+import itertools
+import re
+from pathlib import Path
+
+from raftctl.base.durations import parse_duration_ms
+from raftctl.cli.input_files import read_file, read_stdin
+from raftctl.client.models import ArrayRange, Backoff, Condition, Dependency
+from raftctl.errors import UsageError
+
+_INDEXES = r"(?a)(\d{1,18})(?:-(\d{1,18})(?::(\d{1,18}))?)?"
+_MAX_INDEXES = 1_000_000
+"""How many array indexes raftctl accepts, to limit its own memory. The limit of the cluster is lower."""
+_BACKOFF = r"exp:([^.]+)\.\.(.+)"
+ID = r"(?a)[tj]\d+"
+
+
+def pair(option: str, text: str) -> tuple[str, str]:
+    """Read ``K=V``."""
+    key, equals, value = text.partition("=")
+    if not equals or not key:
+        raise UsageError(f"{option} {text!r} is not of the form K=V", f"{option} NAME=VALUE")
+    return key, value
+
+
+def content(path: str, timeout_s: float | None = None) -> bytes:
+    """Return the contents of a file, or of standard input for ``-``."""
+    return read_stdin(timeout_s) if path == "-" else read_file(Path(path), timeout_s)
+
+
+def array_range(text: str | None, max_failures: int, at_once: int = 0) -> ArrayRange | None:
+    """Read the indexes of an array: ``0-63``, ``4,8,15`` or ``1-9:2``. With ``%4`` after it, 4 tasks run at a time.
+
+    Args:
+        at_once: the same as the number after ``%``; 0 if it was not given.
+    """
+    if text is None:
+        for option, value in (("--max-failures", max_failures), ("--at-once", at_once)):
+            if value:
+                raise UsageError(f"{option} is only for arrays", f"--array 0-63 {option} {value}")
+        return None
+    listed, percent, limit = text.partition("%")
+    ranges = [_indexes(text, part) for part in listed.split(",")]
+    if percent and not (limit.isdecimal() and 0 < int(limit) <= _MAX_INDEXES):
+        raise UsageError(f"--array {text}: a number of tasks must follow the %", "--array 0-99%4")
+    if percent and at_once:
+        raise UsageError(
+            f"--at-once {at_once} and the %{limit} of --array are the same limit", f"--array {listed}"
+        )
+    max_running = int(limit or at_once)
+    [first, *others] = ranges
+    # A single range needs little memory, so do not check its size here. The cluster refuses a range that is too large.
+    if not others and first.step == 1:
+        return ArrayRange(first[0], first[-1], max_failures, max_running=max_running)
+    if sum(map(len, ranges)) > _MAX_INDEXES:
+        raise UsageError(f"--array {text} has more than {_MAX_INDEXES} indexes", "submit it in parts")
+    return ArrayRange.of(
+        itertools.chain.from_iterable(ranges), max_failures=max_failures, max_running=max_running
+    )
+
+
+def _indexes(text: str, part: str) -> range:
+    """Return the indexes that one part of the list names: ``7``, ``0-63`` or ``1-9:2``."""
+    match = re.fullmatch(_INDEXES, part)
+    found = (
+        range(int(match[1]), int(match[2] or match[1]) + 1, int(match[3] or 1) or 1) if match else range(0)
+    )
+    if not found or (match is not None and match[3] == "0"):
+        raise UsageError(f"--array {text} is not a list of indexes", "--array 0-63, 4,8,15 or 1-9:2")
+    return found
+
+
+def backoff(text: str | None) -> Backoff | None:
+    """Read ``exp:1s..60s``: the first and the longest pause between retries. None means the cluster's default."""
+    if text is None:
+        return None
+    match = re.fullmatch(_BACKOFF, text)
+    if match is None:
+        raise UsageError(f"--backoff {text} is not of the form exp:FIRST..LONGEST", "--backoff exp:1s..60s")
+    first_ms, max_ms = parse_duration_ms(match[1]), parse_duration_ms(match[2])
+    if not 0 < first_ms <= max_ms:
+        raise UsageError(
+            f"--backoff {text}: FIRST must be above 0, and not longer than LONGEST (exp:FIRST..LONGEST)",
+            "--backoff exp:1s..60s",
+        )
+    return Backoff(first_ms, max_ms)
+
+
+def dependency(text: str) -> Dependency:
+    """Read ``t17``, ``j3`` or ``t17:any``."""
+    ident, condition = split_condition(text)
+    if not re.fullmatch(ID, ident):
+        raise UsageError(f"--after {text} is not the id of a task or a job", "--after t17, --after j3:any")
+    return Dependency(ident, condition)
+
+
+def split_condition(text: str) -> tuple[str, Condition]:
+    ident, _, word = text.partition(":")
+    try:
+        return ident, Condition(word or "ok")
+    except ValueError:
+        raise UsageError(
+            f"{text}: the condition of a dependency is ok or any, not {word!r}", "--after t17:any"
+        ) from None

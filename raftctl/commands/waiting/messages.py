@@ -1,0 +1,112 @@
+"""What commands print about tasks that were submitted: their ids, their problems, and what to do next."""
+
+from __future__ import annotations
+
+import asyncio
+import re
+from collections.abc import Iterable
+from typing import TYPE_CHECKING
+
+from raftctl.base.text import printable
+from raftctl.cli import output
+from raftctl.cli.options import Invocation
+from raftctl.client.errors import WaitTimedOut
+from raftctl.client.models import TaskState
+from raftctl.errors import CliError, system_error
+from raftd.errors import RaftdError
+
+if TYPE_CHECKING:
+    from raftctl.client.async_client import AsyncClient
+    from raftctl.client.models import Accepted, Explanation, Submission
+
+
+def submitted_text(accepted: Accepted) -> str:
+    """Return the ids that a submission got: ``submitted t3``, or ``submitted j1: 20 tasks, t1 to t20``."""
+    if not accepted.job_id:
+        return f"submitted {accepted.task_id}"
+    first, *others = accepted.task_ids
+    tasks = f"{len(accepted.task_ids)} tasks, {first} to {others[-1]}" if others else f"1 task, {first}"
+    return f"submitted {accepted.job_id}: {tasks}"
+
+
+def after_submission(error: RaftdError | OSError, ident: str) -> CliError:
+    """Return the error for a failure after a successful submission.
+
+    The error names the task or job, so that the user waits for it and does not submit it again.
+    """
+    wait = f"raftctl {'job' if ident.startswith('j') else 'task'} wait {ident}"
+    if isinstance(error, OSError):
+        return CliError(f"{ident} was submitted, but then this failed: {system_error(error)}", wait)
+    named = re.search(rf"\b{ident}\b", error.message) is not None
+    message = error.message if named else f"{ident} was submitted, but then this failed: {error.message}"
+    return CliError(message, error.try_ or wait, error.exit_code)
+
+
+def timed_out(ident: str, timeout_s: float | None) -> WaitTimedOut:
+    """Return the error for a task or job that has not ended within ``--timeout``."""
+    return WaitTimedOut(
+        f"timed out after {timeout_s:g} s; {ident} is still in the cluster", f"raftctl logs -f {ident}"
+    )
+
+
+def say_continues(asked: Invocation, ids: tuple[str, ...]) -> None:
+    """Print after Ctrl-C that these tasks or jobs continue, and how to cancel them."""
+    shown = " ".join(ids[:5]) + (" ..." if len(ids) > 5 else "")
+    verb = "continues" if len(ids) == 1 else "continue"
+    output.say(asked, f"{shown} {verb} in the cluster; to cancel: raftctl task cancel {shown}")
+
+
+EXPLAIN_S = 1.0
+MAX_EXPLAINED = 5
+
+
+async def note_problems(
+    asked: Invocation,
+    client: AsyncClient,
+    submitted: Iterable[tuple[Submission, str]],
+    *,
+    waits: bool = False,
+) -> None:
+    """Print a note for each submitted task that no node can run, or that was cancelled at once.
+
+    For example, a task is cancelled at once if it depends on a task that has failed. Check at most ``MAX_EXPLAINED``
+    tasks, and only one of several with the same needs and dependencies. If the cluster does not answer soon, print
+    nothing: the tasks were accepted in any case.
+
+    Args:
+        waits: whether the command waits for the tasks. It then prints how they end, so a note about that is not needed.
+    """
+    if asked.quiet:
+        return
+    needs: dict[tuple[object, ...], str] = {}
+    for submission, task_id in submitted:
+        wanted = (
+            submission.kind,
+            frozenset(submission.require.items()),
+            submission.slots,
+            tuple(submission.after),
+        )
+        needs.setdefault(wanted, task_id)
+    try:
+        async with asyncio.timeout(EXPLAIN_S):
+            found = [await client.explain(task_id) for task_id in list(needs.values())[:MAX_EXPLAINED]]
+    except (RaftdError, TimeoutError):
+        return
+    for explanation in found:
+        if explanation.task.state is TaskState.CANCELLED and not waits:
+            from raftctl.views.tasks import ending
+
+            output.say(asked, f"note: {ending(explanation.task)}")
+        elif explanation.nodes and not any(one.fits for one in explanation.nodes):
+            output.say(asked, f"note: {waiting_text(asked, explanation)}")
+
+
+def waiting_text(asked: Invocation, found: Explanation) -> str:
+    """Return why a task waits: ``no node can run t3 now (label gpu=yes is missing), so it waits; for details: ...``."""
+    task_id = found.task.task_id
+    explain = asked.for_same_cluster(f"raftctl task explain {task_id}")
+    if not found.nodes or any(one.fits for one in found.nodes):
+        return f"{found.summary}; for details: {explain}"
+    common = [why for why in found.nodes[0].reasons if all(why in one.reasons for one in found.nodes)]
+    why = f" ({printable(', '.join(common))})" if common else ""
+    return f"no node can run {task_id} now{why}, so it waits; for details: {explain}"

@@ -1,0 +1,210 @@
+"""Prints the output of tasks, also while they run.
+
+What a task wrote to stdout goes to stdout, and what it wrote to stderr to stderr. Messages about the task go to stderr.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import sys
+from collections.abc import Sequence
+from typing import TYPE_CHECKING
+
+from msgspec.structs import replace
+
+from raftctl.base.text import count_of, printable
+from raftctl.cli import output
+from raftctl.cli.options import Invocation
+from raftctl.cli.running import task_group
+from raftctl.client.models import Job, LogChunk, OutputStream, Task, TaskState
+from raftctl.client.reads.task_output import stdout_in_record
+from raftctl.commands.waiting.progress import showing_job
+from raftd.errors import LogsGone, RaftdError
+
+if TYPE_CHECKING:
+    from raftctl.client.async_client import AsyncClient
+
+
+_PAUSE_S = 0.2
+
+
+class LogWriter:
+    """Writes a task's output to stdout and stderr. If a part of the output is missing, a message on stderr says so."""
+
+    def __init__(self) -> None:
+        self._in_line = False
+
+    def write(self, chunk: LogChunk) -> None:
+        """Write a part of the output. If the node did not keep this part, print how large it was."""
+        if chunk.left_out_bytes:
+            from raftctl.views.raft import size
+
+            # Write this to stderr, because a program may read stdout.
+            line_end = "\n" if self._in_line else ""
+            output.print_error(
+                f"{line_end}... {size(chunk.left_out_bytes)} of {chunk.stream} missing here ..."
+            )
+            self._in_line = False
+            return
+        output.write_output(chunk.data, stderr=chunk.stream is OutputStream.STDERR)
+        self._in_line = not chunk.data.endswith(b"\n")
+
+    def end_line(self) -> None:
+        """On a terminal, begin a new line if the output has ended in the middle of one."""
+        if self._in_line and sys.stdout.isatty():
+            output.write_output(b"\n")
+        self._in_line = False
+
+
+def last_lines(chunks: Sequence[LogChunk], count: int | None) -> list[LogChunk]:
+    """Return the last lines of an output; all of them if `count` is None. Lines of stdout and stderr count together."""
+    if count is None or not chunks:
+        return list(chunks)
+    kept: list[LogChunk] = []
+    passed = -1 if chunks[-1].data.endswith(b"\n") else 0  # the last line end is part of the last line
+    for chunk in reversed(chunks):
+        start = len(chunk.data)
+        while passed < count and (found := chunk.data.rfind(b"\n", 0, start)) >= 0:
+            start, passed = found, passed + 1
+        if passed == count:
+            return [replace(chunk, data=chunk.data[start + 1 :]), *reversed(kept)]
+        kept.append(chunk)
+    return list(chunks)
+
+
+async def print_output(
+    asked: Invocation,
+    client: AsyncClient,
+    task_id: str,
+    attempt: int = 0,
+    *,
+    heading: str = "",
+    tail: int | None = None,
+) -> bool:
+    """Print what a task has written so far. Return whether the node has kept all of its stdout.
+
+    Args:
+        attempt: the number of an attempt; 0 for the last one.
+        heading: a line to print on stderr before the output, but only if there is any output.
+        tail: print only this many of the last lines; None for all.
+    """
+    # Fetch all output before printing it, so that no other message appears in the middle of the output.
+    chunks = last_lines([chunk async for chunk in client.logs(task_id, attempt=attempt)], tail)
+    if chunks and heading:
+        output.say(asked, heading)
+    writer = LogWriter()
+    for chunk in chunks:
+        writer.write(chunk)
+    writer.end_line()
+    if superseded := max((chunk.attempt for chunk in chunks if chunk.superseded), default=0):
+        output.say(asked, f"note: attempt {superseded} is not the current one: the task was started again")
+    return not any(chunk.left_out_bytes and chunk.stream is OutputStream.STDOUT for chunk in chunks)
+
+
+async def print_several(
+    asked: Invocation,
+    client: AsyncClient,
+    ids: Sequence[str],
+    attempt: int,
+    tail: int | None,
+    *,
+    failed_only: bool,
+) -> None:
+    """Print the output of tasks and of all tasks of jobs, each below a heading. Args are as in `print_output`."""
+    states = [TaskState.FAILED] if failed_only else []
+    is_empty = True
+    for ident in ids:
+        if ident.startswith("j"):
+            tasks = [task async for task in client.tasks(states=states, job_id=ident)]
+        else:
+            tasks = [await client.task(ident)]
+        repeated = _RepeatedReasons()
+        for task in tasks:
+            if (not failed_only or task.state is TaskState.FAILED) and not repeated.leaves_out(task):
+                is_empty = False
+                await print_with_reason(asked, client, task, attempt, tail)
+        if repeated.count:
+            text = f"{count_of(repeated.count, 'more task')} ended in the same way without running"
+            output.say(asked, f"{text}; to see all: raftctl task list --job {ident}")
+    if is_empty and failed_only:
+        output.say(asked, "none of these tasks has failed")
+
+
+class _RepeatedReasons:
+    """Finds tasks of a job that have ended without running, for the same reason as an earlier one.
+
+    A cancelled job can have thousands of them, and one line for each reason is enough.
+
+    Attributes:
+        count: how many such tasks were found.
+    """
+
+    def __init__(self) -> None:
+        self.count = 0
+        self._seen: set[tuple[TaskState, str]] = set()
+
+    def leaves_out(self, task: Task) -> bool:
+        """Look at the next task. Return whether nothing needs to be printed about it."""
+        if task.attempts or not task.state.terminal:
+            return False
+        is_repeated = (task.state, task.reason) in self._seen
+        self._seen.add((task.state, task.reason))
+        self.count += is_repeated
+        return is_repeated
+
+
+async def print_with_reason(
+    asked: Invocation, client: AsyncClient, task: Task, attempt: int = 0, tail: int | None = None
+) -> bool:
+    """Print the output of a task below a heading, and why it failed or was cancelled.
+
+    Returns:
+        Whether all of its stdout was printed.
+    """
+    is_complete = True
+    if task.attempts:
+        # If stdout goes to a file, the terminal would show nothing but headings.
+        is_alone = task.state is TaskState.SUCCEEDED and sys.stderr.isatty() and not sys.stdout.isatty()
+        heading = "" if is_alone else f"==> {task.task_id} {printable(task.title)} <=="
+        try:
+            is_complete = await print_output(asked, client, task.task_id, attempt, heading=heading, tail=tail)
+        except RaftdError as error:
+            stdout = None if attempt or tail is not None else stdout_in_record(task)
+            is_complete = stdout is not None
+            missing = "stderr" if is_complete else "output"
+            # A task can be cancelled after it has got a slot, but before it has started. Then no output is missing.
+            has_started = any(one.started_at_ms is not None for one in task.attempts)
+            if has_started or not (task.state is TaskState.CANCELLED and isinstance(error, LogsGone)):
+                output.say(asked, f"the {missing} of {task.task_id} cannot be read: {error.message}")
+            output.write_output(stdout or b"")
+    if task.state in (TaskState.FAILED, TaskState.CANCELLED):
+        from raftctl.views.tasks import ending
+
+        output.say(asked, ending(task))
+    return is_complete
+
+
+async def follow_job(
+    asked: Invocation, client: AsyncClient, job_id: str, task_ids: Sequence[str]
+) -> tuple[Job, list[str]]:
+    """Print the output of each task of a job when the task ends, until all have ended.
+
+    Returns:
+        The job, and the ids of the tasks that have succeeded but whose stdout was not printed completely.
+    """
+    ended: asyncio.Queue[Task | None] = asyncio.Queue()
+    incomplete: list[str] = []
+
+    async def print_all() -> None:
+        repeated = _RepeatedReasons()  # the summary at the end has the numbers
+        while (task := await ended.get()) is not None:
+            if repeated.leaves_out(task):
+                continue
+            if not await print_with_reason(asked, client, task) and task.state is TaskState.SUCCEEDED:
+                incomplete.append(task.task_id)
+
+    async with showing_job(asked, client, job_id), task_group() as group:
+        group.create_task(print_all())
+        await client.wait(task_ids, job_id=job_id, on_ended=ended.put_nowait)
+        ended.put_nowait(None)
+    return await client.job(job_id), incomplete

@@ -1,0 +1,111 @@
+"""Finds the nodes, the token and the certificates of the cluster that a command line or a program names."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Sequence
+from functools import partial
+from pathlib import Path
+
+from msgspec.structs import replace
+
+from raftctl.discovery import last
+from raftctl.discovery.choice import JOIN_FILE, chosen_address, resolve_cluster
+from raftctl.discovery.cluster_files import load_endpoints, local_nodes
+from raftctl.discovery.endpoints import Endpoints, start_elsewhere
+from raftctl.errors import CliError, UsageError
+from raftd.security import join_file
+
+
+def find_endpoints(
+    cluster: str | None = None, address: str | None = None, token: str | None = None
+) -> Endpoints:
+    """Return how to reach a cluster. What its clients submit is noted for the word ``last`` of the command line.
+
+    Args:
+        cluster: the name of a local cluster.
+        address: ``@FILE`` for a join file, ``host:port,...`` to choose the nodes of a cluster, or both. If
+            ``cluster`` and ``address`` are None, this function looks for a cluster in this order: RAFTCTL_ADDRESS (in a
+            task, the address of the task's own node), RAFTCTL_JOIN_FILE, RAFTCTL_CLUSTER, the choice of ``cluster
+            use``, and the local cluster ``default``.
+        token: the secret that each call contains. None uses that of the local cluster, the join file or the task.
+
+    Raises:
+        CliError: the chosen local cluster does not exist on this machine.
+        UsageError: an address or the token is not valid, or it is not known to which cluster an address belongs.
+        ConfigError, UnknownFormat: the join file cannot be used.
+    """
+    if token is not None and not (token.isascii() and token.isprintable()):
+        raise UsageError("the token contains characters that are not printable ASCII", "leave out the token")
+    found = _find(cluster, chosen_address(cluster, address))
+    return replace(
+        found, token=found.token if token is None else token, note_last=partial(last.note, found.place)
+    )
+
+
+def _find(cluster: str | None, address: str | None) -> Endpoints:
+    if address is None:
+        return load_endpoints(resolve_cluster(cluster))
+    nodes, has_file, file = address.partition(JOIN_FILE)
+    addresses = tuple(_checked(one.strip()) for one in nodes.split(",") if one.strip())
+    if not addresses and not has_file:
+        raise UsageError("--address is empty", "--address 127.0.0.1:4001,127.0.0.1:4002")
+    if has_file:
+        found = _of_join_file(file)
+    elif cluster is not None:
+        found = load_endpoints(resolve_cluster(cluster))
+    elif own_node := os.environ.get("RAFTCTL_OWN_NODE"):
+        found = _of_task(own_node, _local_cluster_of(addresses))
+    elif file := os.environ.get("RAFTCTL_JOIN_FILE", ""):
+        found = _of_join_file(file)
+    elif (local := _local_cluster_of(addresses)) is not None:
+        found = local
+    else:
+        raise UsageError(
+            f"an address is not enough, even with a token: the node at {addresses[0]} must prove that it belongs to "
+            "your cluster",
+            "add -c NAME for a local cluster, or --join-file FILE",
+        )
+    names = {one: name for name, one in found.addresses}
+    return replace(found, addresses=tuple((names.get(one, ""), one) for one in addresses) or found.addresses)
+
+
+def _local_cluster_of(addresses: Sequence[str]) -> Endpoints | None:
+    """Return the default local cluster if all these addresses belong to its nodes; otherwise None."""
+    try:
+        name = resolve_cluster()
+        is_own = {node.address for node in local_nodes(name)}.issuperset(addresses)
+    except (
+        CliError
+    ):  # the addresses may belong to another cluster, which must work even if this one is broken
+        return None
+    return load_endpoints(name) if is_own else None
+
+
+def _of_task(own_node: str, local: Endpoints | None) -> Endpoints:
+    """Return how a task reaches the cluster in which it runs.
+
+    Args:
+        own_node: the value of RAFTCTL_OWN_NODE: the store id and the address of the task's node, and the path of the
+            certificates.
+        local: the cluster, if it is a local one.
+    """
+    store_id, address, path = own_node.split(" ", 2)
+    token, certificates = os.environ.get("RAFTCTL_TOKEN", ""), Path(path).read_text(encoding="ascii")
+    found = local or Endpoints((), token, certificates, wake=start_elsewhere)
+    return replace(found, token=token, certificates=certificates, own_node=(address, int(store_id, 16)))
+
+
+def _of_join_file(name: str) -> Endpoints:
+    path = Path(name).expanduser()
+    found = join_file.read(path)
+    return Endpoints(
+        found.addresses, found.token, found.signing_certificates, wake=start_elsewhere, join_file=str(path)
+    )
+
+
+def _checked(address: str) -> str:
+    host, colon, port = address.rpartition(":")
+    if not colon or not host or not port.isdigit() or not 0 < int(port) < 65536:
+        raise UsageError(f"{address!r} is not an address", "--address HOST:PORT")
+    return address

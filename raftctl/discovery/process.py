@@ -1,0 +1,270 @@
+"""Processes of this machine: whether they run, are paused or have ended, and how to signal them.
+
+A process is identified by its pid and its start time, because the kernel can give the pid of an ended process to a new
+one. The functions of this module never signal such a new process. This module does not know about nodes.
+"""
+
+import contextlib
+import os
+import select
+import signal
+import subprocess
+import sys
+import time
+from collections.abc import Iterable, Iterator, Mapping
+from enum import StrEnum
+from functools import cache
+from pathlib import Path
+
+from raftctl.base.record import Record
+
+LINUX = sys.platform.startswith("linux")
+POLL_S = 0.02
+
+# Positions of fields in /proc/<pid>/stat, counted from 0 after the name of the command. They are 3 less than the
+# numbers in the manual page proc(5).
+_STATE_FIELD = 0
+_FLAGS_FIELD = 6
+_THREADS_FIELD = 17
+_START_TIME_FIELD = 19
+_PENDING_FIELD = 28
+
+_EXITING = 0x4 | 0x400  # PF_EXITING and PF_SIGNALED: the process ends, or a signal has ended it
+_KILL_PENDING = 1 << signal.SIGKILL - 1
+
+
+class ProcessIdentity(Record):
+    """The pid of a process and its start time, in a form that differs between systems (see `_read_state`)."""
+
+    pid: int
+    started: str
+
+
+class ProcessState(StrEnum):
+    """The state of a process. A zombie counts as gone. Only `ClusterDirectory.state` returns ELSEWHERE."""
+
+    RUNNING = "running"
+    PAUSED = "paused"
+    GONE = "gone"
+    ELSEWHERE = "elsewhere"
+
+
+def identify(pid: int) -> ProcessIdentity | None:
+    """Return the process that has this pid now, or None if there is none."""
+    looked = _read_state(pid)
+    return None if looked is None else ProcessIdentity(pid, looked[1])
+
+
+def state_of(identity: ProcessIdentity) -> ProcessState:
+    """Return the state of this process; GONE if its pid now belongs to another process."""
+    looked = _read_state(identity.pid)
+    if looked is None or looked[1] != identity.started:
+        return ProcessState.GONE
+    letter = looked[0]
+    if letter in "ZX":
+        return ProcessState.GONE
+    return ProcessState.PAUSED if letter == "T" else ProcessState.RUNNING
+
+
+def is_alive(identity: ProcessIdentity) -> bool:
+    """Whether this process runs or is paused."""
+    return state_of(identity) is not ProcessState.GONE
+
+
+def is_of_this_boot(identity: ProcessIdentity) -> bool:
+    """Whether the running kernel has certainly started this process, maybe in another container."""
+    return LINUX and identity.started.startswith(_boot_id())
+
+
+def is_ending(identity: ProcessIdentity) -> bool:
+    """Return whether this process was killed or is exiting, but may still use its files and ports.
+
+    The kernel needs some time to end a process, above all if the machine is busy or the process uses much memory.
+    """
+    return _read_state(identity.pid) == (_ENDING, identity.started)
+
+
+def send_signal(identity: ProcessIdentity, signal_number: int) -> bool:
+    """Send a signal to this process. Return False if it has ended.
+
+    On Linux a pidfd is opened before the start time is checked, so that the signal cannot reach a new process with the
+    same pid. Raises PermissionError for a process of another user.
+    """
+    with contextlib.ExitStack() as stack:
+        pidfd = _open_pidfd(identity.pid, stack)
+        if not is_alive(identity):
+            return False
+        try:
+            if pidfd is None:
+                os.kill(identity.pid, signal_number)
+            else:
+                signal.pidfd_send_signal(pidfd, signal_number)
+        except ProcessLookupError:
+            return False
+    return True
+
+
+def wait_gone(identities: Iterable[ProcessIdentity], timeout_s: float) -> tuple[ProcessIdentity, ...]:
+    """Wait until all of these processes have ended, at most `timeout_s`. Return those that still run."""
+    awaited = tuple(identities)
+    left = [identity for identity in awaited if is_alive(identity)]
+    deadline = time.monotonic() + timeout_s
+    while left:
+        remaining_s = deadline - time.monotonic()
+        if remaining_s <= 0:
+            break
+        _pause_until_exit(left[0], min(remaining_s, 1.0))
+        left = [identity for identity in left if is_alive(identity)]
+    for identity in awaited:
+        if identity not in left:
+            _reap(identity)
+    return tuple(left)
+
+
+def wait_state(identity: ProcessIdentity, wanted: ProcessState, timeout_s: float) -> bool:
+    """Wait until a process is in this state or has ended. Return False after `timeout_s`."""
+    deadline = time.monotonic() + timeout_s
+    while state_of(identity) not in (wanted, ProcessState.GONE):
+        if time.monotonic() >= deadline:
+            return False
+        time.sleep(POLL_S / 4)
+    return True
+
+
+def stop_all(
+    identities: Iterable[ProcessIdentity], grace_s: float, signal_number: int = signal.SIGTERM
+) -> tuple[ProcessIdentity, ...]:
+    """Send SIGTERM (or `signal_number`) to all, and after `grace_s` SIGKILL to the rest. Return those that were killed.
+
+    Paused processes are resumed, because they would not handle the signal.
+    """
+    targets = tuple(identities)
+    for identity in targets:
+        send_signal(identity, signal_number)
+        send_signal(identity, signal.SIGCONT)
+    stubborn = wait_gone(targets, grace_s)
+    for identity in stubborn:
+        send_signal(identity, signal.SIGKILL)
+    wait_gone(stubborn, 10.0)
+    return stubborn
+
+
+def marked_with(variable: str, values: Iterable[str]) -> tuple[ProcessIdentity, ...]:
+    """Return the processes of this user that were started with `variable` set to one of the `values`.
+
+    This finds the processes that a node has left behind when it ended. On systems other than Linux, the result is
+    empty.
+    """
+    wanted = set(values)
+    return tuple(identity for identity, found in started_with(variable) if found[variable] in wanted)
+
+
+def started_with(variable: str) -> Iterator[tuple[ProcessIdentity, Mapping[str, str]]]:
+    """Yield the processes of this user that were started with this variable, and their environments.
+
+    On systems other than Linux, yield nothing.
+    """
+    wanted = f"\0{variable}=".encode()
+    for pid in filter(str.isdigit, os.listdir("/proc") if LINUX else ()):
+        try:
+            with open(f"/proc/{pid}/environ", "rb", buffering=0) as file:
+                environment = b"\0" + file.read()
+        except OSError:  # the process has ended, or belongs to another user
+            continue
+        if wanted not in environment:
+            continue
+        identity = identify(int(pid))
+        if identity is not None and is_alive(identity):
+            pairs = (
+                one.decode(errors="surrogateescape").partition("=")
+                for one in environment.split(b"\0")
+                if b"=" in one
+            )
+            yield identity, {name: value for name, _, value in pairs}
+
+
+def has_variable(identity: ProcessIdentity, variable: str, value: str) -> bool:
+    """Whether a process was started with `variable` set to `value`. Only Linux shows this; elsewhere return True."""
+    try:
+        environment = Path(f"/proc/{identity.pid}/environ").read_bytes().split(b"\0")
+    except OSError:
+        return not LINUX
+    return f"{variable}={value}".encode() in environment
+
+
+_ENDING = "E"
+
+
+def _read_state(pid: int) -> tuple[str, str] | None:
+    """Return the state and the start time of the process that has this pid now.
+
+    The state is the letter that ``ps`` shows, or _ENDING for a process that is ending.
+    """
+    return _look_linux(pid) if LINUX else _read_ps(pid)
+
+
+def _look_linux(pid: int) -> tuple[str, str] | None:
+    try:
+        stat = Path(f"/proc/{pid}/stat").read_text(encoding="utf-8", errors="replace")
+    except OSError:
+        return None
+    fields = stat.rpartition(")")[2].split()
+    state = fields[_STATE_FIELD]
+    if state in "ZX":
+        if int(fields[_THREADS_FIELD]) > 1:  # only the main thread has ended
+            state = _ENDING
+    elif int(fields[_FLAGS_FIELD]) & _EXITING or int(fields[_PENDING_FIELD]) & _KILL_PENDING:
+        state = _ENDING
+    # The start time is counted from the start of the system. So add the id of this start: otherwise, a process from
+    # before a reboot could have the same pid and start time as one that runs now.
+    return state, f"{_boot_id()}:{fields[_START_TIME_FIELD]}"
+
+
+@cache
+def _boot_id() -> str:
+    return Path("/proc/sys/kernel/random/boot_id").read_text(encoding="ascii").strip()
+
+
+def _read_ps(pid: int) -> tuple[str, str] | None:
+    """Ask ``ps`` on macOS and the BSDs.
+
+    The format of the start time depends on the locale and the time zone. So always use the C locale and UTC.
+    """
+    fields = subprocess.run(
+        ["ps", "-o", "state=,lstart=", "-p", str(pid)],
+        capture_output=True,
+        text=True,
+        check=False,
+        env={**os.environ, "LC_ALL": "C", "TZ": "UTC"},
+    ).stdout.split(None, 1)
+    if len(fields) != 2:
+        return None
+    letters, started = fields
+    return _ENDING if _ENDING in letters else letters[0], " ".join(started.split())
+
+
+def _open_pidfd(pid: int, stack: contextlib.ExitStack) -> int | None:
+    if not hasattr(os, "pidfd_open"):
+        return None
+    try:
+        pidfd = os.pidfd_open(pid)
+    except OSError:  # the process has ended, or the kernel has no pidfds
+        return None
+    stack.callback(os.close, pidfd)
+    return pidfd
+
+
+def _pause_until_exit(identity: ProcessIdentity, timeout_s: float) -> None:
+    """Wait until the process has ended, at most `timeout_s`."""
+    with contextlib.ExitStack() as stack:
+        pidfd = _open_pidfd(identity.pid, stack)
+        if pidfd is None:
+            time.sleep(min(POLL_S, timeout_s))
+        else:
+            select.select([pidfd], [], [], timeout_s)
+
+
+def _reap(identity: ProcessIdentity) -> None:
+    """Collect the exit status if the process is our child, so that it does not stay a zombie."""
+    with contextlib.suppress(ChildProcessError):
+        os.waitpid(identity.pid, os.WNOHANG)

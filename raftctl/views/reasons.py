@@ -1,0 +1,55 @@
+"""Groups failed tasks whose reasons are alike: ``5 x ValueError: negative price (97, 194, ...)``.
+
+Two reasons are alike if they differ only in numbers, ids, paths and names of files: in words that contain a digit or a
+slash, or that end like ``a.png``. Exit statuses must be equal, because a status often has a meaning of its own.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterable
+
+from raftctl.base.record import Record
+from raftctl.client.models import Task
+
+_APART = r"\s'\"`()\[\]{}<>,:;="  # the characters that separate words
+_DATA = (
+    rf"(?<!exit status )(?<![^{_APART}])"
+    rf"([^{_APART}]*(?:[0-9/]|\.(?!error)[a-z]+(?![^{_APART}]))[^{_APART}]*)"  # not zlib.error, which is a class
+)
+
+
+class Failures(Record):
+    """Tasks that have failed for the same reason.
+
+    Attributes:
+        reason: their reasons in `brief`. Words that are not the same in all of them are replaced by ``…``.
+        tasks: in the order in which they were given.
+    """
+
+    reason: str
+    tasks: tuple[Task, ...]
+
+
+def brief(reason: str) -> str:
+    """Return what a list shows of a reason: its first line, which names the exception.
+
+    ``exit status 1`` is left out if more is known, because most programs end with it after any error.
+    """
+    return reason.strip().partition("\n")[0].removeprefix("exit status 1: ")
+
+
+def group(tasks: Iterable[Task]) -> list[Failures]:
+    """Group tasks whose reasons are alike. The largest group comes first."""
+    words: dict[tuple[str, ...], list[str]] = {}
+    members: dict[tuple[str, ...], list[Task]] = {}
+    for task in tasks:
+        found = re.split(_DATA, brief(task.reason))  # the words that may differ have odd positions
+        shape = tuple(found[::2])
+        members.setdefault(shape, []).append(task)
+        common = words.setdefault(shape, found)
+        for position in range(1, len(found), 2):
+            if found[position] != common[position]:
+                common[position] = "…"
+    groups = [Failures("".join(words[shape]), tuple(found)) for shape, found in members.items()]
+    return sorted(groups, key=lambda one: -len(one.tasks))
