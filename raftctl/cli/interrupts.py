@@ -12,7 +12,7 @@ import sys
 import threading
 import time
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from contextlib import AbstractContextManager, contextmanager
 from types import FrameType
 
 SAME_PRESS_S = 0.05
@@ -57,6 +57,14 @@ def calling(react: Callable[[], None]) -> Iterator[None]:
         yield
     finally:
         signal.signal(signal.SIGINT, before)
+
+
+def raising() -> AbstractContextManager[None]:
+    """Let Ctrl-C raise KeyboardInterrupt in this block, also in a coroutine.
+
+    Use it around code that blocks the event loop, such as reading stdin. Cancelling the coroutine would not end it.
+    """
+    return calling(_raise_outside_of_imports)
 
 
 def _raise_outside_of_imports() -> None:

@@ -126,7 +126,7 @@ def load(name: str) -> Any:
     """Import and return a top-level command or group."""
     word = _WORDS[name]
     module = importlib.import_module(f"raftctl.commands.{word.module}")
-    command: Any = typer.main.get_command(module.app)
+    command: Any = typer.main.get_command(getattr(module.app, "typer", module.app))
     return command if word.command is None else command.commands[word.command]
 
 

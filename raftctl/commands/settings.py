@@ -2,22 +2,27 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from typing import Annotated, Any
 
 import typer
 
+from raftctl import views
 from raftctl.base.durations import format_duration, parse_duration_ms
 from raftctl.cli import output
-from raftctl.cli.options import Invocation, invocation
-from raftctl.cli.running import run
+from raftctl.cli.commands import Commands
+from raftctl.cli.options import Invocation
+from raftctl.client.async_client import AsyncClient
+from raftctl.client.nodes import Setting
 from raftctl.errors import UsageError
 
-app = typer.Typer(add_completion=False)
+app = Commands()
 
 
 @app.command()
-def settings(
-    ctx: typer.Context,
+async def settings(
+    asked: Invocation,
+    client: AsyncClient,
     changes: Annotated[
         list[str] | None, typer.Argument(metavar="NAME=VALUE", help="Settings to change.")
     ] = None,
@@ -30,9 +35,11 @@ def settings(
       raftctl settings
       raftctl settings max_queue=10000 ageing_ms=5m
     """
-    asked = invocation(ctx)
     wanted = dict(_change(text) for text in changes or ())
-    run(_settings(asked, wanted))
+    found = await client.set_settings(wanted) if wanted else await client.settings()
+    output.emit(
+        asked, [views.data.setting(one) for one in found], [one.name for one in found], lambda: _table(found)
+    )
 
 
 def _change(text: str) -> tuple[str, int]:
@@ -53,23 +60,12 @@ def _change(text: str) -> tuple[str, int]:
     raise UsageError(f"{name} must be a whole number, not {value!r}")
 
 
-async def _settings(asked: Invocation, wanted: dict[str, int]) -> None:
-    from raftctl.cli.running import connect
-    from raftctl.views import data
-
-    async with connect(asked) as client:
-        found = await client.set_settings(wanted) if wanted else await client.settings()
-
-    def draw() -> Any:
-        from raftctl.views import style
-
-        table = style.table("Settings", "NAME", ">VALUE", ">DEFAULT", ">LEAST", ">MOST")
-        for one in found:
-            shown = [_words(one.name, value) for value in (one.value, one.default_value, one.least, one.most)]
-            table.add_row(one.name, *shown, style="bold" if one.value != one.default_value else "")
-        return table
-
-    output.emit(asked, [data.setting(one) for one in found], [one.name for one in found], draw)
+def _table(found: Iterable[Setting]) -> Any:
+    table = views.style.table("Settings", "NAME", ">VALUE", ">DEFAULT", ">LEAST", ">MOST")
+    for one in found:
+        shown = [_words(one.name, value) for value in (one.value, one.default_value, one.least, one.most)]
+        table.add_row(one.name, *shown, style="bold" if one.value != one.default_value else "")
+    return table
 
 
 def _words(name: str, value: int) -> str:

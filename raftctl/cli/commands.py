@@ -1,0 +1,89 @@
+"""`Commands`: how a coroutine becomes a command of ``raftctl``.
+
+::
+
+    app = Commands()
+
+    @app.command()
+    async def info(asked: Invocation, client: AsyncClient, job_id: str) -> None:
+        '''Show how far a job is.'''
+        job = await client.job(job_id)
+        output.emit(asked, views.data.job(job), [job.job_id], lambda: views.tasks.job(job))
+
+``asked`` has the global options, and ``client`` is a client of the cluster that they choose. A command that sends no
+request leaves ``client`` out. Typer turns all other parameters into arguments and options, and the docstring into the
+help. A command raises `raftctl.errors.CliError` for a failure that it expects, and ``typer.Exit`` for an exit code.
+"""
+
+import inspect
+from collections.abc import AsyncIterator, Callable, Coroutine
+from contextlib import asynccontextmanager
+from functools import wraps
+from typing import Any, NoReturn, TypeVar, cast
+
+import typer
+
+from raftctl.cli.options import Invocation, invocation
+from raftctl.cli.running import connect, run
+from raftctl.client.async_client import AsyncClient
+from raftd.errors import RaftdError
+
+Command = TypeVar("Command", bound=Callable[..., Coroutine[Any, Any, None]])
+
+
+class Commands:
+    """The commands of one module. With `help`, they are a group, such as ``raftctl job``."""
+
+    def __init__(self, help: str | None = None) -> None:
+        self.typer = typer.Typer(add_completion=False, help=help, no_args_is_help=help is not None)
+
+    def command(self, name: str | None = None, **options: Any) -> Callable[[Command], Command]:
+        """Return a decorator that adds a command. The arguments are those of ``typer.Typer.command``."""
+
+        def add(command: Command) -> Command:
+            self.typer.command(name, **options)(_for_typer(command))
+            return command
+
+        return add
+
+
+def _for_typer(command: Command) -> Callable[..., None]:
+    """Return a function that runs the coroutine. Its signature has typer's context instead of `asked` and `client`."""
+    parameters = dict(inspect.signature(command, eval_str=True).parameters)
+    del parameters["asked"]
+    needs_client = parameters.pop("client", None) is not None
+
+    async def with_client(asked: Invocation, **given: Any) -> None:
+        async with _connected(asked) as client:
+            await command(asked, client, **given)
+
+    @wraps(command)
+    def function(ctx: typer.Context, **given: Any) -> None:
+        run((with_client if needs_client else command)(invocation(ctx), **given))
+
+    context = inspect.Parameter("ctx", inspect.Parameter.POSITIONAL_OR_KEYWORD, annotation=typer.Context)
+    function.__dict__["__signature__"] = inspect.Signature([context, *parameters.values()])
+    return function
+
+
+@asynccontextmanager
+async def _connected(asked: Invocation) -> AsyncIterator[AsyncClient]:
+    try:
+        client = connect(asked)
+    except RaftdError as error:
+        missing = _MissingClient(error)
+    else:
+        async with client:
+            yield client
+        return
+    yield cast("AsyncClient", missing)
+
+
+class _MissingClient:
+    """Raises the reason why there is no client, at its first use. So a command can report a wrong argument first."""
+
+    def __init__(self, error: RaftdError) -> None:
+        self._error = error
+
+    def __getattr__(self, name: str) -> NoReturn:
+        raise self._error
