@@ -21,7 +21,7 @@ PARTS = {
     "Clients": (
         "raftctl.client.executor.RaftExecutor",
         "raftctl.client.sync_client.Client",
-        "raftctl.client.blocking.BlockingCalls",
+        "raftctl.client.async_client.AsyncClient",
         "raftctl.client.calls.futures.Future",
         "raftctl.cluster.local_cluster.LocalCluster",
     ),

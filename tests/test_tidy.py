@@ -203,11 +203,7 @@ def test_every_module_has_a_docstring() -> None:
 
 def test_modules_are_short() -> None:
     counts = {path: count_code_lines(path) for path in python_files() if is_product(path)}
-    long = [
-        f"{name_of(path)}: {count} lines"
-        for path, count in counts.items()
-        if count > MAX_MODULE_LINES and path.name != "blocking.py"  # generated
-    ]
+    long = [f"{name_of(path)}: {count} lines" for path, count in counts.items() if count > MAX_MODULE_LINES]
     assert_none(long, f"a module has at most {MAX_MODULE_LINES} lines of code")
 
 

@@ -1,4 +1,4 @@
-"""`Administration`: the methods of a client for operators, such as those for members, nodes and settings."""
+"""``client.admin``: the methods for operators, such as those for members, nodes and settings."""
 
 from __future__ import annotations
 
@@ -24,14 +24,15 @@ Res = TypeVar("Res")
 
 
 class Administration:
-    """The methods of `AsyncClient` that call the service ``Admin``.
+    """The methods for operators. A client has them as ``client.admin``.
 
     In all methods, `timeout_s` is how long to try, in seconds; None means the client's own timeout. `node` is the
     name or the address of a node. All methods raise a `RaftdError` if no node answers in time.
     """
 
-    _router: Router
-    _timeout_s: float
+    def __init__(self, router: Router, timeout_s: float) -> None:
+        self._router = router
+        self._timeout_s = timeout_s
 
     # --- members and leadership ---------------------------------------------------------------------------------------
 
@@ -362,15 +363,11 @@ class Administration:
         pick: Callable[[Stubs], aio.UnaryUnaryMultiCallable[Req, Res]],
         request: Req,
         timeout_s: float | None = None,
-        look: str = "raftctl raft members",
     ) -> Res:
-        """Send a request that must not be executed twice. The arguments are those of `Router.call_once`."""
-        try:
-            return await self._router.call_once(pick, request, self._limit_s(timeout_s), look)
-        except (errors.OutcomeUnknown, errors.TransferFailed):
-            raise  # these errors already say what has happened
-        except errors.Unavailable as failure:
-            raise await diagnosis.explain(self._router, failure) from failure
+        """Send a request that must not be executed twice."""
+        return await diagnosis.call_once(
+            self._router, pick, request, self._limit_s(timeout_s), "raftctl raft members"
+        )
 
     async def _ask(
         self,

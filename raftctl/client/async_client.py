@@ -43,7 +43,7 @@ PAGE_COUNT = 500
 READS_AT_ONCE = 16
 
 
-class AsyncClient(Caller, Administration, FileTransfers):
+class AsyncClient(Caller, FileTransfers):
     """A client of one cluster, for programs with an event loop.
 
     Use it as a context manager:
@@ -78,6 +78,7 @@ class AsyncClient(Caller, Administration, FileTransfers):
             ProgramSurroundings(endpoints.state, endpoints.cluster),
         )
         self._timeout_s = timeout_s
+        self.admin = Administration(self._router, timeout_s)
         self.cluster = endpoints.cluster  # the cluster's name; empty if only addresses are known
         self.title = endpoints.title
         self.place = endpoints.place
@@ -123,6 +124,12 @@ class AsyncClient(Caller, Administration, FileTransfers):
             return await self._router.call(pick, request, limit_s, before_try)
         except errors.Unavailable as failure:
             raise await diagnosis.explain(self._router, failure) from failure
+
+    async def _change(
+        self, pick: Callable[[Stubs], aio.UnaryUnaryMultiCallable[Req, Res]], request: Req, look: str
+    ) -> Res:
+        """Send a request that must not be executed twice. The command `look` shows whether it was executed."""
+        return await diagnosis.call_once(self._router, pick, request, self._timeout_s, look)
 
     # --- submit and cancel --------------------------------------------------------------------------------------------
 

@@ -1,33 +1,96 @@
 """`Client`: the same methods as `AsyncClient`, for programs without an event loop.
 
-This module contains the thread that runs the client's event loop. The methods are generated (`blocking`).
+Each method runs the method of an `AsyncClient` in a `LoopThread`, and has its arguments, types and docstring.
 """
 
 from __future__ import annotations
 
-import asyncio
-import concurrent.futures
 import contextlib
-import threading
-from collections.abc import AsyncGenerator, Coroutine, Iterable, Iterator
+import functools
+from collections.abc import AsyncGenerator, Callable, Coroutine, Iterable, Iterator
 from types import TracebackType
-from typing import Any, Self, TypeVar
+from typing import Any, Concatenate, Generic, ParamSpec, Self, TypeVar
 
-from raftctl.client import errors
+from raftctl.client.administration import Administration
 from raftctl.client.async_client import AsyncClient
-from raftctl.client.blocking import BlockingCalls
 from raftctl.client.calls.caller import Caller
 from raftctl.client.calls.driver import MAX_IN_FLIGHT, UNREACHABLE_TIMEOUT_S
 from raftctl.client.calls.futures import Future, outcomes, settled
-from raftctl.client.home_process import HomeProcess
+from raftctl.client.loop_thread import LoopThread
 from raftctl.client.program.surroundings import ProgramSurroundings
 from raftctl.client.progress import CallProgress, showing
 from raftctl.discovery.endpoints import DEFAULT_TIMEOUT_S, Endpoints
 
+A = TypeVar("A")
+A_co = TypeVar("A_co", covariant=True)
+P = ParamSpec("P")
 T = TypeVar("T")
 
 
-class Client(Caller, BlockingCalls):
+class _Blocking(Generic[A_co]):
+    """An object whose methods wait for those of an asynchronous object."""
+
+    _async: A_co
+    _thread: LoopThread
+
+
+def _waiting(
+    method: Callable[Concatenate[A, P], Coroutine[Any, Any, T]],
+) -> Callable[Concatenate[_Blocking[A], P], T]:
+    """Return a method that waits for the result of the coroutine `method`."""
+
+    @functools.wraps(method)
+    def wait(self: _Blocking[A], /, *args: P.args, **kwargs: P.kwargs) -> T:
+        return self._thread.run(method(self._async, *args, **kwargs))
+
+    return wait
+
+
+def _iterating(
+    method: Callable[Concatenate[A, P], AsyncGenerator[T, None]],
+) -> Callable[Concatenate[_Blocking[A], P], Iterator[T]]:
+    """Return a method that iterates over the asynchronous generator `method`."""
+
+    @functools.wraps(method)
+    def iterate(self: _Blocking[A], /, *args: P.args, **kwargs: P.kwargs) -> Iterator[T]:
+        return self._thread.iterate(method(self._async, *args, **kwargs))
+
+    return iterate
+
+
+class BlockingAdministration(_Blocking[Administration]):
+    """The methods for operators. A `Client` has them as ``client.admin``."""
+
+    def __init__(self, admin: Administration, thread: LoopThread) -> None:
+        self._async = admin
+        self._thread = thread
+
+    members = _waiting(Administration.members)
+    add_member = _waiting(Administration.add_member)
+    promote_member = _waiting(Administration.promote_member)
+    remove_member = _waiting(Administration.remove_member)
+    transfer_leadership = _waiting(Administration.transfer_leadership)
+    why_no_leader = _waiting(Administration.why_no_leader)
+    node_info = _waiting(Administration.node_info)
+    node_infos = _waiting(Administration.node_infos)
+    ask_all_nodes = _waiting(Administration.ask_all_nodes)
+    watch_raft = _iterating(Administration.watch_raft)
+    read_log = _waiting(Administration.read_log)
+    take_snapshot = _waiting(Administration.take_snapshot)
+    backup = _waiting(Administration.backup)
+    set_eligibility = _waiting(Administration.set_eligibility)
+    set_labels = _waiting(Administration.set_labels)
+    declare_node_dead = _waiting(Administration.declare_node_dead)
+    forget_node = _waiting(Administration.forget_node)
+    settings = _waiting(Administration.settings)
+    set_settings = _waiting(Administration.set_settings)
+    invite = _waiting(Administration.invite)
+    uninvite = _waiting(Administration.uninvite)
+    renew_key = _waiting(Administration.renew_key)
+    invitations = _waiting(Administration.invitations)
+
+
+class Client(Caller, _Blocking[AsyncClient]):
     """A client of one cluster. It can be used by several threads at the same time.
 
         with Client() as client:
@@ -54,12 +117,7 @@ class Client(Caller, BlockingCalls):
             unreachable_timeout_s: if no node answers for this many seconds, the futures of all calls fail.
             max_in_flight: how many calls of functions may be in the cluster at a time; others wait in this process.
         """
-        self._home = HomeProcess()
-        self._closing = False
-        self._ending = threading.RLock()  # held so that no request starts while `close` stops the loop
-        self._loop = asyncio.new_event_loop()
-        self._thread = threading.Thread(target=self._serve, name="raftctl-client", daemon=True)
-        self._thread.start()
+        self._thread = LoopThread()
 
         async def connect() -> AsyncClient:
             return AsyncClient(
@@ -69,9 +127,10 @@ class Client(Caller, BlockingCalls):
                 max_in_flight=max_in_flight,
             )
 
-        self._client = self._run(connect())
-        super().__init__(self._client.calls, ProgramSurroundings(endpoints.state, endpoints.cluster))
-        self._calls.attach(self._loop)
+        self._async = self._thread.run(connect())
+        super().__init__(self._async.calls, ProgramSurroundings(endpoints.state, endpoints.cluster))
+        self._calls.attach(self._thread.loop)
+        self.admin = BlockingAdministration(self._async.admin, self._thread)
         self.cluster = endpoints.cluster  # the cluster's name; empty if only addresses are known
 
     def __enter__(self) -> Self:
@@ -87,74 +146,48 @@ class Client(Caller, BlockingCalls):
 
         Does nothing in a fork of the process that created the client.
         """
-        if not self._home.is_here:
-            return
-        with self._ending:
-            if self._closing:
-                return
-            self._closing = True
-        try:
-            self._result(asyncio.run_coroutine_threadsafe(self._client.close(), self._loop))
-        finally:
-            self._calls.join()
-            self._loop.call_soon_threadsafe(self._loop.stop)
-            self._thread.join()
+        self._thread.close(self._async.close, self._calls.join)
 
-    def _serve(self) -> None:
-        # The runner cancels the tasks that gRPC leaves on the loop after some calls.
-        with asyncio.Runner(loop_factory=lambda: self._loop) as runner:
-            runner.get_loop().run_forever()
+    submit = _waiting(AsyncClient.submit)
+    submit_many = _waiting(AsyncClient.submit_many)
+    submit_graph = _waiting(AsyncClient.submit_graph)
+    retry = _waiting(AsyncClient.retry)
+    purge = _waiting(AsyncClient.purge)
+    cancel = _waiting(AsyncClient.cancel)
+    set_priority = _waiting(AsyncClient.set_priority)
+    signal = _waiting(AsyncClient.signal)
+    keep_alive = _waiting(AsyncClient.keep_alive)
 
-    def _run(self, coroutine: Coroutine[Any, Any, T]) -> T:
-        try:
-            self._home.check()
-        except errors.RaftdError:
-            coroutine.close()
-            raise
-        with self._ending:
-            if self._closing:
-                coroutine.close()
-                raise errors.ClientClosed("the client is closed")
-            future = asyncio.run_coroutine_threadsafe(coroutine, self._loop)
-        return self._result(future)
+    task = _waiting(AsyncClient.task)
+    tasks = _iterating(AsyncClient.tasks)
+    job = _waiting(AsyncClient.job)
+    jobs = _iterating(AsyncClient.jobs)
+    explain = _waiting(AsyncClient.explain)
+    status = _waiting(AsyncClient.status)
+    cluster_view = _waiting(AsyncClient.cluster_view)
+    attempts = _waiting(AsyncClient.attempts)
 
-    def _result(self, future: concurrent.futures.Future[T]) -> T:
-        try:
-            return future.result()
-        except concurrent.futures.CancelledError:
-            if self._closing:  # the loop has stopped, and cancelled the request
-                raise errors.ClientClosed("the client was closed before the cluster had answered") from None
-            raise
-        except BaseException:
-            future.cancel()  # after Ctrl-C, the request must not continue
-            raise
+    watch = _iterating(AsyncClient.watch)
+    wait = _waiting(AsyncClient.wait)
+    wait_job = _waiting(AsyncClient.wait_job)
+    result = _waiting(AsyncClient.result)
+    logs = _iterating(AsyncClient.logs)
+    release_output = _waiting(AsyncClient.release_output)
+    as_completed = _iterating(AsyncClient.as_completed)
 
-    def _iterate(self, items: AsyncGenerator[T, None]) -> Iterator[T]:
-        step: asyncio.Task[Any] | None = None
-
-        async def following() -> tuple[T] | None:
-            nonlocal step
-            step = asyncio.current_task()
-            async for item in items:
-                return (item,)
-            return None
-
-        async def close() -> None:
-            # After Ctrl-C the generator may still be running. Stop it first, because it cannot be closed while it runs.
-            if step is not None and not step.done():
-                step.cancel()
-                await asyncio.wait([step])
-            await items.aclose()
-
-        try:
-            while (found := self._run(following())) is not None:
-                yield found[0]
-        finally:
-            # If the caller does not use all items, the garbage collector ends this iterator. It may do so on the thread
-            # of the event loop, which cannot wait for itself. Then the loop closes `items` later.
-            if self._home.is_here and threading.current_thread() is not self._thread:
-                with contextlib.suppress(errors.ClientClosed):  # the loop has stopped and closed `items`
-                    self._run(close())
+    blob_put = _waiting(AsyncClient.blob_put)
+    blob_put_file = _waiting(AsyncClient.blob_put_file)
+    blob_get = _waiting(AsyncClient.blob_get)
+    blob_get_file = _waiting(AsyncClient.blob_get_file)
+    blob_stat = _waiting(AsyncClient.blob_stat)
+    blobs = _waiting(AsyncClient.blobs)
+    blob_name = _waiting(AsyncClient.blob_name)
+    blob_keep = _waiting(AsyncClient.blob_keep)
+    blob_verify = _waiting(AsyncClient.blob_verify)
+    blob_remove = _waiting(AsyncClient.blob_remove)
+    upload_files = _waiting(AsyncClient.upload_files)
+    upload_project = _waiting(AsyncClient.upload_project)
+    download_files = _waiting(AsyncClient.download_files)
 
     def gather(
         self,
@@ -177,6 +210,6 @@ class Client(Caller, BlockingCalls):
         """
         calls = list(futures)
         with showing(CallProgress(calls)) if progress else contextlib.nullcontext():
-            ended = self._run(settled(calls, return_exceptions=return_exceptions, timeout_s=timeout_s))
+            ended = self._thread.run(settled(calls, return_exceptions=return_exceptions, timeout_s=timeout_s))
         # Raise the exception of a failed call here, not on the event loop: a SystemExit would stop the loop.
         return outcomes(ended, return_exceptions=return_exceptions)

@@ -245,7 +245,9 @@ class LocalNodes:
     def view(self, node: NodeRecord, timeout_s: float) -> NodeView | None:
         """Return the node's answer, or None if it does not answer or another node answers at its address."""
         try:
-            info = self.client().node_info(node.name if node.worker else node.address, timeout_s=timeout_s)
+            info = self.client().admin.node_info(
+                node.name if node.worker else node.address, timeout_s=timeout_s
+            )
         except RaftdError:
             return None
         if info.name != node.name:
@@ -266,12 +268,12 @@ class LocalNodes:
         """Replace the invitation of the workers, and return the new token. Workers that have joined stay."""
         client = self.client()
         with suppress(NotFound):
-            client.uninvite(INVITATION, timeout_s=timeout_s)
-        return client.invite(INVITATION, WORKER, timeout_s=timeout_s)
+            client.admin.uninvite(INVITATION, timeout_s=timeout_s)
+        return client.admin.invite(INVITATION, WORKER, timeout_s=timeout_s)
 
     def why_no_leader(self) -> RaftdError:
         """Return the error for a command that needs the leader: it says why there is none, and what to do."""
-        return self.client().why_no_leader()
+        return self.client().admin.why_no_leader()
 
     def is_cut_off(self, node: NodeRecord) -> bool:
         """Whether fault injection drops messages from or to this node."""
@@ -303,13 +305,13 @@ def has_stayed(client: Client, name: str, timeout_s: float) -> bool:
     """
     deadline = time.monotonic() + timeout_s
     try:
-        leader = client.members(timeout_s=timeout_s).answered_by
-        asked_for = client.node_info(leader, timeout_s=timeout_s).last_index
-        while client.node_info(leader, timeout_s=timeout_s).last_applied < asked_for:
+        leader = client.admin.members(timeout_s=timeout_s).answered_by
+        asked_for = client.admin.node_info(leader, timeout_s=timeout_s).last_index
+        while client.admin.node_info(leader, timeout_s=timeout_s).last_applied < asked_for:
             if time.monotonic() >= deadline:
                 return False
             time.sleep(POLL_S)
-        membership = client.members(timeout_s=timeout_s)
+        membership = client.admin.members(timeout_s=timeout_s)
     except RaftdError:
         return False
     return membership.leads and membership.answered_by == leader and membership.stays(name)

@@ -76,7 +76,7 @@ async def _make(
     from raftctl.client.blobs.backups import SILENCE_S
 
     async with connect(asked) as client:
-        return await client.backup(
+        return await client.admin.backup(
             file,
             allow_missing=allow_missing,
             without_results=without_results,

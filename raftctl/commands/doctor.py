@@ -114,7 +114,7 @@ async def _look(asked: Invocation) -> ClusterView:
 
     async with connect(asked) as client:
         view = await client.cluster_view(recent_count=0)
-        return structs.replace(view, problem=await client.why_no_leader()) if view.stale else view
+        return structs.replace(view, problem=await client.admin.why_no_leader()) if view.stale else view
 
 
 def _lines(findings: list[Finding]) -> Any:

@@ -145,7 +145,7 @@ async def _status(asked: Invocation) -> None:
     from raftctl.views import data, raft
 
     async with connect(asked) as client:
-        infos, silent = await client.ask_all_nodes(timeout_s=asked.timeout_s(NODE_ANSWERS_S))
+        infos, silent = await client.admin.ask_all_nodes(timeout_s=asked.timeout_s(NODE_ANSWERS_S))
         name = client.cluster
     wide = asked.format is OutputFormat.WIDE
     output.emit(
@@ -165,7 +165,7 @@ async def _timeline(asked: Invocation, lines: int, *, follow: bool) -> None:
     if follow:
         output.check_lines(asked)
     async with connect(asked) as client:
-        updates = client.watch_raft(follow=follow, answer_s=asked.timeout_s(NODE_ANSWERS_S))
+        updates = client.admin.watch_raft(follow=follow, answer_s=asked.timeout_s(NODE_ANSWERS_S))
         async with aclosing(updates):
             first = await anext(updates)
             shown = first.events[-lines:]
@@ -194,12 +194,12 @@ async def _log(asked: Invocation, node: str | None, lines: int) -> None:
         timeout_s = asked.timeout_s(NODE_ANSWERS_S)
         silent: tuple[str, ...] = ()
         if node is None:
-            infos, silent = await client.ask_all_nodes(timeout_s=timeout_s)
+            infos, silent = await client.admin.ask_all_nodes(timeout_s=timeout_s)
             names = sorted(infos)
         else:
-            names = [await _named(client, await client.members(), node)]
+            names = [await _named(client, await client.admin.members(), node)]
         logs = await asyncio.gather(
-            *(client.read_log(name, entry_count=lines, timeout_s=timeout_s) for name in names)
+            *(client.admin.read_log(name, entry_count=lines, timeout_s=timeout_s) for name in names)
         )
     output.emit(
         asked,
@@ -214,7 +214,7 @@ async def _members(asked: Invocation) -> None:
     from raftctl.views import data, raft
 
     async with connect(asked) as client:
-        found = await client.members()
+        found = await client.admin.members()
         name = client.cluster
     names = [member.name for member in found.members]
     output.emit(asked, data.membership(found, name), names, lambda: raft.members(found, name))
@@ -224,14 +224,14 @@ async def _transfer(asked: Invocation, node: str | None) -> None:
     from raftctl.cli.running import connect
 
     async with connect(asked) as client:
-        before = await client.members()
+        before = await client.admin.members()
         target = await _named(client, before, node) if node is not None else ""
         if before.leads and target == before.answered_by:
-            leader, term = target, (await client.node_info(target)).term
+            leader, term = target, (await client.admin.node_info(target)).term
         else:
             if target:
                 await _check_answers(asked, client, target)
-            found: Leadership = await client.transfer_leadership(target)
+            found: Leadership = await client.admin.transfer_leadership(target)
             leader, term = found.leader, found.term
         name = client.cluster
     previous = before.answered_by if before.leads else None
@@ -251,7 +251,7 @@ async def _check_answers(asked: Invocation, client: AsyncClient, target: str) ->
     from raftctl.commands.cluster.local import why_silent
     from raftctl.discovery.find import find_endpoints
 
-    infos, _ = await client.ask_all_nodes(timeout_s=asked.timeout_s(NODE_ANSWERS_S))
+    infos, _ = await client.admin.ask_all_nodes(timeout_s=asked.timeout_s(NODE_ANSWERS_S))
     if target not in infos:
         raise CliError(
             f"{target} {why_silent(asked, target)} and cannot become the leader",
@@ -265,9 +265,9 @@ async def _snapshot(asked: Invocation, node: str | None) -> None:
     from raftctl.views import data, raft
 
     async with connect(asked) as client:
-        chosen = await _named(client, await client.members(), LEADER if node is None else node)
+        chosen = await _named(client, await client.admin.members(), LEADER if node is None else node)
         timeout_s = asked.timeout_s(SNAPSHOT_TIMEOUT_S)
-        taken: SnapshotTaken = await client.take_snapshot(chosen, timeout_s=timeout_s)
+        taken: SnapshotTaken = await client.admin.take_snapshot(chosen, timeout_s=timeout_s)
         name = client.cluster
     output.emit(asked, data.snapshot(taken, name), [taken.node], lambda: raft.snapshot(taken))
 
@@ -280,11 +280,11 @@ async def _named(client: AsyncClient, membership: Membership, word: str) -> str:
     """
     if word == LEADER:
         if not membership.leads:
-            raise await client.why_no_leader()
+            raise await client.admin.why_no_leader()
         return membership.answered_by
     if membership.member(word) is None:
         # A node that has not joined yet, or was removed, can still be asked about itself.
-        infos, _ = await client.ask_all_nodes()
+        infos, _ = await client.admin.ask_all_nodes()
         if word not in infos:
             raise no_member(word, membership, (await client.status(recent_count=0, stale=True)).nodes)
     return word

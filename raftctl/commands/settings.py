@@ -36,7 +36,7 @@ async def settings(
       raftctl settings max_queue=10000 ageing_ms=5m
     """
     wanted = dict(_change(text) for text in changes or ())
-    found = await client.set_settings(wanted) if wanted else await client.settings()
+    found = await client.admin.set_settings(wanted) if wanted else await client.admin.settings()
     output.emit(
         asked, [views.data.setting(one) for one in found], [one.name for one in found], lambda: _table(found)
     )

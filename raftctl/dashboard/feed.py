@@ -161,7 +161,7 @@ class Feed:
                     return
 
     async def _follow_raft(self) -> None:
-        async with aclosing(self._client.watch_raft()) as updates:
+        async with aclosing(self._client.admin.watch_raft()) as updates:
             async for update in updates:
                 self._report("elections")
                 new = {(one.node, one.started_at_ms, one.number): one for one in update.events}

@@ -45,7 +45,7 @@ async def read_logs(
     async def read(node: str) -> LogEnd:
         try:
             if node not in absent:
-                log = await client.read_log(
+                log = await client.admin.read_log(
                     node, entry_count=ENTRIES_SHOWN, only_terms=True, timeout_s=survey.NODE_ANSWERS_S
                 )
                 terms = tuple(entry.term for entry in log.entries)

@@ -95,7 +95,7 @@ class Dashboard:
         return Response(await self._client.result(task), media_type="application/octet-stream")
 
     async def _node(self, request: Request) -> Response:
-        return JSONResponse(data.plain(await self._client.node_info(request.path_params["name"])))
+        return JSONResponse(data.plain(await self._client.admin.node_info(request.path_params["name"])))
 
     async def _cancel(self, request: Request) -> Response:
         """Cancel the tasks and jobs in the body, a list of ids."""
@@ -126,7 +126,7 @@ class Dashboard:
     async def _change_node(self, request: Request) -> Response:
         name, action = request.path_params["name"], request.path_params["action"]
         if action in ELIGIBILITIES:
-            await self._client.set_eligibility(name, action)
+            await self._client.admin.set_eligibility(name, action)
         elif action in self._node_actions:
             await self._node_actions[action](name)
         else:

@@ -124,7 +124,7 @@ class RaftScheduler(CallSystem, ProgramSystem, StoreSystem):
         return f"raft-scheduler {version('raft-scheduler')}"
 
     async def processes(self) -> dict[str, list[int]]:
-        nodes = (await self._bench.client.node_infos()).values()
+        nodes = (await self._bench.client.admin.node_infos()).values()
         return {
             "leader": [node.pid for node in nodes if node.role == "leader"],
             "followers": [node.pid for node in nodes if node.role != "leader"],

@@ -269,7 +269,7 @@ def test_the_environment_is_in_no_log_snapshot_blob_or_answer(
         ids.append(client.retry(ids[0]).task_id)
         assert {task.state for task in client.wait(ids, timeout_s=60)} == {"succeeded"}
         for node in pair.nodes():
-            client.take_snapshot(node)
+            client.admin.take_snapshot(node)
         answers: list[Any] = [client.status(), client.task(ids[0]), client.explain(ids[0]), *client.tasks()]
         answers += client.watch(task_id=ids[0], from_index=1, to_index=client.task(ids[0]).changed_index)
         answers += [client.blob_get(one.blob.digest) for one in client.blobs()]

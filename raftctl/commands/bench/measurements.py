@@ -257,13 +257,13 @@ class Finding:
 
 async def look(bench: Workbench, *, local: bool) -> Conditions:
     """Submit a few tasks. After each one, ask the nodes how long the last write to their logs took."""
-    before = await bench.client.node_infos()
+    before = await bench.client.admin.node_infos()
     load = os.getloadavg()[0] / (os.cpu_count() or 1) if local else None
     writes: defaultdict[str, list[float]] = defaultdict(list)
     infos = before
     for _ in range(PROBES):
         await bench.store()
-        infos = await bench.client.node_infos()
+        infos = await bench.client.admin.node_infos()
         for name, info in infos.items():
             if info.role != "worker":
                 writes[name].append(info.fsync_ms)

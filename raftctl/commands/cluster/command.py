@@ -681,6 +681,6 @@ def wait_for_condition(
 
 def _lengthen_leases(client: Client) -> None:
     """Set the leases of a new cluster. They take effect when the next leader begins, so let another node lead."""
-    client.set_settings({"lease_ms": slow_elections.LEASE_MS})
-    if len(client.members().voters) > 1:
-        client.transfer_leadership()
+    client.admin.set_settings({"lease_ms": slow_elections.LEASE_MS})
+    if len(client.admin.members().voters) > 1:
+        client.admin.transfer_leadership()

@@ -93,8 +93,8 @@ def invite(
     _check_new([file], force=force)
     own = join_file.read(used_file(asked))
     with Client(asked.cluster, address=asked.address, timeout_s=asked.timeout_s()) as client:
-        members = member_words(client.members())
-        token = client.invite(name, role, duration_ms=duration_ms)
+        members = member_words(client.admin.members())
+        token = client.admin.invite(name, role, duration_ms=duration_ms)
     allowed = join_file.allowed(kinds) if role == join_file.WORKER else ()
     content = own.for_invitation(name, role, token, members, allowed)
     with naming_file(file):
@@ -134,7 +134,7 @@ def uninvite(asked: Invocation, name: str) -> None:
     from raftctl.sdk import Client
 
     with Client(asked.cluster, address=asked.address, timeout_s=asked.timeout_s()) as client:
-        client.uninvite(name)
+        client.admin.uninvite(name)
     emit(asked, {"name": name}, [name], lambda: f"withdrew the invitation {name}")
 
 
@@ -143,7 +143,7 @@ def renew_key(asked: Invocation) -> None:
     from raftctl.sdk import Client
 
     with Client(asked.cluster, address=asked.address, timeout_s=asked.timeout_s()) as client:
-        found = client.renew_key()
+        found = client.admin.renew_key()
     if client.cluster:  # the workers of a local cluster see the new key in their join file
         directory = ClusterDirectory(client.cluster)
         with exclusive(directory.name, asked.timeout_s()):
@@ -172,7 +172,7 @@ def show_invitations(asked: Invocation) -> None:
     from raftctl.sdk import Client
 
     with Client(asked.cluster, address=asked.address, timeout_s=asked.timeout_s()) as client:
-        found = client.invitations()
+        found = client.admin.invitations()
 
     def draw() -> Any:
         from raftctl.views import style

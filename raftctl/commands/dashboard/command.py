@@ -44,7 +44,7 @@ async def _serve(asked: Invocation, port: int | None, *, opens: bool) -> None:
     from raftctl.dashboard.server import Dashboard
 
     async with connect(asked) as client:
-        await client.members()  # a wrong cluster or token is an error of this command, not of the page
+        await client.admin.members()  # a wrong cluster or token is an error of this command, not of the page
         pages = Dashboard(client, client.cluster or client.title, _node_actions(asked))
         await serve_page(asked, port, pages.app, before_token="/#", opens=opens)
 

@@ -54,7 +54,7 @@ async def _record(asked: Invocation, path: Path, length_s: float | None) -> None
     from raftctl.dashboard.recording import write_messages
 
     async with connect(asked) as client:
-        await client.members()  # a wrong cluster or token is an error of this command
+        await client.admin.members()  # a wrong cluster or token is an error of this command
         with caught_signals() as signals, naming_file(path), _create(path) as file:
             output.say(asked, f"Recording to {printable(str(path))}. Ctrl-C ends it.")
             feed = Feed(client, client.cluster or client.title)

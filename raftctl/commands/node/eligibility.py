@@ -33,11 +33,11 @@ def uncordon_all(asked: Invocation) -> None:
 async def _uncordon_all(asked: Invocation) -> None:
     async with connect(asked) as client:
         # First the setting: otherwise, a node that joins in between would stay cordoned.
-        await client.set_settings({"cordon_new_nodes": 0})
+        await client.admin.set_settings({"cordon_new_nodes": 0})
         rows = (await client.status(recent_count=0)).nodes
         names = [row.name for row in rows if row.eligibility not in ("ready", "") and not row.is_removed]
         for name in names:
-            await client.set_eligibility(name, "ready")
+            await client.admin.set_eligibility(name, "ready")
     value = [{"node": name, "eligibility": "ready"} for name in names]
     output.emit(
         asked, value, names, lambda: f"{', '.join(names) or 'no other node'} and new nodes get new tasks now"
@@ -53,7 +53,7 @@ async def _set_eligibility(asked: Invocation, nodes: list[str], eligibility: str
             held = [row.name for row in rows if row.eligibility != "ready"]
             check_leader_is_meant(nodes, held, "cordoned", "node uncordon", names)
         for node in names:
-            running = await client.set_eligibility(node, eligibility)
+            running = await client.admin.set_eligibility(node, eligibility)
             values.append({"node": node, "eligibility": eligibility, "running": running})
     output.emit(
         asked,
@@ -79,7 +79,8 @@ async def _drain(asked: Invocation, nodes: list[str], deadline_ms: int, *, wait:
     async with connect(asked) as client:
         names = await _named(client, nodes)
         left = {
-            node: await client.set_eligibility(node, "draining", deadline_ms=deadline_ms) for node in names
+            node: await client.admin.set_eligibility(node, "draining", deadline_ms=deadline_ms)
+            for node in names
         }
         if wait:
             timeout_s = only_timeout_s(asked)
@@ -121,7 +122,7 @@ async def _hold(asked: Invocation, node: str) -> bool:
         rows = (await client.status(recent_count=0)).nodes
         was_ready = any(row.name == node and row.eligibility == "ready" for row in rows)
         if was_ready:
-            await client.set_eligibility(node, "draining")
+            await client.admin.set_eligibility(node, "draining")
     return was_ready
 
 
@@ -132,7 +133,7 @@ async def _wait_until_empty(asked: Invocation, node: str) -> None:
 
 async def _make_ready(asked: Invocation, node: str) -> None:
     async with connect(asked) as client:
-        await client.set_eligibility(node, "ready")
+        await client.admin.set_eligibility(node, "ready")
 
 
 async def _until_empty(asked: Invocation, client: AsyncClient, left: dict[str, int]) -> dict[str, int]:
@@ -176,7 +177,7 @@ def declare_dead(asked: Invocation, nodes: list[str]) -> None:
 async def _declare_dead(asked: Invocation, nodes: list[str]) -> None:
     async with connect(asked) as client:
         for node in nodes:
-            await client.declare_node_dead(node)
+            await client.admin.declare_node_dead(node)
     output.emit(
         asked, {"dead": nodes}, nodes, lambda: f"the tasks of {', '.join(nodes)} can start on other nodes now"
     )
@@ -203,7 +204,7 @@ def label(asked: Invocation, node: str, words: list[str]) -> None:
 async def _label(asked: Invocation, node: str, set_: dict[str, str], remove: list[str]) -> None:
     async with connect(asked) as client:
         [name] = await _named(client, [node])
-        labels = await client.set_labels(name, set_=set_, remove=remove)
+        labels = await client.admin.set_labels(name, set_=set_, remove=remove)
     shown = " ".join(f"{key}={value}" for key, value in sorted(labels.items())) or "no labels"
     output.emit(asked, {"node": name, "labels": labels}, [name], lambda: f"{name}: {printable(shown)}")
 
@@ -216,7 +217,7 @@ async def _named(client: AsyncClient, words: list[str]) -> list[str]:
         if word == LEADER:
             leader = (await client.status(recent_count=0)).leader
             if leader is None:
-                raise await client.why_no_leader()
+                raise await client.admin.why_no_leader()
             name = leader
         if name not in names:
             names.append(name)

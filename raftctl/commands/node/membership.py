@@ -106,12 +106,12 @@ def promote(asked: Invocation, node: str) -> None:
     """Make a learner a voter, and wait until it votes."""
     with changing(asked) as change:
         client = change.client
-        membership = client.members(timeout_s=ASK_S)
+        membership = client.admin.members(timeout_s=ASK_S)
         name = resolve_member(client, membership, node)
         done = why_no_vote(membership, name) != ""
         if done:
             change.progress(f"waiting until {name} has caught up")
-            client.promote_member(name, timeout_s=change.left_s)
+            client.admin.promote_member(name, timeout_s=change.left_s)
             wait = Wait(client, change.deadline, change.progress)
             membership = wait.until(lambda found: why_no_vote(found, name), name)
     value = {
@@ -128,7 +128,7 @@ def remove(asked: Invocation, node: str, *, force: bool, keep_data: bool) -> Non
     """Remove a node from the cluster. If the launcher has created it, also stop it and delete its files."""
     with changing(asked) as change:
         client = change.client
-        membership = client.members(timeout_s=ASK_S)
+        membership = client.admin.members(timeout_s=ASK_S)
         is_worker = change.is_worker_here(node) or _is_worker(client, membership, node)
         name = node if is_worker or change.is_here(node) else resolve_member(client, membership, node)
         # Suggest the name of the node, and not the word `leader`: another node may lead then.
@@ -145,7 +145,7 @@ def remove(asked: Invocation, node: str, *, force: bool, keep_data: bool) -> Non
         ):  # a worker, or a node that an earlier command has removed or not added
             membership = wait.until(RemovalCheck(client, name, force=force).lacks, name, led=not force)
         elif is_worker:
-            raise client.why_no_leader()
+            raise client.admin.why_no_leader()
         else:
             forced = command(asked, f"node remove {name} --force")
             raise CliError("there is no leader", forced, ExitCode.UNAVAILABLE)
@@ -172,7 +172,9 @@ def _remove_member(asked: Invocation, wait: Wait, name: str, *, force: bool) -> 
         _check_majority(wait.client, name, find_endpoints(asked.cluster, asked.address).wake)
     wait.progress(f"removing {name}")
     try:
-        wait.client.remove_member(name, force=force, timeout_s=max(1.0, wait.deadline - time.monotonic()))
+        wait.client.admin.remove_member(
+            name, force=force, timeout_s=max(1.0, wait.deadline - time.monotonic())
+        )
     except NodeNotFound:
         wait.progress(f"{name} is already removed")
     except OutcomeUnknown as unknown:
@@ -191,7 +193,7 @@ def _is_worker(client: Client, membership: Membership, name: str) -> bool:
 def _check_worker_ended(wait: Wait, name: str) -> None:
     """Raise CliError if a worker that the launcher cannot stop still answers."""
     try:
-        found = wait.client.node_info(name, timeout_s=LOOK_S)
+        found = wait.client.admin.node_info(name, timeout_s=LOOK_S)
     except RaftdError:
         return
     raise CliError(
@@ -203,11 +205,11 @@ def _check_worker_ended(wait: Wait, name: str) -> None:
 
 def _check_majority(client: Client, name: str, wake: Callable[[str], str]) -> None:
     """Raise CliError if the cluster would have no quorum without this node. Then it could not add members any more."""
-    membership = client.members(timeout_s=ASK_S)
+    membership = client.admin.members(timeout_s=ASK_S)
     if not membership.leads:
         return  # the removal itself will fail, and say that there is no leader
     # Use a long timeout, so that a slow node does not count as down. Nodes that are down refuse the connection at once.
-    infos, _ = client.ask_all_nodes(timeout_s=ASK_S)
+    infos, _ = client.admin.ask_all_nodes(timeout_s=ASK_S)
     voters = [member.name for member in membership.voters if member.name != name]
     up = [voter for voter in voters if voter in infos]
     down = [voter for voter in voters if voter not in infos]
@@ -230,7 +232,7 @@ def resolve_member(client: Client, membership: Membership, word: str) -> str:
     """
     if word == faults.LEADER:
         if not membership.leads:
-            raise client.why_no_leader()
+            raise client.admin.why_no_leader()
         return membership.answered_by
     if membership.member(word) is None:
         raise no_member(word, membership, client.status(recent_count=0, stale=True).nodes)

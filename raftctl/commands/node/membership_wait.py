@@ -41,7 +41,7 @@ class RemovalCheck:
             return "the change is not complete yet"
         if self._force and membership.leads:
             return ""
-        infos, _ = self._client.ask_all_nodes(timeout_s=LOOK_S)
+        infos, _ = self._client.admin.ask_all_nodes(timeout_s=LOOK_S)
         answering = infos.get(membership.answered_by)
         if not self._since and answering is not None:
             self._since = answering.last_applied
@@ -97,7 +97,7 @@ class Wait:
 
         while True:
             try:
-                membership = self.client.members(timeout_s=LOOK_S)
+                membership = self.client.admin.members(timeout_s=LOOK_S)
                 lack = "there is no leader" if led and not membership.leads else lacks(membership)
                 if not lack:
                     return membership
@@ -123,8 +123,8 @@ class Wait:
         while True:
             try:
                 if is_dead:
-                    self.client.declare_node_dead(name, timeout_s=LOOK_S)
-                self.client.forget_node(name, timeout_s=LOOK_S)
+                    self.client.admin.declare_node_dead(name, timeout_s=LOOK_S)
+                self.client.admin.forget_node(name, timeout_s=LOOK_S)
                 return
             except errors.NodeNotFound:
                 return

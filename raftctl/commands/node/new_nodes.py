@@ -82,7 +82,7 @@ def add_member(
     """
     began = time.monotonic()
     with changing(asked, _default_timeout_s(asked)) as change:
-        membership = change.client.members(timeout_s=ASK_S)
+        membership = change.client.admin.members(timeout_s=ASK_S)
         old = _replaced(change.client, membership, name, replaced)
         is_new_here = change.launcher is not None and not change.is_here(name)
         if change.launcher is None:
@@ -132,7 +132,7 @@ def add_worker(asked: Invocation, name: str) -> None:
     """Wait until a new worker can run tasks. It registers by itself, without a change of the membership."""
     began = time.monotonic()
     with changing(asked, _default_timeout_s(asked)) as change:
-        _check_no_member(change.client.members(timeout_s=ASK_S), name)
+        _check_no_member(change.client.admin.members(timeout_s=ASK_S), name)
         if change.launcher is None:
             again = command(asked, f"node add {name} --worker")
             change.unfinished = f"{name} registers by itself when it starts; to wait for it: {again}"
@@ -197,7 +197,7 @@ def _find_member(change: Change, node: NewNode, again: str) -> NodeInfo:
         _write_file(change, file, node)
         steps = f"copy {file} to the machine of {node.name}, and type there:\n  raftd run --join-file {file}"
     found = _wait_for_start(
-        change, node.name, steps, again, lambda: change.client.node_info(node.address, timeout_s=LOOK_S)
+        change, node.name, steps, again, lambda: change.client.admin.node_info(node.address, timeout_s=LOOK_S)
     )
     # The client has checked the certificate, so this node belongs to the same cluster, and is not a worker.
     if found.name != node.name:
@@ -222,7 +222,7 @@ def _write_file(change: Change, path: Path, node: NewNode) -> None:
         raise UsageError(
             f"{own_path} has no key to sign the certificate of a new node", "the join file of a member"
         )
-    members = member_words(change.client.members(timeout_s=ASK_S))
+    members = member_words(change.client.admin.members(timeout_s=ASK_S))
     content = own.for_new_member(node.name, node.address, members)
     if not path.exists():
         with naming_file(path):
@@ -234,7 +234,7 @@ def _write_file(change: Change, path: Path, node: NewNode) -> None:
 def _ready_worker(client: Client, name: str) -> NodeInfo | None:
     """Return the answer of a worker, or None if it cannot run tasks yet."""
     try:
-        found = client.node_info(name, timeout_s=LOOK_S)
+        found = client.admin.node_info(name, timeout_s=LOOK_S)
     except NodeNotFound:
         return None
     return found if found.slots_ready else None
@@ -283,7 +283,7 @@ def _request(
     change.progress(f"adding {node.name}")
     try:
         with change.leaving(old):
-            return change.client.add_member(
+            return change.client.admin.add_member(
                 node.name,
                 store_id,
                 node.address,
@@ -322,7 +322,7 @@ def _wait_until_ready(
             return _catching_up(client, membership, name) or lack
         if old and (lack := gone.lacks(membership)):
             return lack
-        found = client.node_info(name, timeout_s=LOOK_S)
+        found = client.admin.node_info(name, timeout_s=LOOK_S)
         if found.last_applied < index:
             return f"{name} has applied {found.last_applied} of {index} log entries"
         return "" if found.slots_ready else f"{name} is still starting slots"
@@ -332,7 +332,7 @@ def _wait_until_ready(
 
 def _catching_up(client: Client, membership: Membership, name: str) -> str:
     """Return how much of the log a learner has, as text for the user; empty if the leader does not know the learner."""
-    leader = client.node_info(membership.answered_by, timeout_s=LOOK_S)
+    leader = client.admin.node_info(membership.answered_by, timeout_s=LOOK_S)
     peer = next((peer for peer in leader.peers if peer.name == name), None)
     if peer is None:
         return ""

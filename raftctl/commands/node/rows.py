@@ -39,7 +39,7 @@ def why_no_leader(asked: Invocation) -> RaftdError:
     from raftctl.sdk import Client
 
     with Client(asked.cluster, address=asked.address) as client:
-        return client.why_no_leader()
+        return client.admin.why_no_leader()
 
 
 def look_at_nodes(asked: Invocation) -> ClusterView | None:

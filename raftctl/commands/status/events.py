@@ -73,7 +73,7 @@ async def _events(
                 await printer.show_changes(last + 1, 0)
             return
         answer_s = asked.timeout_s(NODE_ANSWERS_S)
-        async with aclosing(client.watch_raft(follow=follow, answer_s=answer_s)) as updates:
+        async with aclosing(client.admin.watch_raft(follow=follow, answer_s=answer_s)) as updates:
             first = await anext(updates)
             say_what_is_missing(asked, first, first.events)
             printer.earlier = deque(first.events)

@@ -22,7 +22,7 @@ def test_members_come_from_the_leader(cluster: FakeCluster) -> None:
     cluster.lead("n2")
 
     async def use(client: AsyncClient) -> None:
-        found = await client.members()
+        found = await client.admin.members()
         assert (found.answered_by, found.leads, found.joint) == ("n2", True, False)
         assert [member.role for member in found.members] == ["voter"] * 3
 
@@ -33,7 +33,7 @@ def test_without_a_leader_the_node_that_has_applied_most_answers(cluster: FakeCl
     cluster.no_leader()
 
     async def use(client: AsyncClient) -> None:
-        assert (await client.members()).leads is False
+        assert (await client.admin.members()).leads is False
 
     with_client(cluster, use)
 
@@ -45,7 +45,7 @@ def test_one_address_is_enough_to_find_the_leader(cluster: FakeCluster) -> None:
         from raftctl.discovery.endpoints import Endpoints
 
         async with AsyncClient(Endpoints((("", only.address),), cluster.token, CERTIFICATES)) as client:
-            found = await client.members()
+            found = await client.admin.members()
             assert (found.answered_by, found.leads) == ("n1", True)
 
     with_client(cluster, use)
@@ -58,7 +58,7 @@ def test_a_node_that_is_known_by_several_addresses_is_one_node(cluster: FakeClus
     async def silent() -> tuple[tuple[str, ...], ...]:
         endpoints = replace(cluster.endpoints, addresses=(*before, *cluster.endpoints.addresses))
         async with AsyncClient(endpoints) as client:
-            _, asked = await client.ask_all_nodes()
+            _, asked = await client.admin.ask_all_nodes()
             return asked, (await client.cluster_view()).silent
 
     assert asyncio.run(silent()) == ((), ())
@@ -80,13 +80,13 @@ def test_a_replaced_member_in_an_old_join_file_is_not_missing(cluster: FakeClust
 
 def test_a_member_is_added_promoted_and_removed(cluster: FakeCluster) -> None:
     async def use(client: AsyncClient) -> None:
-        assert await client.add_member(*NEW, learner=True) == 11
-        added = (await client.members()).member("n4")
+        assert await client.admin.add_member(*NEW, learner=True) == 11
+        added = (await client.admin.members()).member("n4")
         assert added is not None
         assert (added.role, added.promote) == ("learner", False)
-        assert await client.promote_member("n4") == 12
-        assert await client.remove_member("n2") == 13
-        found = await client.members()
+        assert await client.admin.promote_member("n4") == 12
+        assert await client.admin.remove_member("n2") == 13
+        found = await client.admin.members()
         assert [member.name for member in found.voters] == ["n1", "n3", "n4"]
         assert len(found.removed_stores) == 1
 
@@ -99,7 +99,7 @@ def test_a_change_is_repeated_only_if_it_had_no_effect(cluster: FakeCluster) -> 
     cluster.nodes["n1"].failures["RemoveMember"] += [Failure("change_pending")]
 
     async def use(client: AsyncClient) -> None:
-        assert await client.remove_member("n2") == 13
+        assert await client.admin.remove_member("n2") == 13
 
     with_client(cluster, use)
     assert "n2" not in cluster.membership.members
@@ -111,7 +111,7 @@ def test_a_change_waits_for_the_one_before_until_its_timeout(cluster: FakeCluste
 
     async def use(client: AsyncClient) -> None:
         with pytest.raises(errors.ChangePending, match="n9 is being added"):
-            await client.add_member(*NEW)
+            await client.admin.add_member(*NEW)
 
     with_client(cluster, use, timeout_s=3)
     assert sum(node.calls["AddMember"] for node in cluster.nodes.values()) > 1
@@ -123,7 +123,7 @@ def test_a_final_error_of_a_change_is_raised_at_once(cluster: FakeCluster, code:
 
     async def use(client: AsyncClient) -> None:
         with pytest.raises(errors.RaftdError, match=r"^no$") as caught:
-            await client.transfer_leadership()
+            await client.admin.transfer_leadership()
         assert caught.value.code == code
 
     with_client(cluster, use)
@@ -138,7 +138,7 @@ def test_a_change_whose_answer_is_lost_is_not_repeated(cluster: FakeCluster, fai
 
     async def use(client: AsyncClient) -> None:
         with pytest.raises(errors.OutcomeUnknown, match="the outcome is unknown") as caught:
-            await client.remove_member("n2")
+            await client.admin.remove_member("n2")
         assert caught.value.try_ == "raftctl raft members"
 
     with_client(cluster, use)
@@ -150,7 +150,7 @@ def test_a_change_is_not_sent_to_a_node_that_hangs(cluster: FakeCluster) -> None
     cluster.nodes["n1"].hangs.add("NodeInfo")
 
     async def use(client: AsyncClient) -> None:
-        assert await client.remove_member("n2") == 13
+        assert await client.admin.remove_member("n2") == 13
 
     with_client(cluster, use)
     assert cluster.nodes["n1"].calls["RemoveMember"] == 0
@@ -164,15 +164,15 @@ def test_a_change_without_a_quorum_raises_no_quorum(five: FakeCluster) -> None:
 
     async def use(client: AsyncClient) -> None:
         with pytest.raises(errors.NoQuorum, match="2 of 5 voters are up"):
-            await client.add_member(*NEW)
+            await client.admin.add_member(*NEW)
 
     with_client(five, use, timeout_s=0.5)
 
 
 def test_leadership_is_transferred_to_a_given_or_any_voter(cluster: FakeCluster) -> None:
     async def use(client: AsyncClient) -> None:
-        assert (await client.transfer_leadership("n3")).leader == "n3"
-        found = await client.transfer_leadership()
+        assert (await client.admin.transfer_leadership("n3")).leader == "n3"
+        found = await client.admin.transfer_leadership()
         assert (found.leader, found.term > 1) == ("n1", True)
 
     with_client(cluster, use)
@@ -180,7 +180,7 @@ def test_leadership_is_transferred_to_a_given_or_any_voter(cluster: FakeCluster)
 
 def test_a_snapshot_is_taken_by_the_node_that_is_asked(cluster: FakeCluster) -> None:
     async def use(client: AsyncClient) -> None:
-        taken = await client.take_snapshot("n2")
+        taken = await client.admin.take_snapshot("n2")
         assert (taken.node, taken.index, taken.size_bytes, taken.first_index) == ("n2", 900, 4200, 401)
 
     with_client(cluster, use)

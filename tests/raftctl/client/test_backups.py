@@ -21,7 +21,7 @@ from tests.raftctl.fake_server import Failure, FakeCluster
 
 def make(cluster: FakeCluster, path: Path, *, force: bool = False) -> None:
     async def use(client: AsyncClient) -> None:
-        await client.backup(path, force=force)
+        await client.admin.backup(path, force=force)
 
     with_client(cluster, use)
 
@@ -94,7 +94,7 @@ def test_a_failed_write_names_the_file(cluster: FakeCluster, tmp_path: Path) -> 
 
     async def use(client: AsyncClient) -> None:
         digest = (await client.blob_put(WHOLE)).digest
-        for write in (client.backup(path), client.blob_get_file(digest, path)):
+        for write in (client.admin.backup(path), client.blob_get_file(digest, path)):
             limits = resource.getrlimit(resource.RLIMIT_FSIZE)
             resource.setrlimit(resource.RLIMIT_FSIZE, (100, limits[1]))  # writes fail as on a full disk
             try:

@@ -76,7 +76,7 @@ def test_a_slow_connection_succeeds_at_the_first_try(cluster: FakeCluster) -> No
         async with await asyncio.start_server(meet, "127.0.0.1", 0) as slow:
             address = f"127.0.0.1:{slow.sockets[0].getsockname()[1]}"
             async with AsyncClient(Endpoints((("n1", address),), cluster.token, CERTIFICATES)) as client:
-                assert (await client.node_info("n1", timeout_s=20.0)).name == "n1"
+                assert (await client.admin.node_info("n1", timeout_s=20.0)).name == "n1"
 
     asyncio.run(use())
 
@@ -135,8 +135,8 @@ def test_a_node_is_found_at_its_new_address(cluster: FakeCluster) -> None:
         async with AsyncClient(known) as client:
             client._router.learn("n1", cluster.nodes["n1"].address)
             with pytest.raises(errors.NodeUnreachable):
-                await client.node_info("n1", timeout_s=1.0)
-            assert (await client.node_info("n1", timeout_s=20.0)).name == "n1"
+                await client.admin.node_info("n1", timeout_s=1.0)
+            assert (await client.admin.node_info("n1", timeout_s=20.0)).name == "n1"
 
     asyncio.run(use())
 
@@ -237,11 +237,11 @@ def test_a_paused_node_is_not_waited_for(cluster: FakeCluster, was_heard: bool) 
 
     async def use(client: AsyncClient) -> None:
         if was_heard:
-            assert (await client.node_info("n1")).name == "n1"
+            assert (await client.admin.node_info("n1")).name == "n1"
         cluster.pause("n1")
         assert not (await client.cluster_view()).stale
         assert (await client.submit(NOOP)).task_id == "t1"
-        assert (await client.transfer_leadership("n3")).leader == "n3"
+        assert (await client.admin.transfer_leadership("n3")).leader == "n3"
         assert asked(cluster, "Submit")["n1"] == 0
         assert asked(cluster, "TransferLeadership")["n1"] == 0
 
@@ -570,7 +570,7 @@ def test_without_a_quorum_no_lost_node_is_suggested(five: FakeCluster) -> None:
 
     async def problem(**absent: str) -> errors.RaftdError:
         async with AsyncClient(replace(five.endpoints, absent=lambda: absent)) as client:
-            return await client.why_no_leader()
+            return await client.admin.why_no_leader()
 
     assert asyncio.run(problem(n3=NO_FILES, n4=NO_FILES, n5="down")).try_ == "raftctl node start n5"
     lost = asyncio.run(problem(n3=NO_FILES, n4=NO_FILES, n5=NO_FILES))

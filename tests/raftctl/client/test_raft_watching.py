@@ -38,7 +38,7 @@ def test_the_events_of_all_nodes_are_sorted_by_time(cluster: FakeCluster) -> Non
     cluster.stop("n3")
 
     async def use(client: AsyncClient) -> None:
-        async with aclosing(client.watch_raft(follow=False)) as updates:
+        async with aclosing(client.admin.watch_raft(follow=False)) as updates:
             (update,) = [update async for update in updates]
         assert [(event.node, event.message) for event in update.events] == [
             ("n1", "first"),
@@ -60,7 +60,7 @@ def test_each_event_arrives_once_although_a_connection_begins_with_old_ones(
     silent: list[str] = []
 
     async def follow(client: AsyncClient) -> None:
-        async with aclosing(client.watch_raft()) as updates:
+        async with aclosing(client.admin.watch_raft()) as updates:
             async for update in updates:
                 seen.extend(update.events)
                 silent.extend(update.silent)
@@ -88,6 +88,6 @@ def test_without_any_answer_the_reason_is_raised(cluster: FakeCluster) -> None:
 
     async def use(client: AsyncClient) -> None:
         with pytest.raises(errors.NodeUnreachable, match="no node answers"):
-            await anext(client.watch_raft())
+            await anext(client.admin.watch_raft())
 
     with_client(cluster, use)

@@ -34,7 +34,7 @@ def test_nothing_is_left_on_its_loop_when_it_is_closed() -> None:
     async def leave() -> None:
         left.append(asyncio.create_task(forever()))
 
-    client._run(leave())
+    client._thread.run(leave())
     client.close()
     client.close()
     assert [task.cancelled() for task in left] == [True]
@@ -132,7 +132,7 @@ def test_an_iterator_collected_on_the_clients_thread_is_closed(cluster: FakeClus
     async def let_go() -> None:
         held.clear()
 
-    asyncio.run_coroutine_threadsafe(let_go(), client._loop).result(DEADLINE_S)
+    asyncio.run_coroutine_threadsafe(let_go(), client._thread.loop).result(DEADLINE_S)
     wait_until(lambda: not cluster.all_watched(), DEADLINE_S, "there is no watch any more")
     client.close()
 

@@ -36,6 +36,7 @@ class FakeAdmin:
 
     def __init__(self, directory: ClusterDirectory) -> None:
         record = directory.require()
+        self.admin = self
         self.directory = directory
         self.cluster = directory.name
         self.members_: dict[str, Member] = {
