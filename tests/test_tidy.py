@@ -443,7 +443,7 @@ def test_documents_that_the_code_names_exist() -> None:
 
 
 def test_every_page_of_decisions_is_in_their_list() -> None:
-    directory = ROOT / "docs" / "decisions"
+    directory = ROOT / "docs" / "internals" / "decisions"
     listed = set(re.findall(r"\]\((\w+\.md)\)", (directory / "README.md").read_text()))
     assert listed == {path.name for path in directory.glob("*.md")} - {"README.md"}
 

@@ -1,7 +1,7 @@
 """How the ``raftctl`` command receives Ctrl-C.
 
 Python raises KeyboardInterrupt in whatever code is running, and some libraries crash then. This module avoids the
-known cases; docs/decisions/commands.md lists them. A program that uses the SDK keeps its own handler.
+known cases; docs/internals/decisions/commands.md lists them. A program that uses the SDK keeps its own handler.
 """
 
 from __future__ import annotations

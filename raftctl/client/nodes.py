@@ -11,7 +11,7 @@ class PeerProgress(Record):
     Attributes:
         match_index: the follower has the log up to this index.
         next_index: the index of the entry that it gets next.
-        progress: probe, replicate, snapshot or lost; ``docs/raft.md`` explains these states.
+        progress: probe, replicate, snapshot or lost; ``docs/internals/raft.md`` explains these states.
         in_flight: how many messages it has not acknowledged.
         learner: whether it is a learner, which does not vote.
         pending_snapshot: the index of the snapshot that the leader is sending to it; None if there is none.

@@ -1,4 +1,4 @@
-"""The number of the format in which nodes store and exchange data. docs/formats.md says how to change a format.
+"""The number of the format in which nodes store and exchange data. docs/internals/formats.md says how to change it.
 
 The log, snapshots, data directories and the ``Hello`` of each executor contain this number, together with the version
 of raftd that wrote it. So a version that does not know a format refuses it, and the error names both versions.

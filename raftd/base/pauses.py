@@ -30,7 +30,7 @@ def until_next_multiple_s(period_s: float) -> float:
 
     A loop that sleeps for this long runs at the same moments as all others with this period, also in other processes
     on the same machine. An idle process then wakes up once and not once for each loop. This saves CPU time,
-    because the same code takes several times as long after a pause (docs/decisions/raft.md).
+    because the same code takes several times as long after a pause (docs/internals/decisions/raft.md).
     """
     import asyncio  # not at the top: it is slow to import, and the supervisor needs only the class above
 

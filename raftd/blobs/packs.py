@@ -13,7 +13,7 @@ Nothing is overwritten. To delete a blob, it is only removed from the list in me
 needed, the needed blobs are copied to the current pack, and the file is removed. A restart can bring deleted blobs
 back, but the cluster knows which blobs it needs, so they are deleted again.
 
-These functions block; see ``local`` for coroutines. docs/decisions/storage.md gives the reasons.
+These functions block; see ``local`` for coroutines. docs/internals/decisions/storage.md gives the reasons.
 """
 
 from __future__ import annotations

@@ -2,5 +2,5 @@
 
 The records themselves belong to ``raftd.raft`` and ``raftd.scheduler``. Nothing here opens a file or a connection.
 
-Read ``entries`` first for the log, and ``mirror`` for protobuf. docs/formats.md says how to change a format.
+Read ``entries`` first for the log, and ``mirror`` for protobuf. docs/internals/formats.md says how to change a format.
 """

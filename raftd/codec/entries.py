@@ -1,8 +1,8 @@
 """Encoding and decoding of log entries: commands, the genesis entry and membership changes.
 
-The encoding follows from the fields of the records (``raftd.scheduler.model.Record``); docs/formats.md has the rules
-for changes. If a node does not know the format of an entry, it must stop: if it skipped the entry, its state would
-differ from that of the other nodes for ever.
+The encoding follows from the fields of the records (``raftd.scheduler.model.Record``); docs/internals/formats.md has
+the rules for changes. If a node does not know the format of an entry, it must stop: if it skipped the entry, its state
+would differ from that of the other nodes for ever.
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
 """What each released format contains, and a check that a command contains nothing newer.
 
 While a cluster is upgraded, some of its nodes still have an old version, which ignores fields that it does not know. So
-until the last node has been upgraded, newer fields must have their defaults (docs/formats.md).
+until the last node has been upgraded, newer fields must have their defaults (docs/internals/formats.md).
 
 ``formats/N.json`` lists the records and enums of format N, each with its fields or values. The format that is being
 developed has no such file yet.

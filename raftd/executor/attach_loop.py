@@ -1,8 +1,8 @@
 """The Attach loop: the stream to the leader, the lease that heartbeats renew, and which attempts to start or kill.
 
-docs/attach.md describes the messages. ``SlotCore`` has the attempts. The supervisor kills them when their lease ends,
-so it gets every new deadline before anything relies on that deadline. This module does nothing when the lease has
-ended: it keeps looking for a leader, which says what happens to the attempts.
+docs/internals/attach.md describes the messages. ``SlotCore`` has the attempts. The supervisor kills them when their
+lease ends, so it gets every new deadline before anything relies on that deadline. This module does nothing when the
+lease has ended: it keeps looking for a leader, which says what happens to the attempts.
 """
 
 from __future__ import annotations
@@ -542,7 +542,7 @@ def reconcile(
     unrecorded: Collection[FencingToken],
     is_stale: Callable[[Assignment], bool],
 ) -> Plan:
-    """Compare the attempts that should run with those that do; the table in docs/attach.md shows all cases.
+    """Compare the attempts that should run with those that do; the table in docs/internals/attach.md shows all cases.
 
     Args:
         desired: all attempts that the leader lists for this node.

@@ -1,4 +1,4 @@
-"""The leases that a leader has granted: to nodes, to their attempts, and to clients (docs/attach.md)."""
+"""The leases that a leader has granted: to nodes, to their attempts, and to clients (docs/internals/attach.md)."""
 
 from __future__ import annotations
 
@@ -18,8 +18,8 @@ log = logging.getLogger(__name__)
 class ClientLeases:
     """The times of the last reports of clients. Some tasks are cancelled when their client is gone.
 
-    Only the leader knows these times (docs/decisions/scheduling.md). A new leader has not received any reports yet, so
-    it gives each client a full timeout.
+    Only the leader knows these times (docs/internals/decisions/scheduling.md). A new leader has not received any
+    reports yet, so it gives each client a full timeout.
     """
 
     def __init__(self) -> None:

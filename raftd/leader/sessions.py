@@ -1,4 +1,4 @@
-"""The leader's end of the Attach streams, with one session per executor (docs/attach.md).
+"""The leader's end of the Attach streams, with one session per executor (docs/internals/attach.md).
 
 A session sends an executor only what the applied state assigns to its node, and converts its reports into commands.
 Every value that an executor sends is limited before it reaches the log: if the log refused it, the executor would

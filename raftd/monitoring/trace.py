@@ -1,4 +1,4 @@
-"""The trace of Raft events: one line of JSON per event, to see the algorithm at work (docs/raft.md).
+"""The trace of Raft events: one line of JSON per event, to see the algorithm at work (docs/internals/raft.md).
 
 If a line cannot be written, it is dropped, and the node continues. Only the first such failure is logged.
 """

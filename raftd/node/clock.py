@@ -50,7 +50,7 @@ class ClusterClock:
 
     It never goes back. It does not depend on any wall clock, so a wall clock that is wrong or jumps has no effect. It
     advances only while the cluster runs: a node that starts continues from the last time in its log
-    (docs/decisions/storage.md).
+    (docs/internals/decisions/storage.md).
     """
 
     def __init__(self, clock: Clock) -> None:
@@ -91,7 +91,7 @@ class ClusterClock:
 
 
 TICKS_AT_ONCE = 2
-"""After a delay, the event loop advances Raft's clock by at most this many ticks (docs/decisions/raft.md)."""
+"""After a delay, the event loop advances Raft's clock by at most this many ticks (docs/internals/decisions/raft.md)."""
 
 WINDOW_S = 10.0
 
@@ -127,7 +127,7 @@ class Passed:
             because they passed before these arrived.
         due: the number of ticks at which the core may campaign or send heartbeats. Count them after handling the
             messages. Otherwise a late loop could campaign although a heartbeat has already arrived.
-        stalled_ms: the time for which the loop could not run. It does not count as ticks (docs/decisions/raft.md).
+        stalled_ms: how long the loop could not run. It does not count as ticks (docs/internals/decisions/raft.md).
     """
 
     quiet: int

@@ -1,4 +1,4 @@
-"""Compare the replicated states of the nodes while they run (docs/decisions/raft.md).
+"""Compare the replicated states of the nodes while they run (docs/internals/decisions/raft.md).
 
 All nodes apply the same log, so they should have the same state. But a bug or defective memory can change the state of
 one node. So from time to time, the leader writes a ``CompareStates`` command to the log. Each node then computes the

@@ -343,7 +343,8 @@ class Loop:
         if not passed.quiet and not passed.due:
             return
         if passed.stalled_ms:
-            # The stall does not count as time (docs/decisions/raft.md), but the followers have heard nothing meanwhile.
+            # The stall does not count as time (docs/internals/decisions/raft.md), but the followers have heard nothing
+            # meanwhile.
             self._raw.send_heartbeats_soon()
             if self._leadership.leading is not None:
                 self._leadership.leading.stalled(passed.stalled_ms)

@@ -67,9 +67,9 @@ class OwnMembership:
         """Wait until this node was removed from the cluster and may end.
 
         When this node learns about its removal, most other nodes may not know about it yet. If this node ended at once,
-        they could ask for its vote for ever (docs/decisions/raft.md). So it stays until a majority of the remaining
-        voters has refused its messages: these voters have the removal on their disks. After a timeout, one refusal is
-        enough, because the other nodes can learn about the removal from that voter.
+        they could ask for its vote for ever (docs/internals/decisions/raft.md). So it stays until a majority of the
+        remaining voters has refused its messages: these voters have the removal on their disks. After a timeout, one
+        refusal is enough, because the other nodes can learn about the removal from that voter.
 
         Args:
             known: the commit index that this node's disk had when it started.

@@ -157,7 +157,7 @@ class NodeInfoResponse(_message.Message):
     old_certificate_ends_ms: _builtins.int
     """When the certificate of the node ends, in Unix milliseconds, if it was not renewed in half of its time; otherwise 0."""
     format: _builtins.int
-    """the format that the cluster uses (docs/formats.md); 0 = unknown"""
+    """the format that the cluster uses (docs/internals/formats.md); 0 = unknown"""
     clock_ms: _builtins.int
     """the time on the clock of the node when it answers, in Unix milliseconds"""
     @_builtins.property

@@ -160,7 +160,7 @@ class Entry(_message.Message):
     """from 1"""
     type: Global___EntryType.ValueType
     data: _builtins.bytes
-    """Raft never reads this; docs/formats.md describes it"""
+    """Raft never reads this; docs/internals/formats.md describes it"""
     def __init__(
         self,
         *,
@@ -533,7 +533,8 @@ Global___RaftBatch: _TypeAlias = RaftBatch  # noqa: Y015
 @_typing.final
 class Receipt(_message.Message):
     """Each start of a node has a random number, which the node writes into its data directory. A directory that lacks a
-    start that another member knows is an old copy, and may have forgotten votes (docs/raft.md, "An old copy has no vote").
+    start that another member knows is an old copy, and may have forgotten votes (docs/internals/raft.md, "An old copy
+    has no vote").
     """
 
     DESCRIPTOR: _descriptor.Descriptor

@@ -2935,7 +2935,7 @@ class Hello(_message.Message):
     version: _builtins.str
     """of raftd"""
     format: _builtins.int
-    """the newest format that it can read (docs/formats.md)"""
+    """the newest format that it can read (docs/internals/formats.md)"""
     @_builtins.property
     def labels(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]: ...
     @_builtins.property

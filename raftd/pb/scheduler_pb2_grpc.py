@@ -297,7 +297,7 @@ class SchedulerServicer(object):
         raise NotImplementedError('Method not implemented!')
 
     def Attach(self, request_iterator, context):
-        """The stream between an executor and the leader: see docs/attach.md. Only nodes make this call.
+        """The stream between an executor and the leader: see docs/internals/attach.md. Only nodes make this call.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')

@@ -67,7 +67,7 @@ class SchedulerStub:
     call.
     """
     Attach: _aio.StreamStreamMultiCallable[_scheduler_pb2.AttachUp, _scheduler_pb2.AttachDown]
-    """The stream between an executor and the leader: see docs/attach.md. Only nodes make this call."""
+    """The stream between an executor and the leader: see docs/internals/attach.md. Only nodes make this call."""
 
 class SchedulerServicer(metaclass=_abc_1.ABCMeta):
     @_abc_1.abstractmethod
@@ -248,6 +248,6 @@ class SchedulerServicer(metaclass=_abc_1.ABCMeta):
         request_iterator: _abc.AsyncIterator[_scheduler_pb2.AttachUp],
         context: _aio.ServicerContext[_abc.AsyncIterator[_scheduler_pb2.AttachUp], _abc.AsyncIterator[_scheduler_pb2.AttachDown]],
     ) -> _abc.AsyncIterator[_scheduler_pb2.AttachDown]:
-        """The stream between an executor and the leader: see docs/attach.md. Only nodes make this call."""
+        """The stream between an executor and the leader: see docs/internals/attach.md. Only nodes make this call."""
 
 def add_SchedulerServicer_to_server(servicer: SchedulerServicer, server: _aio.Server) -> None: ...

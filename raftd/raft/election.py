@@ -202,7 +202,7 @@ def handle_request_vote(state: RaftState, message: RequestVote) -> None:
 
 
 def learn_commit(state: RaftState, message: RequestVote | RequestVoteReply) -> None:
-    """Raise the commit index to the sender's, if both logs have the same entry at that index (docs/decisions/raft.md).
+    """Raise the commit index to the sender's, if both logs have the same entry at that index.
 
     Without this, a change of the membership could leave the cluster without a leader for ever. Example: node A removes
     itself from a cluster of A and B, and only A knows that this change is committed. A is not a voter any more, so it

@@ -9,7 +9,7 @@ A change takes effect on each node when that node *applies* it, not when it appe
   (``election``).
 - A log with two changes proves that the first is committed, even if the hard state on the disk has a lower commit
   index. ``Log.commit_changes_except_last`` uses this after a restart. Otherwise a node could campaign with a
-  configuration that is two changes old (docs/decisions/raft.md).
+  configuration that is two changes old (docs/internals/decisions/raft.md).
 """
 
 from __future__ import annotations

@@ -13,7 +13,7 @@ class RequestVote(Value):
         transfer: the old leader asked the sender to campaign (thesis §3.10), so voters do not ignore the request.
         commit: an index that the sender knows to be committed. A receiver that has the same entry learns that it is
             committed. This matters for a change of the membership that only the sender may know about
-            (docs/decisions/raft.md).
+            (docs/internals/decisions/raft.md).
         commit_term: the term of the entry at ``commit``.
     """
 

@@ -298,7 +298,7 @@ class LostEntries(StorageError, InvariantViolation):
 class Event(enum.StrEnum):
     """An event in the trace. Events without a row in ``ROLE_CHANGES`` do not change the role.
 
-    The values are part of the trace's format (docs/raft.md).
+    The values are part of the trace's format (docs/internals/raft.md).
     """
 
     STARTED = "started"
@@ -336,7 +336,7 @@ class RoleChange:
 _CAMPAIGNING = (Role.PRE_CANDIDATE, Role.CANDIDATE)
 _NOT_LEADING = (Role.FOLLOWER, *_CAMPAIGNING)
 
-# Every change of a role (the paper, figure 4; pre-votes: thesis §9.6). The figure in docs/raft.md is drawn from it.
+# Every change of a role (the paper, figure 4; pre-votes: thesis §9.6). scripts/draw makes a figure from it.
 ROLE_CHANGES: Mapping[Event, RoleChange] = {
     Event.PRE_VOTE_STARTED: RoleChange(_NOT_LEADING, Role.PRE_CANDIDATE),
     Event.ELECTION_STARTED: RoleChange(_NOT_LEADING, Role.CANDIDATE),

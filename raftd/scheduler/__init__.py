@@ -3,5 +3,5 @@
 All nodes must get the same state from the same commands. So nothing here reads a clock, draws a random number, or does
 input or output; import-linter checks that. The planner is here, too: it only proposes commands.
 
-Read ``model`` first, then ``machine`` and ``attempts``. docs/scheduler.md has the rules.
+Read ``model`` first, then ``machine`` and ``attempts``. docs/internals/scheduler.md has the rules.
 """

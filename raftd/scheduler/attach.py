@@ -2,7 +2,7 @@
 
 The messages are records without behaviour. ``raftd.node`` builds those of the leader from the replicated state, the
 executor acts on them, and ``raftd.codec.attach_messages`` converts them to the messages of the same names in
-``protos/scheduler.proto``. docs/attach.md describes the protocol.
+``protos/scheduler.proto``. docs/internals/attach.md describes the protocol.
 
 A lease says until when a node may run its attempts. The executor and the leader each compute its end on their own
 monotonic clock, in milliseconds; readings of two machines are never compared.
@@ -14,7 +14,7 @@ monotonic clock, in milliseconds; readings of two machines are never compared.
 - Liveness: a new leader gives every node a full lease from the time at which it applied its first entry.
 
 An attempt that has run for long also has a lease of its own, which is longer than that of its node. It begins and ends
-by the same rules (docs/decisions/scheduling.md).
+by the same rules (docs/internals/decisions/scheduling.md).
 """
 
 from __future__ import annotations

@@ -3,8 +3,8 @@
 A command says what was observed (this node is lost) or what is wanted (create this task). ``apply`` checks it against
 the state again. Many commands can share one log entry, a ``Batch``; they are applied in order, each on its own.
 
-Each command has a number (``tag``) that identifies it in the log: never reuse one. docs/formats.md says how to change a
-command.
+Each command has a number (``tag``) that identifies it in the log: never reuse one. docs/internals/formats.md says how
+to change a command.
 """
 
 from __future__ import annotations

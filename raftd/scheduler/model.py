@@ -54,9 +54,9 @@ class Record(Struct, frozen=True, gc=False, array_like=True):
     """Base class of all replicated values: immutable, and defined in one place.
 
     In the log and in snapshots, a record is encoded as the array of its fields in the order of their definition. So add
-    a new field at the end, with a default, and never remove or reorder fields (docs/formats.md). Versions without the
-    field ignore it. The garbage collector does not track records (``gc=False``), so their fields must be immutable too:
-    a tuple, not a list.
+    a new field at the end, with a default, and never remove or reorder fields (docs/internals/formats.md). Versions
+    without the field ignore it. The garbage collector does not track records (``gc=False``), so their fields must be
+    immutable too: a tuple, not a list.
     """
 
 

@@ -17,7 +17,7 @@ from raftd.transport.stream import respond
 async def serve_executor(
     member: ServingMember, requests: AsyncIterator[pb.AttachUp], context: Context
 ) -> None:
-    """Serve one stream until it ends; see docs/attach.md.
+    """Serve one stream until it ends; see docs/internals/attach.md.
 
     Both ends rely on every message. So a simulated cut of the network never drops single ones: it ends the stream.
     """

@@ -6,7 +6,7 @@
 | a worker | its certificate | the calls that it needs to run tasks |
 | a person | the token of the cluster, or of an invitation | all calls except those between nodes |
 | a new worker | the token of an invitation for workers | ``Join`` |
-| a task | the token of its attempt | what users do, but not what operators do (docs/decisions/execution.md) |
+| a task | the token of its attempt | what users do, but not what operators do (docs/internals/decisions/execution.md) |
 | a stranger | nothing | health checks and reflection |
 
 So a person's token and a worker's certificate cannot be used to vote or to send log entries.

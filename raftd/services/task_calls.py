@@ -341,7 +341,7 @@ class SchedulerService(AttemptCalls, SchedulerServicer):
     async def Attach(  # type: ignore[override]  # gRPC also takes a coroutine that writes, which the stubs omit
         self, request_iterator: AsyncIterator[pb.AttachUp], context: Context
     ) -> None:
-        """Serve the stream of one executor; see docs/attach.md."""
+        """Serve the stream of one executor; see docs/internals/attach.md."""
         await serve_executor(self._member, request_iterator, context)
 
 

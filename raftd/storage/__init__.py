@@ -3,5 +3,5 @@
 This package stores bytes and finds damage. What the bytes mean is the subject of ``raftd.codec``. Blobs and the output
 of tasks have their own files, in ``raftd.blobs`` and ``raftd.output``.
 
-Read ``directory`` first, then ``wal``. docs/formats.md describes the files.
+Read ``directory`` first, then ``wal``. docs/internals/formats.md describes the files.
 """

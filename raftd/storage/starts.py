@@ -3,7 +3,7 @@
 Each start of a store has a random number. ``own-starts.json`` has all numbers of this store, and each is durable before
 a message contains it. ``starts.json`` has the latest start of each other store, and is durable before this node handles
 a message of that start. So the original directory of a store contains every start that a member knows. A directory that
-lacks one is an old copy, however often it is started (docs/raft.md, "An old copy has no vote").
+lacks one is an old copy, however often it is started (docs/internals/raft.md, "An old copy has no vote").
 """
 
 from __future__ import annotations

@@ -171,9 +171,9 @@ def test_later_versions_still_read_every_released_format(number: int) -> None:
         return
     before, now = json.loads(file.read_text(encoding="utf-8")), describe()
     assert changes(before, now) == [], (
-        "never change or remove a released field; docs/formats.md says what to do"
+        "never change or remove a released field; docs/internals/formats.md says what to do"
     )
     if number == FORMAT:
         assert now == before, (
-            "this format was released: raise FORMAT in raftd/base/formats.py (docs/formats.md)"
+            "this format was released: raise FORMAT in raftd/base/formats.py (docs/internals/formats.md)"
         )

@@ -186,7 +186,7 @@ MUTANTS = (
     ),
     Mutant(
         "do not report the commit of a change to candidates",
-        "a node that knows that a change is committed reports it to candidates (docs/decisions/raft.md)",
+        "a node that knows that a change is committed reports it to candidates (docs/internals/decisions/raft.md)",
         (
             Edit(
                 ELECTION,
@@ -200,7 +200,7 @@ MUTANTS = (
     ),
     Mutant(
         "ignore the commit in a refusal with a lower term",
-        "a removed node reports that its removal is committed, although its term is lower (docs/decisions/raft.md)",
+        "a removed node with a lower term reports that its removal is committed (docs/internals/decisions/raft.md)",
         (
             Edit(
                 CORE,
@@ -213,7 +213,7 @@ MUTANTS = (
     ),
     Mutant(
         "restart with the configuration before a committed change",
-        "a log with two changes proves that the first is committed (docs/decisions/raft.md)",
+        "a log with two changes proves that the first is committed (docs/internals/decisions/raft.md)",
         (Edit("raftd/raft/raft_state.py", "        self.log.commit_changes_except_last()\n", ""),),
         checks=WHERE,
         focus="changing members",

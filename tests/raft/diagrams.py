@@ -1,4 +1,4 @@
-"""Draws the pictures of docs/raft.md from the tables and types of the Raft core, and from test scenarios.
+"""Draws the pictures of docs/internals/raft.md from the tables and types of the Raft core, and from test scenarios.
 
 ``scripts/draw`` runs this module. It runs the scenarios and writes the pictures to docs/images. With ``--check``, it
 only reports pictures that are out of date.

@@ -1,10 +1,10 @@
-"""Every rule in docs/conformance.md has a test, and all tests and scenarios that the page names exist."""
+"""Every rule in docs/internals/conformance.md has a test, and all tests and scenarios that the page names exist."""
 
 import re
 from pathlib import Path
 
 HERE = Path(__file__).parent
-PAGE = (HERE.parents[1] / "docs" / "conformance.md").read_text(encoding="utf-8")
+PAGE = (HERE.parents[1] / "docs" / "internals" / "conformance.md").read_text(encoding="utf-8")
 
 
 def test_every_test_that_the_page_names_exists() -> None:

@@ -136,7 +136,7 @@ class Operator:
         """Return the nodes that have not applied their own removal.
 
         A removed node may be the only one that knows that its removal is committed. Then it must first tell the others
-        (docs/decisions/raft.md). So it is switched off only when one of the others knows about the removal.
+        (docs/internals/decisions/raft.md). So it is switched off only when one of the others knows about the removal.
         """
         return [host for host in self._world.hosts if host.store_id not in host.state.removed_stores]
 
