@@ -1,0 +1,318 @@
+"""Adds, promotes and removes the nodes of a cluster, and finds the node that the word ``leader`` means.
+
+These functions only send requests, so they work for local clusters and for nodes on other machines. Each one looks at
+the cluster first and does what is left. After an interruption or a timeout, call it again with the same arguments.
+"""
+
+from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence
+from contextlib import suppress
+
+from raftctl.base.record import Record
+from raftctl.client import errors
+from raftctl.client.async_client import AsyncClient
+from raftctl.client.nodes import Membership, NodeInfo
+from raftctl.client.polling import Wait
+from raftctl.client.routing.survey import leading
+from raftctl.discovery.endpoints import start_command
+from raftctl.errors import CliError, UsageError
+from raftd.errors import ExitCode
+
+LEADER = "leader"
+"""The word that means the current leader wherever a command takes the name of a node."""
+
+ANSWER_S = 2.0
+"""How long to wait for the answer of one node."""
+
+SLOW_ANSWER_S = 10.0
+"""The same, if a slow node must not count as down. A node that is down refuses the connection at once."""
+
+
+# --- names -----------------------------------------------------------------------------------------------------------
+
+
+async def named(client: AsyncClient, word: str, timeout_s: float = ANSWER_S) -> str:
+    """Return the name of the leader for the word ``leader``, and any other word unchanged.
+
+    This does not wait for an election. If no node leads now, it raises the error that says why (exit code 4).
+    """
+    if word != LEADER:
+        return word
+    leader = leading((await client.admin.node_infos(timeout_s=timeout_s)).values())
+    if leader is not None:
+        return leader.name
+    members = await client.admin.members()  # with --address, this also finds a leader at another address
+    if not members.leads:
+        raise await client.admin.why_no_leader()
+    return members.answered_by
+
+
+async def all_named(client: AsyncClient, words: Sequence[str], timeout_s: float = ANSWER_S) -> list[str]:
+    """Return the names that these words mean, each once. A word may be a list with commas, such as ``leader,n2``.
+
+    Raises:
+        UsageError: a word is empty, usually because a shell variable is not set. ``heal ""`` must not heal all nodes.
+    """
+    if any(not word.strip(",") for word in words):
+        raise UsageError("the name of a node is empty", "n1, n2 or leader")
+    parts = dict.fromkeys(part for word in words for part in word.split(",") if part)
+    return list(dict.fromkeys([await named(client, part, timeout_s) for part in parts]))
+
+
+async def is_worker(client: AsyncClient, name: str) -> bool:
+    """Return whether the cluster lists a worker with this name."""
+    nodes = (await client.status(recent_count=0, stale=True)).nodes
+    return any(node.name == name and node.role == "worker" for node in nodes)
+
+
+async def check_member(client: AsyncClient, members: Membership, name: str) -> None:
+    """Raise CliError if this name is that of a worker (exit code 6), or of no node (exit code 3)."""
+    if members.member(name) is not None:
+        return
+    one_of = f"one of: {', '.join(member.name for member in members.members)}, leader"
+    if await is_worker(client, name):
+        raise CliError(f"{name} is a worker, not a member: it has no log", one_of, ExitCode.REJECTED)
+    raise CliError(f"there is no member {name!r}", one_of, ExitCode.NOT_FOUND)
+
+
+# --- adding ----------------------------------------------------------------------------------------------------------
+
+
+class Added(Record):
+    """The result of `add_member`.
+
+    Attributes:
+        index: the log entry that has added the node; None if it was a member already.
+        members: all members afterwards.
+    """
+
+    store_id: str
+    index: int | None
+    members: Membership
+
+
+async def add_member(
+    client: AsyncClient, wait: Wait, name: str, address: str, *, learner: bool = False, old: str = ""
+) -> Added:
+    """Wait until a new node answers, add it to the cluster, and wait until it has its role and can run tasks.
+
+    Args:
+        learner: whether the node stays a learner.
+        old: a member that the cluster removes when the new node becomes a voter. It may be stopped afterwards.
+
+    Raises:
+        OutcomeUnknown, WaitTimedOut: the node may have been added. After any other error, this call has not added it.
+    """
+    known, index = (await client.admin.members()).member(name), None
+    if known is not None:
+        store_id = known.store_id
+    else:
+        store_id = (await _until_answers(client, wait, name, address)).store_id
+        wait.progress(f"adding {name}")
+        index = await client.admin.add_member(
+            name, store_id, address, learner=learner, replaces=old, timeout_s=wait.left_s
+        )
+
+    async def lacks(members: Membership) -> str:
+        if members.member(name) is None:
+            return f"{name} is not a member yet"
+        if not learner and (reason := why_no_vote(members, name)):
+            leader = await client.admin.node_info(members.answered_by, timeout_s=ANSWER_S)
+            return describe_catching_up(leader, name) or reason
+        info = await client.admin.node_info(address, timeout_s=ANSWER_S)
+        if info.last_applied < (index or 0):
+            return f"{name} has applied {info.last_applied} of {index} log entries"
+        return "" if info.slots_ready else f"{name} is still starting slots"
+
+    members = await _until_members(client, wait, lacks)
+    return Added(store_id, index, await _until_removed(client, wait, old) if old else members)
+
+
+async def _until_answers(client: AsyncClient, wait: Wait, name: str, address: str) -> NodeInfo:
+    answers: list[NodeInfo] = []
+
+    async def lacks() -> str:
+        try:
+            answers.append(await client.admin.node_info(address, timeout_s=ANSWER_S))
+        except errors.Unavailable as error:
+            return f"{name} has not started: {error.message}"
+        return ""
+
+    await wait.until(lacks)
+    # The client has checked the certificate, so this node belongs to the same cluster, and is not a worker.
+    if answers[0].name != name:
+        problem = f"the node {answers[0].name} runs at {address}, not a new member {name}"
+        raise CliError(problem, "choose another address: --at HOST:PORT", ExitCode.REJECTED)
+    return answers[0]
+
+
+async def wait_for_worker(client: AsyncClient, wait: Wait, name: str) -> NodeInfo:
+    """Wait until a new worker can run tasks, and return its answer. A worker registers by itself."""
+    answers: list[NodeInfo] = []
+
+    async def lacks() -> str:
+        try:
+            answers.append(await client.admin.node_info(name, timeout_s=ANSWER_S))
+        except errors.NodeNotFound:
+            return f"{name} has not registered"
+        return "" if answers[-1].slots_ready else f"{name} is still starting slots"
+
+    await wait.until(lacks)
+    return answers[-1]
+
+
+async def promote_member(client: AsyncClient, wait: Wait, name: str) -> Membership:
+    """Make a learner a voter when it has caught up, and wait until it votes. Return all members afterwards."""
+
+    async def lacks(members: Membership) -> str:
+        return why_no_vote(members, name)
+
+    known = (await client.admin.members()).member(name)
+    if known is None or not known.voter:
+        wait.progress(f"waiting until {name} has caught up")
+        await client.admin.promote_member(name, timeout_s=wait.left_s)
+    return await _until_members(client, wait, lacks)
+
+
+def why_no_vote(members: Membership, name: str) -> str:
+    """Return why a node is not a voter yet, as text for the user; empty if it is a voter."""
+    member = members.member(name)
+    if member is None:
+        return f"{name} is not a member"
+    if member.role != "voter":
+        return f"{name} is a {member.role}"
+    return "the change is not complete yet" if members.joint else ""
+
+
+def describe_catching_up(leader: NodeInfo, name: str) -> str:
+    """Return how much of the log a learner has, as text for the user; empty if the leader does not know the learner."""
+    peer = next((peer for peer in leader.peers if peer.name == name), None)
+    if peer is None:
+        return ""
+    if peer.pending_snapshot is not None:
+        return f"{name} receives a snapshot of the log up to entry {peer.pending_snapshot}"
+    return f"{name} has {peer.match_index} of {leader.last_index} log entries"
+
+
+# --- removing --------------------------------------------------------------------------------------------------------
+
+
+async def remove_member(
+    client: AsyncClient,
+    wait: Wait,
+    name: str,
+    *,
+    force: bool = False,
+    wake: Callable[[str], str] = start_command,
+) -> Membership:
+    """Remove a member, and wait until it may be stopped. Return the remaining members.
+
+    Args:
+        force: remove it even if the quorum or some data is lost.
+        wake: returns the command to suggest for a voter that is down.
+    """
+    members = await client.admin.members()
+    if members.member(name) is not None:
+        if members.leads and not force:  # without a leader, the request fails and says why
+            infos, _ = await client.admin.ask_all_nodes(timeout_s=SLOW_ANSWER_S)
+            check_quorum_without(name, members, infos, wake)
+        wait.progress(f"removing {name}")
+        with suppress(errors.NodeNotFound):  # the request of an interrupted command has removed it just now
+            await client.admin.remove_member(name, force=force, timeout_s=wait.left_s)
+    elif not members.leads and not force:
+        raise CliError("there is no leader", f"raftctl node remove {name} --force", ExitCode.UNAVAILABLE)
+    return await _until_removed(client, wait, name, force=force)
+
+
+def check_quorum_without(
+    name: str, members: Membership, answering: Collection[str], wake: Callable[[str], str]
+) -> None:
+    """Raise CliError if the cluster would have no quorum without this voter. Then it could not add members any more."""
+    others = [voter.name for voter in members.voters if voter.name != name]
+    down = [other for other in others if other not in answering]
+    up_count = len(others) - len(down)
+    if down and up_count <= len(others) // 2 and members.member(name) in members.voters:
+        raise CliError(
+            f"removing {name} would lose the quorum: {up_count} of {len(others)} other voters are up",
+            f"{wake(down[0])}, or remove {down[0]} first; or --force",
+            ExitCode.REJECTED,
+        )
+
+
+async def _until_removed(client: AsyncClient, wait: Wait, name: str, *, force: bool = False) -> Membership:
+    """Wait until a removed member may be stopped. Return the remaining members."""
+    index = 0  # nodes that have applied this log entry have applied the removal; 0: not known yet
+
+    async def lacks(members: Membership) -> str:
+        nonlocal index
+        if members.member(name) is not None:
+            return f"{name} is still a member" + ("" if members.leads else ", and there is no leader")
+        if members.joint:
+            return "the change is not complete yet"
+        if force and members.leads:
+            return ""
+        infos, _ = await client.admin.ask_all_nodes(timeout_s=ANSWER_S)
+        if not index and members.answered_by in infos:
+            index = infos[members.answered_by].last_applied
+        has_applied = {node: info.last_applied >= index > 0 for node, info in infos.items()}
+        return why_still_needed(name, members, has_applied, force=force)
+
+    return await _until_members(client, wait, lacks, needs_leader=not force)
+
+
+def why_still_needed(name: str, members: Membership, has_applied: Mapping[str, bool], *, force: bool) -> str:
+    """Return why a removed member may not be stopped yet, as text for the user; empty if it may.
+
+    A majority of the remaining voters must have applied the removal. Until then, the removed node may be the only one
+    that can send this log entry to the others.
+
+    Args:
+        has_applied: for each node that answers, whether it has applied the removal.
+        force: do not wait for a majority, because too many voters may be down for good. One voter is enough: if the
+            others start again, they can elect it. If no voter answers, do not wait at all.
+    """
+    answers = [has_applied[voter.name] for voter in members.voters if voter.name in has_applied]
+    if force:
+        is_known = any(answers) or not answers
+        return "" if is_known else f"none of the voters that answer has applied the removal of {name}"
+    if sum(answers) > len(members.voters) // 2:
+        return ""
+    return f"{sum(answers)} of {len(members.voters)} voters have applied the removal of {name}"
+
+
+async def remove_worker(client: AsyncClient, wait: Wait, name: str, *, is_dead: bool) -> None:
+    """Delete the record of a stopped worker. The cluster refuses this until the worker's lease has expired.
+
+    Args:
+        is_dead: whether its tasks have certainly ended. Otherwise, also wait until their leases have expired.
+    """
+
+    async def lacks() -> str:
+        try:
+            with suppress(errors.NodeNotFound):  # the record is deleted already
+                if is_dead:
+                    await client.admin.declare_node_dead(name, timeout_s=ANSWER_S)
+                await client.admin.forget_node(name, timeout_s=ANSWER_S)
+        except (errors.Unavailable, errors.Rejected) as error:
+            return f"{name} does not run, but the cluster still lists it: {error.message}"
+        return ""
+
+    await wait.until(lacks)
+
+
+async def _until_members(
+    client: AsyncClient,
+    wait: Wait,
+    lacks: Callable[[Membership], Awaitable[str]],
+    *,
+    needs_leader: bool = True,
+) -> Membership:
+    """Wait until `lacks` accepts the members, and return them. With `needs_leader`, only a leader's answer counts."""
+    members = Membership(())
+
+    async def look() -> str:
+        nonlocal members
+        members = await client.admin.members(timeout_s=ANSWER_S)
+        return await lacks(members) if members.leads or not needs_leader else "there is no leader"
+
+    await wait.until(look)
+    return members
