@@ -1,15 +1,63 @@
-"""What the cuts between nodes mean: which nodes can still reach each other, as groups and as text.
+"""Cuts between the nodes of a local cluster: which pairs a fault cuts, their file, and how they are shown.
 
-A cut is a pair of node names: messages from the first node to the second are dropped.
+A cut is a pair of node names: messages from the first node to the second are dropped. All cuts of a cluster are in one
+file, which every node reads (`raftd.transport.cuts`).
 """
 
-from __future__ import annotations
-
-from collections.abc import Iterable, Sequence
+import json
+from collections.abc import Collection, Iterable, Sequence
 from itertools import permutations, product
+
+from raftctl.discovery.cluster_files import ClusterDirectory, replace_file
+from raftctl.discovery.locks import exclusive
+from raftctl.errors import UsageError
+
+LOCK_TIMEOUT_S = 10.0
 
 Pair = tuple[str, str]
 """(from, to): messages from the first node to the second are dropped."""
+
+
+def partition(groups: Sequence[Sequence[str]], names: Sequence[str]) -> set[Pair]:
+    """Return the cuts between these groups. The other nodes of `names` form one more group.
+
+    Raises:
+        UsageError: a node is in two groups, or all nodes are in one.
+    """
+    example = "raftctl partition n1,n2 n3,n4,n5"
+    placed = [name for group in groups for name in group]
+    if twice := sorted({name for name in placed if placed.count(name) > 1}):
+        raise UsageError(f"{', '.join(twice)} cannot be in two groups", example)
+    cuts = _between([*groups, [name for name in names if name not in placed]])
+    if not cuts:
+        raise UsageError("all nodes are in one group, so there is nothing to cut", example)
+    return cuts
+
+
+def around(chosen: Collection[str], names: Sequence[str]) -> set[Pair]:
+    """Return the cuts that isolate each of the chosen nodes from all other nodes of `names`."""
+    return {pair for pair in permutations(names, 2) if pair[0] in chosen or pair[1] in chosen}
+
+
+def write(
+    directory: ClusterDirectory, *, add: Iterable[Pair] = (), remove: Iterable[Pair] = (), clear: bool = False
+) -> None:
+    """Change the cuts of a cluster. When this returns, the change holds for all nodes, also for those that start later.
+
+    Cuts of nodes that the cluster no longer has are dropped, because a later node may get the same name. This does not
+    take the cluster's lock, so a partition can be healed while ``cluster start`` still waits for a leader.
+
+    Args:
+        clear: remove all earlier cuts first. This also replaces a damaged file.
+    """
+    with exclusive(f"{directory.name}.cuts", LOCK_TIMEOUT_S, str(directory.cuts_file)):
+        kept = frozenset() if clear else directory.read_cuts().difference(remove)
+        names = set(directory.require().names)
+        cuts = sorted(pair for pair in kept.union(add) if names.issuperset(pair))
+        if cuts:
+            replace_file(directory.cuts_file, json.dumps(cuts) + "\n")
+        else:
+            directory.cuts_file.unlink(missing_ok=True)  # this works on a full disk, too
 
 
 def sides(cuts: Iterable[Pair], names: Sequence[str]) -> list[list[str]] | None:

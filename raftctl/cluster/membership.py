@@ -77,6 +77,10 @@ async def check_member(client: AsyncClient, members: Membership, name: str) -> N
 # --- adding ----------------------------------------------------------------------------------------------------------
 
 
+class NotAdded(CliError):
+    """The request to add a member has failed, and certainly has had no effect."""
+
+
 class Added(Record):
     """The result of `add_member`.
 
@@ -100,7 +104,7 @@ async def add_member(
         old: a member that the cluster removes when the new node becomes a voter. It may be stopped afterwards.
 
     Raises:
-        OutcomeUnknown, WaitTimedOut: the node may have been added. After any other error, this call has not added it.
+        NotAdded: the cluster has refused the node. After any other error, the node may be a member.
     """
     known, index = (await client.admin.members()).member(name), None
     if known is not None:
@@ -108,17 +112,24 @@ async def add_member(
     else:
         store_id = (await _until_answers(client, wait, name, address)).store_id
         wait.progress(f"adding {name}")
-        index = await client.admin.add_member(
-            name, store_id, address, learner=learner, replaces=old, timeout_s=wait.left_s
-        )
+        try:
+            index = await client.admin.add_member(
+                name, store_id, address, learner=learner, replaces=old, timeout_s=wait.left_s
+            )
+        except errors.OutcomeUnknown:
+            raise
+        except errors.RaftdError as error:
+            raise NotAdded(error.message, error.try_, error.exit_code) from error
 
     async def lacks(members: Membership) -> str:
+        # This also tells the client the new address. It needs that if the new node replaces the only member.
+        infos, _ = await client.admin.ask_all_nodes()
         if members.member(name) is None:
             return f"{name} is not a member yet"
+        if (info := infos.get(name)) is None:
+            return f"{name} does not answer"
         if not learner and (reason := why_no_vote(members, name)):
-            leader = await client.admin.node_info(members.answered_by, timeout_s=ANSWER_S)
-            return describe_catching_up(leader, name) or reason
-        info = await client.admin.node_info(address, timeout_s=ANSWER_S)
+            return describe_catching_up(leading(infos.values()), name) or reason
         if info.last_applied < (index or 0):
             return f"{name} has applied {info.last_applied} of {index} log entries"
         return "" if info.slots_ready else f"{name} is still starting slots"
@@ -183,10 +194,9 @@ def why_no_vote(members: Membership, name: str) -> str:
     return "the change is not complete yet" if members.joint else ""
 
 
-def describe_catching_up(leader: NodeInfo, name: str) -> str:
-    """Return how much of the log a learner has, as text for the user; empty if the leader does not know the learner."""
-    peer = next((peer for peer in leader.peers if peer.name == name), None)
-    if peer is None:
+def describe_catching_up(leader: NodeInfo | None, name: str) -> str:
+    """Return how much of the log a learner has, as text for the user; empty if no leader knows the learner."""
+    if leader is None or (peer := next((one for one in leader.peers if one.name == name), None)) is None:
         return ""
     if peer.pending_snapshot is not None:
         return f"{name} receives a snapshot of the log up to entry {peer.pending_snapshot}"
@@ -250,7 +260,7 @@ async def _until_removed(client: AsyncClient, wait: Wait, name: str, *, force: b
             return "the change is not complete yet"
         if force and members.leads:
             return ""
-        infos, _ = await client.admin.ask_all_nodes(timeout_s=ANSWER_S)
+        infos, _ = await client.admin.ask_all_nodes()
         if not index and members.answered_by in infos:
             index = infos[members.answered_by].last_applied
         has_applied = {node: info.last_applied >= index > 0 for node, info in infos.items()}
