@@ -10,15 +10,7 @@ import gc
 import os
 import signal
 import sys
-from collections.abc import Sequence
 from io import TextIOWrapper
-
-
-def run(arguments: Sequence[str]) -> int:
-    """Run one command line in this process and return its exit code; see `raftctl.cli.root.run`."""
-    from raftctl.cli import root
-
-    return root.run(arguments)
 
 
 def main() -> None:
@@ -32,15 +24,15 @@ def main() -> None:
         signal.signal(signal.SIGINT, signal.SIG_DFL)  # Ctrl-C ends the process without a traceback
     # Each import creates many objects, so that Python would search for garbage a hundred times before a command begins.
     gc.set_threshold(100_000)
-    from raftctl.cli import interrupts, root
+    from raftctl.cli import dispatch, interrupts
     from raftd.errors import ExitCode
 
     _open_streams()
     try:
         if may_interrupt:
             interrupts.install()
-        code = root.run(sys.argv[1:])
-    except KeyboardInterrupt:  # `root.run` does not catch it during its first and last statements
+        code = dispatch.run(sys.argv[1:])
+    except KeyboardInterrupt:  # `dispatch.run` does not catch it during its first and last statements
         code = ExitCode.INTERRUPTED
     if may_interrupt:
         signal.signal(signal.SIGINT, signal.SIG_DFL)  # the command has ended: Ctrl-C just ends the process

@@ -15,12 +15,13 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any, TypeAlias
 
+from raftctl.cli import root
 from raftctl.cli.options import Invocation, OutputFormat
 from raftctl.cluster.request import ALLOW_NONE
-from raftctl.discovery import defaults
 from raftctl.discovery.choice import JOIN_FILE
-from raftctl.discovery.cluster_files import DEFAULT_ALLOW, ClusterDirectory, cluster_names, load_endpoints
+from raftctl.discovery.cluster_files import DEFAULT_ALLOW, ClusterDirectory, cluster_names
 from raftctl.discovery.endpoints import Endpoints
+from raftctl.discovery.find import find_endpoints
 
 COMMAND = "__complete"
 FILES = 3
@@ -129,8 +130,6 @@ def candidates(words: Sequence[str]) -> Found:
     Raises:
         CompleteFiles: the last word is the name of a file.
     """
-    from raftctl.cli import root
-
     typed, place = words[-1], _Place(root.command())
     for word in words[:-1]:
         place.pass_word(word)
@@ -219,9 +218,7 @@ class _Place:
 
     def _subcommands(self) -> Found:
         if not self.path:
-            from raftctl.cli import root
-
-            return {name: word.help for name, word in root.words().items()}
+            return {name: word.help for name, word in root.WORDS.items()}
         return {name: _first_line(one.help) for name, one in self.command.commands.items() if not one.hidden}
 
 
@@ -250,10 +247,6 @@ def _nodes(asked: Invocation) -> Found:
 
 
 def _endpoints(asked: Invocation) -> Endpoints:
-    if asked.address is None:
-        return load_endpoints(asked.cluster_name())
-    from raftctl.discovery.find import find_endpoints  # not at the top, because it takes long to import
-
     return find_endpoints(asked.cluster, asked.address)
 
 
@@ -295,7 +288,7 @@ _SOURCES: dict[str, Source] = {
     **_each(("node", "nodes", "old", "replaced", "sender", "receiver", "groups"), _nodes),
     **_each(("scene", "assemble", "config", "stdin", "file", "to", "cwd", "args", "join_file"), _files),
     **_each((f"cluster {verb} name" for verb in ("up", "down", "stop", "start", "restart")), _clusters),
-    **_each((f"cluster {verb} name" for verb in ("info", "use", "env", "wait")), _clusters),
+    **_each((f"cluster {verb} name" for verb in ("info", "use", "wait")), _clusters),
     "cluster": _clusters,
     "cluster up nodes": _fixed(),
     "ids": _work,
@@ -307,7 +300,6 @@ _SOURCES: dict[str, Source] = {
     "kind": _kinds,
     "allow": _fixed(*DEFAULT_ALLOW, ALLOW_NONE),
     "changes": _settings,
-    "config changes": _fixed(*(f"{name}=" for name in defaults.NAMES)),
     "state": _STATES,
     "for_": _fixed("leader", "healthy", "idle"),
     "output": _fixed(*OutputFormat),

@@ -9,6 +9,7 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import BinaryIO
 
+from raftctl.cli import interrupts
 from raftctl.errors import CliError, UsageError, naming_file
 from raftd.errors import ExitCode
 
@@ -29,7 +30,7 @@ def read_file(path: Path, timeout_s: float | None = None) -> bytes:
         CliError: it is not a regular file, and has not ended within `timeout_s`.
         OSError: it cannot be read; the error names the file.
     """
-    with naming_file(path):
+    with naming_file(path), interrupts.raising():  # opening a named pipe blocks
         if path.is_file():
             return path.read_bytes()
         with path.open("rb") as stream:
@@ -51,20 +52,22 @@ def pieces(stream: BinaryIO, timeout_s: float | None = None) -> Iterator[bytes]:
     file = getattr(stream, "raw", stream)
     began_s = time.monotonic()
     while True:
-        if timeout_s is not None and not file.seekable():
-            left_s = began_s + timeout_s - time.monotonic()
-            if left_s <= 0 or not select.select([file], [], [], left_s)[0]:
-                raise CliError(
-                    f"timed out after {timeout_s:g} s: the input has not ended, so nothing was submitted",
-                    "a longer --timeout; or, if the program needs no input: </dev/null",
-                    ExitCode.WAIT_TIMED_OUT,
-                )
-        if (piece := file.read(_PIECE_BYTES)) == b"":
+        with interrupts.raising():
+            if timeout_s is not None and not file.seekable():
+                left_s = began_s + timeout_s - time.monotonic()
+                if left_s <= 0 or not select.select([file], [], [], left_s)[0]:
+                    raise CliError(
+                        f"timed out after {timeout_s:g} s: the input has not ended, so nothing was submitted",
+                        "a longer --timeout; or, if the program needs no input: </dev/null",
+                        ExitCode.WAIT_TIMED_OUT,
+                    )
+            piece = file.read(_PIECE_BYTES)
+            if piece is None and timeout_s is None:  # another program has made the pipe non-blocking
+                select.select([file], [], [])
+        if piece == b"":
             return
         if piece is not None:
             yield piece
-        elif timeout_s is None:  # another program has made the pipe non-blocking, and it is empty
-            select.select([file], [], [])
 
 
 def beginning(source: Iterator[bytes], size_bytes: int) -> bytes:

@@ -1,20 +1,11 @@
 """The global options of ``raftctl``, and which cluster they choose. They can stand before or after the command.
 
 `Invocation` contains the values from one command line. ``raftctl.cli.root`` adds the options to every command.
-
-A command reads the options like this::
-
-    def command(ctx: typer.Context) -> None:
-        asked = invocation(ctx)
-        name = asked.cluster_name()          # only for commands that need a local cluster
-        deadline_s = asked.timeout_s(60.0)   # --timeout, or this command's default
 """
 
 import os
 import re
-from copy import copy
 from enum import StrEnum
-from functools import cache
 from pathlib import Path
 from typing import Annotated, Any
 
@@ -52,7 +43,6 @@ class OutputFormat(StrEnum):
     TABLE = "table"
     WIDE = "wide"
     JSON = "json"
-    YAML = "yaml"
     NAME = "name"
 
 
@@ -85,7 +75,7 @@ class Invocation(Struct):
     @property
     def machine(self) -> bool:
         """Whether stdout must contain only data for a program."""
-        return self.format in (OutputFormat.JSON, OutputFormat.YAML, OutputFormat.NAME)
+        return self.format in (OutputFormat.JSON, OutputFormat.NAME)
 
     def timeout_s(self, default_s: float | None = None) -> float:
         """Return the first of these that is set, in seconds: ``--timeout``, `default_s`, the user's default, 10 s."""
@@ -164,7 +154,7 @@ def invocation(ctx: typer.Context, cluster: str | None = None) -> Invocation:
             )
         asked.format = OutputFormat(chosen.value)
     if asked.output_file is not None and ctx.info_name not in _ANY_FILE:
-        instead = "-o table, wide, json, yaml or name"
+        instead = "-o table, wide, json or name"
         if ctx.info_name in ("run", "submit"):  # Slurm has this option for the output of the program
             instead = "raftctl run PROGRAM > FILE, to write the output of a program to a file"
         raise UsageError(f"-o {asked.output_file} is not an output format", instead)
@@ -213,6 +203,8 @@ def _keep(ctx: typer.Context, param: typer.CallbackParam, value: Any) -> Any:
         for word in value:
             if word in set(OutputFormat):
                 kept.format, kept.has_format = OutputFormat(word), True
+            elif word == "yaml":  # an earlier format; `result -o yaml` must not write a file with this name
+                raise UsageError("-o yaml was removed", "-o json, which every YAML parser reads")
             else:
                 kept.output_file = Path(word)
     elif param.name == "address":
@@ -233,33 +225,17 @@ def _option(*names: str, help: str, metavar: str | None = None) -> Any:
 
 def _declare_options(
     cluster: Annotated[
-        str | None,
-        _option(
-            "--cluster",
-            "-c",
-            metavar="NAME",
-            help="Use this cluster. [default: RAFTCTL_CLUSTER]",
-        ),
-    ] = None,
-    address: Annotated[
-        str | None,
-        _option(
-            "--address",
-            metavar="HOST:PORT,...",
-            help="Connect to these nodes of the cluster. [default: RAFTCTL_ADDRESS]",
-        ),
+        str | None, _option("--cluster", "-c", metavar="NAME", help="Use this local cluster.")
     ] = None,
     join_file: Annotated[
-        str | None,
-        _option(
-            "--join-file",
-            metavar="FILE",
-            help="Connect to the cluster that this file belongs to. [default: RAFTCTL_JOIN_FILE]",
-        ),
+        str | None, _option("--join-file", metavar="FILE", help="Use the cluster that this file belongs to.")
+    ] = None,
+    address: Annotated[
+        str | None, _option("--address", metavar="HOST:PORT,...", help="Ask these nodes of the cluster.")
     ] = None,
     output: Annotated[
         list[str] | None,
-        _option("--output", "-o", metavar="FORMAT", help="Output format: table, wide, json, yaml or name."),
+        _option("--output", "-o", metavar="FORMAT", help="Output format: table, wide, json or name."),
     ] = None,
     quiet: Annotated[
         bool, _option("--quiet", "-q", help="Print only ids or names, and no messages.")
@@ -277,20 +253,10 @@ def _declare_options(
 
 
 def global_parameters() -> list[Any]:
-    """Return the parameters to add to a command. Their values go to `Invocation`, not to the command's function.
-
-    The caller may change them: they are copies.
-    """
-    return [copy(parameter) for parameter in _parameters()]
-
-
-@cache
-def _parameters() -> list[Any]:
-    """Return the parameters of `_declare_options`. Typer needs a tenth of a short command's time to create them."""
+    """Return new parameters to add to a command. Their values go to `Invocation`, not to the command's function."""
     donor = typer.Typer(add_completion=False)
     donor.command()(_declare_options)
     parameters: list[Any] = typer.main.get_command(donor).params
-    # Not with `typer.Option(callback=_keep)`: typer would inspect the function again for each option.
     for parameter in parameters:
         parameter.callback = _keep
     return parameters

@@ -44,7 +44,7 @@ def emit(
     """Print the answer of a command in the format that ``-o`` selects.
 
     Args:
-        value: the answer as data, for JSON and YAML.
+        value: the answer as data, for JSON.
         names: the names or ids in the answer, for ``-o name`` and ``-q``.
         draw: returns the answer for people.
         brief: returns the answer for ``-q``, if names are not enough.
@@ -75,10 +75,6 @@ def _write_answer(
 ) -> None:
     if asked.format is OutputFormat.JSON:
         json_document(value)
-    elif asked.format is OutputFormat.YAML:
-        from raftctl.views.data import to_yaml
-
-        write_data(to_yaml(value))
     elif asked.format is OutputFormat.NAME or (asked.quiet and brief is None):
         write_data("".join(f"{name}\n" for name in names))
     else:
@@ -92,7 +88,7 @@ def _write_answer(
 
 def check_lines(asked: Invocation) -> None:
     """Raise UsageError if the format cannot be printed line by line."""
-    if asked.format in (OutputFormat.YAML, OutputFormat.NAME):
+    if asked.format is OutputFormat.NAME:
         raise UsageError(
             f"-o {asked.format} cannot be used with a command that prints continuously", "-o json"
         )
@@ -110,7 +106,7 @@ def json_line(value: Any) -> None:
 
 
 def write_data(text: str) -> None:
-    """Write text for programs to stdout unchanged: JSON, YAML, names."""
+    """Write text for programs to stdout unchanged: JSON or names."""
     sys.stdout.write(text)
 
 

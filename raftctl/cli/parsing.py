@@ -1,7 +1,7 @@
 """Checks that a suggested command line would be accepted if it was typed.
 
 `command_line` checks a command that a function puts together, and `is_valid` also the commands inside a message, which
-`commands_in` finds. ``raftctl.cli.root`` prints only suggestions that pass.
+`commands_in` finds. `dispatch` prints only suggestions that pass.
 """
 
 from __future__ import annotations
@@ -15,6 +15,7 @@ from typing import Any
 
 import typer
 
+from raftctl.cli import root
 from raftctl.cli.options import Invocation
 from raftd.errors import RaftdError
 
@@ -32,8 +33,6 @@ def parse(words: Sequence[str]) -> Any:
     Raises:
         Exception: what ``raftctl`` would report: a `RaftdError`, or an error of typer.
     """
-    from raftctl.cli import root
-
     command, name, left = root.command(), "raftctl", list(words)
     context = None
     asked = Invocation(tuple(words))
@@ -58,9 +57,8 @@ def is_valid(words: Sequence[str]) -> bool:
     except RaftdError:
         return False
     except Exception as error:
-        if not hasattr(
-            error, "format_message"
-        ):  # all errors of typer have this method; it does not export their class
+        # All errors of typer have this method. It does not export their class.
+        if not hasattr(error, "format_message"):
             raise
         return False
     return True

@@ -8,12 +8,15 @@ from __future__ import annotations
 
 import itertools
 import re
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from difflib import get_close_matches
 from typing import Any
 
-from raftctl.cli.other_tools import as_program, translations, with_own_options
+from raftctl.cli import root
+from raftctl.cli.other_tools import example_for
 from raftctl.cli.parsing import command_line
+from raftctl.cli.programs import as_program, is_assignment
+from raftctl.discovery.cluster_files import cluster_names
 
 NOUNS = ("task", "job", "node", "cluster", "blob")
 
@@ -23,7 +26,7 @@ _SYNONYMS = {
     "down": ("delete", "destroy", "rm", "remove"),
     "remove": ("delete", "destroy", "rm"),
     "cancel": ("delete", "rm", "remove", "kill", "stop", "abort"),
-    "list": ("ls", "ps", "all"),
+    "list": ("ls", "ps", "all", "get", "show"),
     "info": ("show", "get", "describe", "inspect", "status", "view"),
     "logs": ("log", "output", "tail"),
     "retry": ("rerun", "restart", "again"),
@@ -31,11 +34,9 @@ _SYNONYMS = {
 }
 """For subcommands such as ``list`` in ``raftctl task list``: the names that other tools use for the same command."""
 
-_SHOW = ("get", "show", "describe", "inspect")
-_DELETE = ("delete", "rm", "remove", "stop")
 _MAX_SHOWN = 3
 _CLOSE = 0.8
-"""How similar a word must be to a command to be taken for it, although this machine has a program with this name."""
+"""How similar a word must be to a command to count as a typing error. With less, ``cron`` would become ``config``."""
 
 _UNKNOWN_COMMAND = r"(?i)no such command '(.*?)'"
 _UNKNOWN_OPTION = r"(?i)no such option: (\S+)"
@@ -52,18 +53,16 @@ def correction(message: str, context: Any, words: Sequence[str]) -> str:
         context: typer's context of the command or group that refused the words.
         words: everything that was typed after ``raftctl``.
     """
-    translated = list(map(command_line, translations(words)))
-    if translated and all(translated):
-        return ", then ".join(translated)
-    lines = [
-        line
-        for meant in _meant(message, context, words)
-        if (line := command_line(meant) or command_line(with_own_options(meant)))
-    ]
+    _, typed = _split_options(words, root.command())
+    unknown = re.search(_UNKNOWN_OPTION, message)
+    group = context.command_path.split()[1:]
+    if example := (unknown and example_for([*group, unknown[1]])) or example_for(typed):
+        return example
+    lines = [line for meant in _meant(message, context, words) if (line := command_line(meant))]
     if not lines and "missing argument 'ID" in message and (line := command_line([*words, "last"])):
         return line
     if not lines and "missing argument" in message.lower():
-        return example[1] if (example := re.search(_EXAMPLE, context.command.help or "")) else ""
+        return shown[1] if (shown := re.search(_EXAMPLE, context.command.help or "")) else ""
     return ", or ".join(lines[:_MAX_SHOWN])
 
 
@@ -72,12 +71,51 @@ def _meant(message: str, context: Any, words: Sequence[str]) -> list[list[str]]:
     group = context.command_path.removeprefix("raftctl").strip()
     if unknown := re.search(_UNKNOWN_COMMAND, message):
         rest = _after(words, unknown[1])
-        return _of_group(context.command, group, unknown[1], rest) if group else _of_root(unknown[1], rest)
+        return _of_group(group, unknown[1], rest) if group else _of_root(unknown[1], rest)
     if not group and re.search(_UNKNOWN_OPTION, message):
         return _options_last(words)
     if extra := re.search(_EXTRA, message):
         return _other_place(group, extra[1])
     return []
+
+
+def as_run(words: Sequence[str]) -> str:
+    """Return the ``run`` that was meant by ``submit PROGRAM``, or by ``run NAME=VALUE PROGRAM``; empty if none.
+
+    Args:
+        words: everything that was typed after ``raftctl``.
+    """
+    before, (name, *rest) = _split_options(words, root.command())
+    command = root.command().get_command(None, "submit" if name == "submit" else "run")
+    if name == "submit":
+        rest = with_separator(rest, options_of(command))
+    options, program = _split_options(rest, command)
+    if name == "submit":
+        program = program[2:] if program[0] == "shell" else [program[0], *program[2:]]  # without the --
+        own = [word for word in options if word not in ("--wait", "--follow")]
+        options = ["-d", *own] if own and own == options else own
+    while program and is_assignment(program[0]):
+        options += ["--env", program.pop(0)]
+    return command_line([*before, "run", *options, *(as_program(program) or program)]) if program else ""
+
+
+def options_of(command: Any) -> dict[str, bool]:
+    """Return the options of a command, and whether each takes a value."""
+    return {
+        name: not parameter.is_flag
+        for parameter in command.params
+        if parameter.param_type_name == "option"
+        for name in (*parameter.opts, *parameter.secondary_opts)
+    }
+
+
+def _split_options(words: Sequence[str], command: Any) -> tuple[list[str], list[str]]:
+    """Return the options of `command` at the beginning of these words, and the other words."""
+    takes_value = options_of(command)
+    at = 0
+    while at < len(words) and words[at].startswith("-"):
+        at += 2 if takes_value.get(words[at]) else 1
+    return [word for word in words[:at] if word != "--"], list(words[at:])
 
 
 def with_separator(words: Sequence[str], options: Mapping[str, bool]) -> list[str]:
@@ -114,45 +152,40 @@ def _after(words: Sequence[str], word: str) -> list[str]:
     return list(words[words.index(word) + 1 :]) if word in words else []
 
 
-def _of_group(command: Any, group: str, typed: str, rest: list[str]) -> list[list[str]]:
+def _of_group(group: str, typed: str, rest: list[str]) -> list[list[str]]:
     """Return the command lines that may have been meant, if a group has no command with the name `typed`."""
-    from raftctl.cli import root
-
-    names = list(command.commands)
-    meant = [name for name in names if typed in _SYNONYMS.get(name, ())]
-    if not meant and group == "job" and typed in getattr(root.load("task"), "commands", {}):
+    names = _commands_of(group)
+    meant = [name for name in names if typed in (name, *_SYNONYMS.get(name, ()))]
+    if not meant and group == "job" and typed in _commands_of("task"):
         return [["task", typed, *rest]]  # commands for tasks also accept jobs: `raftctl task retry j1`
-    meant = meant or get_close_matches(typed, names, n=1)
-    return [[*group.split(), name, *rest] for name in meant]
+    return [[group, name, *rest] for name in meant or _mistyped(typed, names)]
 
 
 def _of_root(typed: str, rest: list[str]) -> list[list[str]]:
     """Return the command lines that may have been meant, if ``raftctl`` has no command with the name `typed`."""
-    from raftctl.cli import root
+    if (noun := typed.removesuffix("s")) in NOUNS:  # nodes
+        return [[noun, "list", *rest]]
+    if rest and (noun := rest[0].removesuffix("s")) in NOUNS and (meant := _of_group(noun, typed, rest[1:])):
+        return meant  # describe node n1
+    if rest and (noun := _noun_of(rest[0])) and (meant := _of_group(noun, typed, rest)):
+        return meant  # stop t3
+    if groups := [
+        name for name in root.WORDS if typed in _commands_of(name) and not root.WORDS[name].command
+    ]:
+        return [[name, typed, *rest] for name in groups]
+    if close := _mistyped(typed, root.WORDS):
+        return [[*close, *rest]]
+    return [["run", *program]] if (program := as_program([typed, *rest])) else []
 
-    if typed in (*_SHOW, *_DELETE) and rest:
-        return [_of_noun(typed, rest)]
-    if typed.removesuffix("s") in NOUNS:
-        return [[typed.removesuffix("s"), "list", *rest]]
-    groups = [name for name in root.words() if typed in getattr(root.load(name), "commands", {})]
-    if rest and (noun := _noun_of(rest[0])) in groups:
-        groups = [noun]
-    close = get_close_matches(typed, root.words(), n=1)
-    program = as_program([typed, *rest])
-    if program and not groups and not get_close_matches(typed, root.words(), n=1, cutoff=_CLOSE):
-        return [["run", *program]]
-    return [[name, typed, *rest] for name in groups] or [[name, *rest] for name in close]
+
+def _commands_of(group: str) -> list[str]:
+    return list(getattr(root.load(group), "commands", ()))
 
 
-def _of_noun(verb: str, rest: list[str]) -> list[str]:
-    """Return the command that means the same as ``get nodes``, ``describe node n1`` or ``delete t1``."""
-    noun = _noun_of(rest[0])
-    if not noun:
-        noun, rest = rest[0].removesuffix("s"), rest[1:]
-        noun = noun if noun in NOUNS else "task"  # raftctl does not have this noun, for example kubectl's pod
-    if verb in _SHOW:
-        return [noun, "info" if rest and not rest[0].startswith("-") else "list", *rest]
-    return [noun, {"cluster": "down", "node": "remove", "blob": "remove"}.get(noun, "cancel"), *rest]
+def _mistyped(typed: str, names: Collection[str]) -> list[str]:
+    """Return the name that has the same letters, or else one that is very similar, if there is one."""
+    swapped = [name for name in names if sorted(name) == sorted(typed)]
+    return swapped[:1] or get_close_matches(typed, names, n=1, cutoff=_CLOSE)
 
 
 def _noun_of(word: str) -> str:
@@ -162,9 +195,7 @@ def _noun_of(word: str) -> str:
 
 def _options_last(words: Sequence[str]) -> list[list[str]]:
     """Return the command line with the options after the command: ``-n 5 cluster up`` becomes ``cluster up -n 5``."""
-    from raftctl.cli import root
-
-    start = next((at for at, word in enumerate(words) if word in root.words()), 0)
+    start = next((at for at, word in enumerate(words) if word in root.WORDS), 0)
     return [[*words[start:], *words[:start]]] if start else []
 
 
@@ -173,8 +204,6 @@ def _other_place(command: str, extra: str) -> list[list[str]]:
 
     If B is a cluster, ``status B`` becomes ``-c B status``. ``status t3`` becomes ``task info t3``.
     """
-    from raftctl.discovery.cluster_files import cluster_names
-
     if extra in cluster_names():
         return [["-c", extra, *command.split()]]
     noun = _noun_of(extra)

@@ -12,6 +12,7 @@ from __future__ import annotations
 import json
 import os
 import re
+import tomllib
 from collections.abc import Mapping
 from pathlib import Path
 from typing import NamedTuple
@@ -19,11 +20,7 @@ from typing import NamedTuple
 from raftctl.errors import UsageError
 from raftd.base.replacing import replacing
 
-NAMES = {
-    "cluster": "the cluster that raftctl uses",
-    "output": "the output format: table, wide, json, yaml or name",
-    "timeout": "how long to wait for an answer, for example 30s",
-}
+NAMES = ("cluster", "output", "timeout")
 """The settings. Each can also be set with an environment variable, such as ``RAFTCTL_OUTPUT``."""
 
 
@@ -56,23 +53,16 @@ def read_file() -> Mapping[str, str]:
         text = path.read_bytes()
     except (FileNotFoundError, NotADirectoryError):
         return {}
-    import tomllib  # not at the top, because most users have no settings file
-
     try:
         found = tomllib.loads(text.decode())
     except (tomllib.TOMLDecodeError, UnicodeDecodeError) as error:
         raise UsageError(f"{path} is not valid TOML: {error}", 'cluster = "test"') from None
     for name, value in found.items():
-        check_name(name, f" in {path}")
+        if name not in NAMES:
+            raise UsageError(f"there is no setting {name!r} in {path}", f"one of: {', '.join(NAMES)}")
         if not isinstance(value, str):
             raise UsageError(f"{name} in {path} must be text in quotes", f'{name} = "{value}"')
     return found
-
-
-def check_name(name: str, where: str = "") -> None:
-    """Raise UsageError if there is no setting with this name."""
-    if name not in NAMES:
-        raise UsageError(f"there is no setting {name!r}{where}", f"one of: {', '.join(NAMES)}")
 
 
 def write_setting(name: str, value: str) -> None:

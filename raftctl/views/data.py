@@ -1,17 +1,13 @@
-"""What ``-o json`` and ``-o yaml`` print: plain values, made from the values of the SDK.
+"""What ``-o json`` prints: plain values, made from the values of the SDK.
 
 The names of fields are the keys, so that a new field is printed without any code here. Functions are only needed for
 keys with another name or a computed value. The keys are a contract (``docs/cli.md``): they may be added, but not
 renamed. None means that something is unknown or has not happened.
-
-YAML is written in a small subset, so that no library is needed: scalars as in JSON, which YAML 1.2 reads the same way,
-and mappings and lists in YAML's own form.
 """
 
 from __future__ import annotations
 
 import base64
-import re
 from collections.abc import Iterable, Mapping
 from enum import Enum
 from functools import cache, singledispatch
@@ -20,7 +16,6 @@ from typing import Any
 import msgspec
 
 from raftctl.base.durations import iso
-from raftctl.base.text import to_json
 from raftctl.client.models import (
     Accepted,
     Affected,
@@ -277,39 +272,3 @@ def setting(found: Setting) -> Data:
 def snapshot(found: SnapshotTaken, cluster: str) -> Data:
     """Return which entries a new snapshot covers, and where the log begins now."""
     return {"cluster": cluster, **record(found)}
-
-
-_OWN_KEY = r"(?!(?:true|false|null|yes|no|on|off|y|n)$)[a-z][a-z0-9_]*"
-
-
-def to_yaml(value: Any) -> str:
-    """Return a value as YAML, ending in a newline."""
-    return "\n".join(_lines(value)) + "\n"
-
-
-def _lines(value: Any) -> list[str]:
-    if isinstance(value, dict) and value:
-        out: list[str] = []
-        for key, item in value.items():
-            below = _lines(item)
-            if _is_block(item):
-                out += [f"{_key(key)}:", *(f"  {line}" for line in below)]
-            else:
-                out.append(f"{_key(key)}: {below[0]}")
-        return out
-    if isinstance(value, list) and value:
-        out = []
-        for item in value:
-            first, *rest = _lines(item)
-            out += [f"- {first}", *(f"  {line}" for line in rest)]
-        return out
-    return [to_json(value)]
-
-
-def _key(key: str) -> str:
-    """Return a key for YAML, in quotes if necessary: labels and environment variables can have any name."""
-    return key if re.fullmatch(_OWN_KEY, key) else to_json(key)
-
-
-def _is_block(value: Any) -> bool:
-    return isinstance(value, dict | list) and bool(value)

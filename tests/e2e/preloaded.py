@@ -8,7 +8,7 @@ from raftd.codec import mirror
 
 for module in ("grpc._channel", "plumbum", "raftctl.cli.app", "raftctl.sdk", "raftd.security.certificates"):
     importlib.import_module(module)
-for command in root.words():
+for command in root.WORDS:
     root.command().get_command(None, command)
 mirror.compare_all()  # otherwise each command would prepare the conversions that it needs: a fifth of its time
 # Each command is a fork and shares the memory of this process. Without `freeze`, a garbage collection in the command

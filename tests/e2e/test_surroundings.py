@@ -13,7 +13,7 @@ from typing import Any
 import pytest
 from msgspec.structs import replace
 
-from raftctl.cli.app import run
+from raftctl.cli.dispatch import run
 from raftctl.client.models import Accepted, ArrayRange, Graph, GraphEdge, GraphTask, Submission
 from raftctl.sdk import Client, RaftExecutor
 from tests.e2e import pools

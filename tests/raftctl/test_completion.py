@@ -85,7 +85,7 @@ def test_every_source_belongs_to_a_parameter() -> None:
         for name, below in getattr(command, "commands", {}).items():
             collect(f"{path} {name}", below)
 
-    for name in root.words():
+    for name in root.WORDS:
         collect(name, root.command().get_command(None, name))
     assert set(completion._SOURCES) <= names
 

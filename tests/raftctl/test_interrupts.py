@@ -14,7 +14,7 @@ from raftd.errors import ExitCode
 
 PROGRAM = """
 import asyncio, signal, time
-from raftctl import app, root
+from raftctl.cli import app, dispatch
 from raftctl.cli.running import caught_signals, run
 
 now_s = 0.0
@@ -29,7 +29,7 @@ def command(arguments, asked):
 {body}
     return 0
 
-root._invoke = command
+dispatch._invoke = command
 app.main()
 """
 
@@ -57,7 +57,7 @@ def test_an_import_is_completed_before_the_command_ends(tmp_path: Path) -> None:
 
 
 def test_ctrl_c_right_before_the_command_begins_prints_no_traceback(tmp_path: Path) -> None:
-    before = "from raftctl import root; root.Invocation = lambda arguments: press()"
+    before = "from raftctl.cli import dispatch; dispatch.Invocation = lambda arguments: press()"
     assert outcome(tmp_path, "print('too-far')", before) == (ExitCode.INTERRUPTED, [])
 
 

@@ -10,7 +10,6 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from raftctl.base.text import printable, to_json
-from raftctl.views.data import to_yaml
 
 ANY_TEXT = st.text(st.characters(exclude_categories=()))  # with halves of surrogate pairs
 
@@ -46,8 +45,3 @@ def test_json_contains_no_control_characters_and_reads_back(value: dict[str, str
     for text in (to_json(value), to_json(value, compact=True)):
         assert json.loads(text) == value
         assert not any(map(is_control, text))
-
-
-def test_yaml_quotes_the_names_of_labels() -> None:
-    value = {"labels": {"gpu": "yes", "no": "\x9b", "a: b\n": "x"}}
-    assert to_yaml(value) == 'labels:\n  gpu: "yes"\n  "no": "\\u009b"\n  "a: b\\n": "x"\n'

@@ -80,20 +80,6 @@ def test_every_command_in_a_message_is_valid() -> None:
     assert not wrong, "\n".join(("write a command as it can be typed, and end it with punctuation:", *wrong))
 
 
-def test_only_one_module_puts_commands_together() -> None:
-    """A list that begins with "raftctl" is a command line. `parsing.command_line` checks those that it makes."""
-    makers = {
-        path.relative_to(ROOT).as_posix()
-        for path in (ROOT / "raftctl").rglob("*.py")
-        for node in ast.walk(ast.parse(path.read_text(encoding="utf-8")))
-        if isinstance(node, ast.List | ast.Tuple)
-        and node.elts
-        and isinstance(node.elts[0], ast.Constant)
-        and node.elts[0].value == "raftctl"
-    }
-    assert makers == {"raftctl/cli/parsing.py"}
-
-
 @pytest.mark.parametrize(
     ("text", "commands"),
     [

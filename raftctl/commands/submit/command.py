@@ -9,8 +9,8 @@ import typer.core
 from msgspec.structs import replace
 
 from raftctl.cli.options import Invocation, invocation
-from raftctl.cli.other_tools import as_program
 from raftctl.cli.parsing import command_line
+from raftctl.cli.programs import as_program
 from raftctl.cli.running import only_timeout_s, run
 from raftctl.cli.suggestions import with_separator
 from raftctl.commands.submit.misunderstood import note_misunderstood, note_values

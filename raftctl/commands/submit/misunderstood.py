@@ -10,9 +10,11 @@ from collections.abc import Sequence
 from typing import TextIO
 
 from raftctl.cli.options import Invocation
-from raftctl.cli.other_tools import is_assignment, is_command_line, is_script, translations
+from raftctl.cli.other_tools import example_for
 from raftctl.cli.output import say
 from raftctl.cli.parsing import command_line
+from raftctl.cli.programs import is_assignment, is_command_line, is_script
+from raftctl.cli.suggestions import as_run
 from raftctl.discovery.cluster_files import cluster_names
 from raftctl.errors import UsageError
 
@@ -33,21 +35,20 @@ _DESCRIPTOR = r"(?:^|=)(/(?:dev|proc/self)/fd/[1-9][0-9]+)$"
 def refuse_misunderstood(asked: Invocation, kind: str, args: Sequence[str]) -> None:
     """Raise UsageError for a number after ``-c``, a script as a ``python`` task, and missing or wrong quotes."""
     number = asked.cluster
-    if (
-        number is not None
-        and number.isdecimal()
-        and number not in cluster_names()
-        and (meant := _meant(asked))
-    ):
+    if number is not None and number.isdecimal() and number not in cluster_names():
         asked.cluster = None  # otherwise, `-c` would be added to the suggestion
-        raise UsageError(f"-c names a cluster, and there is no cluster {number!r}", meant)
+        raise UsageError(
+            f"-c names a cluster, and there is no cluster {number!r}", example_for(["run", "--cpus"])
+        )
     program = args[0] if kind == "shell" and args else kind
     if is_assignment(program):
-        raise UsageError(f"{program} sets a variable, and is not a program", _meant(asked))
+        raise UsageError(f"{program} sets a variable, and is not a program", as_run(asked.words))
     if is_command_line(program):
-        raise UsageError(f"{program!r} is a whole command line, not the name of a program", _meant(asked))
+        raise UsageError(
+            f"{program!r} is a whole command line, not the name of a program", as_run(asked.words)
+        )
     if is_script(kind, *args):
-        raise UsageError("a python task calls a function, and does not run a script", _meant(asked))
+        raise UsageError("a python task calls a function, and does not run a script", as_run(asked.words))
     for word in args:
         if "/fd/" in word and (found := re.search(_DESCRIPTOR, word)) and os.path.exists(found[1]):
             raise UsageError(
@@ -58,11 +59,7 @@ def refuse_misunderstood(asked: Invocation, kind: str, args: Sequence[str]) -> N
 
 def not_a_kind(asked: Invocation, program: str) -> UsageError:
     """Return the error for ``submit PROGRAM``. It suggests the whole command line, with its options and values."""
-    return UsageError(f"{program} is a program, and not a kind of task", _meant(asked))
-
-
-def _meant(asked: Invocation) -> str:
-    return ", or ".join(filter(None, map(command_line, translations(asked.words))))
+    return UsageError(f"{program} is a program, and not a kind of task", as_run(asked.words))
 
 
 def note_misunderstood(asked: Invocation, kind: str, args: Sequence[str]) -> None:
@@ -83,7 +80,7 @@ def note_values(asked: Invocation, program: Sequence[str]) -> None:
     """Print a note if one program runs with ``{}`` or ``:::`` as an argument, because no values were given."""
     typed = next((word for word in program if word in _VALUES), "")
     if typed and os.path.basename(program[0]) not in _KNOW_VALUES:
-        meant = ", or ".join(filter(None, map(command_line, translations(["parallel", *program]))))
+        meant = example_for(["parallel"])
         say(asked, f"note: {typed} is an argument of the program here; to run it for each value: {meant}")
 
 

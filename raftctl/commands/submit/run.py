@@ -9,8 +9,8 @@ import typer.core
 from msgspec.structs import replace
 
 from raftctl.cli.options import Invocation, invocation
-from raftctl.cli.other_tools import as_program
 from raftctl.cli.parsing import command_line
+from raftctl.cli.programs import as_program
 from raftctl.cli.running import run as run_coroutine
 from raftctl.commands.submit.task_options import TaskOptions, new_submission, with_task_options
 from raftctl.errors import UsageError

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING
 
 from raftctl.cli import output
 from raftctl.cli.options import Invocation
-from raftctl.cli.other_tools import as_program
+from raftctl.cli.programs import as_program
 from raftctl.commands.submit.misunderstood import not_a_kind
 from raftctl.commands.waiting.messages import note_problems, submitted_text
 from raftctl.errors import CliError

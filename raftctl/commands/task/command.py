@@ -129,7 +129,7 @@ def _print_lines(tasks: Sequence[Task], *, with_reasons: bool) -> None:
 
 
 class _Printer:
-    """Prints tasks one by one. The whole output is one JSON array, one YAML list, or one name per line."""
+    """Prints tasks one by one. The whole output is one JSON array or one name per line."""
 
     def __init__(self, asked: Invocation) -> None:
         self._format = OutputFormat.NAME if asked.quiet and not asked.machine else asked.format
@@ -137,12 +137,9 @@ class _Printer:
 
     def add(self, task: Task) -> None:
         from raftctl.views import data
-        from raftctl.views.data import to_yaml
 
         if self._format is OutputFormat.NAME:
             output.write_data(task.task_id + "\n")
-        elif self._format is OutputFormat.YAML:
-            output.write_data(to_yaml([data.task(task)]))
         else:
             output.write_data(("[\n" if self._count == 0 else ",\n") + to_json(data.task(task)))
         self._count += 1
@@ -150,8 +147,6 @@ class _Printer:
     def end(self) -> None:
         if self._format is OutputFormat.JSON:
             output.write_data("\n]\n" if self._count else "[]\n")
-        elif self._format is OutputFormat.YAML and self._count == 0:
-            output.write_data("[]\n")
 
 
 @app.command()

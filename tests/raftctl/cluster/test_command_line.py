@@ -1,6 +1,6 @@
 """The commands for clusters, nodes and faults, with fake nodes: output and exit codes.
 
-They run in this process with ``raftctl.cli.app.run``, so that the fake nodes can replace real ones.
+They run in this process with ``raftctl.cli.dispatch.run``, so that the fake nodes can replace real ones.
 """
 
 import functools
@@ -17,7 +17,7 @@ from typing import Any, Self
 
 import pytest
 
-from raftctl.cli.app import run
+from raftctl.cli.dispatch import run
 from raftctl.cluster import joining
 from raftctl.cluster.launcher import Launcher
 from raftctl.cluster.spawn import RaftdCommand

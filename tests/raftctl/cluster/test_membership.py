@@ -14,7 +14,7 @@ from typing import Any, Self
 import pytest
 from msgspec.structs import replace
 
-from raftctl.cli.app import run
+from raftctl.cli.dispatch import run
 from raftctl.client.errors import InvalidChange, NodeNotFound, NoLeader, NoQuorum, OutcomeUnknown, RaftdError
 from raftctl.client.nodes import Member, Membership
 from raftctl.cluster.launcher import Launcher

@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from raftctl.cli.app import run
+from raftctl.cli.dispatch import run
 from raftctl.discovery import last
 from tests.raftctl.fake_server import FakeCluster
 

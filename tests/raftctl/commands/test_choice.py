@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from raftctl.cli import root
-from raftctl.cli.app import run
+from raftctl.cli.dispatch import run
 from raftctl.cluster.launcher import Launcher
 from raftctl.cluster.spawn import RaftdCommand
 from raftctl.commands.cluster import local
@@ -85,11 +85,11 @@ WITHOUT_CHANGES = """
     backup; record; replay; chaos status; doctor; completion; version
 """
 OTHER = {
+    **dict.fromkeys(("wait", "cancel", "retry", "result"), "another name of a command of `task`"),
     "dashboard": "its page uses the same client as `status`, and ends processes of nodes like `node kill`",
     "render": "it submits its tiles with the same client as `submit`",
     "cluster prepare": "it writes files for a cluster that does not exist yet",
     "cluster use": "it changes only the user's settings",
-    "config": "it changes only the user's settings",
 }
 
 

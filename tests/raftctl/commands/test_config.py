@@ -1,4 +1,4 @@
-"""``raftctl config``, and the order of options, variables and the settings file."""
+"""The order of options, variables and the settings file."""
 
 from __future__ import annotations
 
@@ -17,47 +17,35 @@ def _own_file(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
     monkeypatch.setenv("XDG_CONFIG_HOME", str(tmp_path))
 
 
+def write(text: str) -> None:
+    defaults.config_file().parent.mkdir()
+    defaults.config_file().write_text(text)
+
+
 def test_an_option_overrides_a_variable_which_overrides_the_file(
     shell: Shell, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     shell("submit", "noop")
-    shell("config", "output=json", "timeout=30s", "cluster=test")
+    write('output = "json"\ntimeout = "30s"\ncluster = "test"\n')
     assert shell("task", "info", "t1").value["task_id"] == "t1"
     monkeypatch.setenv("RAFTCTL_OUTPUT", "name")
     assert shell("task", "info", "t1").out == "t1\n"
-    assert shell("task", "info", "t1", "-o", "yaml").out.startswith("task_id:")
+    assert shell("task", "info", "t1", "-o", "json").value["task_id"] == "t1"
     assert (Invocation().timeout_s(), Invocation().timeout_s(60.0)) == (30.0, 60.0)
     assert Invocation(timeout_ms=500).timeout_s() == 0.5
     monkeypatch.delenv("RAFTCTL_JOIN_FILE")
     assert Invocation().cluster_name() == "test"
 
 
-def test_changes_keep_the_rest_of_the_file(shell: Shell) -> None:
-    file = defaults.config_file()
-    file.parent.mkdir()
-    file.write_text('# my defaults\ncluster = "a"\noutput = "wide"\n')
-    assert "wide" in shell("config", "cluster=b", "output=table").out
-    assert file.read_text() == '# my defaults\ncluster = "b"\noutput = "table"\n'
-    shell("config", "output=", "cluster=")
-    assert file.read_text() == "# my defaults\n"
-    assert shell("config", "-o", "json").value == {
-        "file": str(file),
-        "cluster": None,
-        "output": None,
-        "timeout": None,
-    }
-
-
-@pytest.mark.parametrize("change", ["colour=red", "cluster=../etc", "timeout=soon", "output=xml", "cluster"])
-def test_an_invalid_default_is_refused(shell: Shell, change: str) -> None:
-    assert shell("config", "output=wide", change).code == ExitCode.USAGE
-    assert not defaults.config_file().exists()
+def test_a_change_keeps_the_rest_of_the_file() -> None:
+    write('# my defaults\ncluster = "a"\noutput = "wide"\n')
+    defaults.write_setting("cluster", "b")
+    assert defaults.config_file().read_text() == '# my defaults\noutput = "wide"\ncluster = "b"\n'
 
 
 @pytest.mark.parametrize("text", ["cluster = 3", 'colour = "red"', "cluster", 'output = "xml"'])
 def test_an_invalid_file_is_named(shell: Shell, text: str) -> None:
-    defaults.config_file().parent.mkdir()
-    defaults.config_file().write_text(text)
+    write(text)
     ran = shell("task", "list")
     assert ran.code == ExitCode.USAGE
     assert "config.toml" in ran.err

@@ -13,7 +13,7 @@ from pathlib import Path
 import pytest
 
 from raftctl import __version__
-from raftctl.cli.app import run
+from raftctl.cli.dispatch import run
 from raftctl.cluster.spawn import MARK_VARIABLE, mark_of
 from raftctl.commands import doctor
 from raftctl.commands.doctor import Situation

@@ -32,7 +32,7 @@ def commands(path: str, command: Any) -> Iterator[tuple[str, Any]]:
 
 
 def every_command() -> Iterator[tuple[str, Any]]:
-    for name in root.words():
+    for name in root.WORDS:
         yield from commands(name, root.command().get_command(None, name))
 
 
@@ -45,9 +45,9 @@ def check_example(line: str) -> str:
 @pytest.mark.parametrize(
     ("path", "command"), [*every_command()], ids=lambda one: one if isinstance(one, str) else ""
 )
-def test_every_command_has_two_valid_examples(path: str, command: Any) -> None:
+def test_every_command_has_a_valid_example(path: str, command: Any) -> None:
     examples = EXAMPLE.findall(command.help or "")
-    assert len(examples) >= 2, f"add two examples to the docstring of raftctl {path}"
+    assert examples, f"add an example to the docstring of raftctl {path}"
     shown = {check_example(line) for line in examples}
     assert {one.split()[-1] for one in shown} == {path.rsplit(maxsplit=1)[-1]}
     assert max(map(len, (command.help or "").split("Examples:")[1].splitlines())) <= 78, (

@@ -7,7 +7,7 @@ from pathlib import Path
 import msgspec
 import pytest
 
-from raftctl.cli.app import run
+from raftctl.cli.dispatch import run
 from raftctl.client.reads.peek import newest_tasks
 from raftctl.discovery.find import find_endpoints
 from raftd.backup.archive import Restoration, checksum_of, encode_about, encode_member

@@ -28,8 +28,8 @@ def test_an_option_after_the_program_belongs_to_the_program(shell: Shell, cluste
 @pytest.mark.parametrize(
     ("program", "instead"),
     [
-        ("echo {}", "run --each-line - -- echo {}"),
-        ("gzip -k ::: a b", "run --each value=a,b -- gzip -k {value}"),
+        ("echo {}", "run --each-line FILE --at-once 4 PROGRAM {}"),
+        ("gzip -k ::: a b", "run --each-line FILE --at-once 4 PROGRAM {}"),
         ("find . -exec echo {} +", ""),
         ("python train.py {x}", ""),
     ],

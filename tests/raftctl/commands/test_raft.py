@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from raftctl.cli.app import run
+from raftctl.cli.dispatch import run
 from raftctl.client.routing import survey
 from raftd.errors import ExitCode
 from tests.raftctl.commands.conftest import Shell

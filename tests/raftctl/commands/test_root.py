@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import re
 import shlex
 import shutil
 import signal
@@ -13,7 +14,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from raftctl.cli import app, options, root
+from raftctl.cli import dispatch, options, root
 from raftctl.discovery import defaults
 from raftctl.errors import UsageError
 from raftd.errors import ExitCode
@@ -31,34 +32,27 @@ GLOBALS = (
 
 
 def said(capsys: pytest.CaptureFixture[str], *words: str) -> tuple[int, str, str]:
-    code = app.run(words)
+    code = dispatch.run(words)
     captured = capsys.readouterr()
     return code, captured.out, captured.err
 
 
-def test_root_help_lists_commands_and_global_options(capsys: pytest.CaptureFixture[str]) -> None:
+def test_the_help_fits_on_one_screen_and_begins_with_what_people_type_every_day(
+    capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("COLUMNS", "80")
     _, out, _ = said(capsys, "--help")
-    for word in (
-        "cluster",
-        "submit",
-        "status",
-        "task",
-        "node",
-        "kill",
-        "partition",
-        "heal",
-        "render",
-        "version",
-    ):
-        assert f"\n  {word} " in out
-    assert all(option in out for option in GLOBALS)
+    assert len(out.splitlines()) <= 40
+    described = re.findall(r"^  (\w+)  ", out, re.MULTILINE)
+    assert described[:6] == ["run", "status", "logs", "wait", "cancel", "retry"]
+    assert {*root.WORDS, *GLOBALS} <= {*re.findall(r"[\w-]+", out)}
 
 
 def test_every_command_has_a_help_text(
     capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("COLUMNS", "80")
-    for word in root._WORDS:
+    for word in root.WORDS:
         code, out, err = said(capsys, word, "--help")
         assert (code, err) == (0, ""), word
         assert out.startswith(f"Usage: raftctl {word}")
@@ -98,6 +92,7 @@ def test_global_options_are_accepted_between_group_and_command(capsys: pytest.Ca
         (["start"], "try: raftctl cluster start\n"),
         (["version", "--nonsense"], "no such option: --nonsense"),
         (["version", "-o", "xml"], "-o xml is not an output format"),
+        (["result", "t1", "-o", "yaml"], "try: -o json"),
         (["version", "--timeout", "soon"], "'soon' is not a duration"),
         (["submit"], "the kind of task is missing"),
         (["cluster", "up", "-n", "five"], "'five' is not a whole number"),
@@ -247,8 +242,8 @@ def test_a_command_works_with_closed_streams(tmp_path: Path) -> None:
 
 
 def test_an_output_file_is_accepted_before_the_command(capsys: pytest.CaptureFixture[str]) -> None:
-    assert app.run(["-o", "out.png", "render", "--help"]) == 0
-    assert app.run(["-o", "out.png", "cluster", "list"]) == ExitCode.USAGE
+    assert dispatch.run(["-o", "out.png", "render", "--help"]) == 0
+    assert dispatch.run(["-o", "out.png", "cluster", "list"]) == ExitCode.USAGE
     assert "-o out.png is not an output format" in capsys.readouterr().err
 
 

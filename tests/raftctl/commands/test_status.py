@@ -205,18 +205,11 @@ def test_raft_status_asks_each_node(shell: Shell, cluster: FakeCluster) -> None:
 def test_one_address_is_enough_to_learn_the_others(
     cluster: FakeCluster, capsys: pytest.CaptureFixture[str], joined: str
 ) -> None:
-    from raftctl.cli.app import run
+    from raftctl.cli.dispatch import run
 
     assert run(["status", "-o", "json", "--address", cluster.nodes["n2"].address]) == 0
     value = json.loads(capsys.readouterr().out)
     assert [node["pid"] for node in value["nodes"]] == [9001, 9002, 9003]
-
-
-def test_yaml_has_the_same_values_as_json(shell: Shell) -> None:
-    text = shell("status", "-o", "yaml").out
-    assert 'leader: "n1"\n' in text
-    assert "quorum:\n  voters: 3\n  up: 3\n  ok: true\n" in text
-    assert 'nodes:\n  - id: "n1"\n    store_id: ' in text
 
 
 @pytest.mark.parametrize("words", [("list",), ("info", "t1")])

@@ -429,7 +429,7 @@ def test_a_failed_retry_prints_what_was_submitted(shell: Shell, monkeypatch: pyt
         ("submit", "noop", "--priority", "3000000000"),
         ("submit", "noop", "--retries", "5000000000"),
         ("submit", "noop", "--follow", "-o", "json"),
-        ("events", "-o", "yaml"),
+        ("events", "-o", "name"),
         ("status", "-w", "-o", "name"),
     ],
 )

@@ -1,0 +1,114 @@
+"""Runs one command line. This is the only place that prints an error and chooses its exit code."""
+
+import re
+import sys
+import traceback
+from collections.abc import Sequence
+from typing import Any
+
+import typer
+
+from raftctl.cli import output, parsing, root, suggestions
+from raftctl.cli.options import Invocation
+from raftctl.errors import system_error, system_error_try
+from raftd.errors import ExitCode, RaftdError
+
+
+def run(arguments: Sequence[str]) -> int:
+    """Run one command line, print its errors and return the exit code. Raises nothing."""
+    if arguments and arguments[0] == "help":
+        arguments = [*arguments[1:], "--help"]
+    asked = Invocation(tuple(arguments))
+    try:
+        code = _invoke_and_report(arguments, asked)
+    except KeyboardInterrupt:
+        code = ExitCode.INTERRUPTED
+    if code == ExitCode.INTERRUPTED and sys.stderr.isatty():
+        output.print_error("")  # the terminal has printed ^C: let the shell's prompt begin on a new line
+    output.drop_unwritten()
+    return code
+
+
+def _invoke_and_report(arguments: Sequence[str], asked: Invocation) -> int:
+    """Run a command line, print its errors and return the exit code. Raises only KeyboardInterrupt."""
+    try:
+        code = _invoke(arguments, asked)
+        sys.stdout.flush()
+    except BrokenPipeError:  # the reader of stdout has closed it: `raftctl status | head -1`
+        return ExitCode.ERROR
+    except SystemExit as left:
+        return left.code if isinstance(left.code, int) else ExitCode.OK
+    except Exception as error:
+        code = _report(error, asked)
+        return code if asked.failure_code is None else asked.failure_code
+    return code
+
+
+def _invoke(arguments: Sequence[str], asked: Invocation) -> int:
+    """Parse the command line and run its command.
+
+    Do not use ``command.main`` for this. If stdout is closed, it ends the process without a message. The user
+    would then not learn, for example, that a task was submitted.
+    """
+    command = root.command()
+    try:
+        with command.make_context("raftctl", list(arguments), obj=asked) as context:
+            command.invoke(context)
+    except typer.Exit as left:
+        return left.exit_code
+    return ExitCode.OK
+
+
+def _report(error: Exception, asked: Invocation) -> int:
+    """Print an error to stderr in at most three lines, with ``-v`` also its traceback. Return the exit code."""
+    if isinstance(error, RaftdError):
+        message, try_, code = error.message, error.try_, int(error.exit_code)
+    elif (format_message := getattr(error, "format_message", None)) is not None:
+        # An error of typer: the command line is wrong.
+        message, try_, code = _usage(error, format_message(), asked)
+    elif isinstance(error, OSError):
+        message, try_, code = system_error(error), system_error_try(error), ExitCode.ERROR
+    else:
+        message, try_, code = (
+            f"this is a bug in raftctl: {type(error).__name__}: {error}",
+            "run it again with -v, and report what it prints",
+            ExitCode.ERROR,
+        )
+    if asked.verbose:
+        output.print_error("".join(traceback.format_exception(error)).rstrip())
+    output.print_error(" ".join(message.split()), title="error:")
+    if try_ and (checked := _checked(asked.for_same_cluster(try_))):
+        output.print_error(f"try: {checked}")
+    return code
+
+
+def _checked(try_: str) -> str:
+    """Return a suggestion if ``raftctl`` accepts all commands in it. Otherwise, return nothing.
+
+    It can come from a node with another version, which knows other commands.
+    """
+    return try_ if all(map(parsing.is_valid, parsing.commands_in(try_))) else ""
+
+
+_NOT_INTEGER = r"is not a valid int\w*( range)?"
+"""Typer's words for a value that is not a whole number. `_usage` replaces them."""
+
+
+_GUESSES = r" \(Possible options: .*\)"
+"""Options that typer finds similar. They would contradict a better suggestion."""
+
+_GUESSED_COMMAND = r"\. Did you mean .*"
+"""Commands that typer finds similar, such as ``config`` for ``cron``. `suggestions` is more careful."""
+
+
+def _usage(error: Any, message: str, asked: Invocation) -> tuple[str, str, int]:
+    context = getattr(error, "ctx", None)
+    path = context.command_path if context is not None else "raftctl"
+    if "\n" in message:  # a group without a command: the message is the group's help
+        message = f"{path} needs a command"
+    message = re.sub(_NOT_INTEGER, "is not a whole number", message[:1].lower() + message[1:].rstrip("."))
+    instead = "" if context is None else suggestions.correction(message, context, asked.words)
+    if instead:
+        message = re.sub(_GUESSES, "", message)
+    message = re.sub(_GUESSED_COMMAND, "", message)
+    return message, instead or f"{path} --help", int(getattr(error, "exit_code", ExitCode.USAGE))
