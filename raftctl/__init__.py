@@ -1,23 +1,19 @@
 """The command line and the Python SDK of the scheduler.
 
-``import raftctl`` is quick: gRPC is imported later, for example by ``from raftctl import Client``.
+The classes of the SDK are imported at their first use. The processes that run functions import this package too, and
+must not load gRPC.
 """
 
-from __future__ import annotations
-
 import importlib
-
-TYPE_CHECKING = False
-"""The same as ``typing.TYPE_CHECKING``. Importing ``typing`` takes time, and until ``raftctl.cli.app.main`` runs,
-Ctrl-C prints a traceback."""
+from typing import TYPE_CHECKING, Any
 
 if TYPE_CHECKING:
-    from typing import Any
-
+    from raftctl.client.async_client import AsyncClient
     from raftctl.client.calls.futures import Future
+    from raftctl.client.executor import RaftExecutor
     from raftctl.client.models import ArrayRange, Backoff, Submission
+    from raftctl.client.sync_client import Client
     from raftctl.cluster.local_cluster import LocalCluster
-    from raftctl.sdk import AsyncClient, Client, RaftExecutor
 
 __version__ = "0.3.0.dev0"
 
@@ -35,12 +31,12 @@ __all__ = [
 
 _HOMES = {
     "ArrayRange": "raftctl.client.models",
-    "AsyncClient": "raftctl.sdk",
+    "AsyncClient": "raftctl.client.async_client",
     "Backoff": "raftctl.client.models",
-    "Client": "raftctl.sdk",
+    "Client": "raftctl.client.sync_client",
     "Future": "raftctl.client.calls.futures",
     "LocalCluster": "raftctl.cluster.local_cluster",
-    "RaftExecutor": "raftctl.sdk",
+    "RaftExecutor": "raftctl.client.executor",
     "Submission": "raftctl.client.models",
 }
 

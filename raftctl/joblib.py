@@ -17,7 +17,7 @@ from collections.abc import Callable
 from multiprocessing import get_context
 from typing import Any
 
-import raftctl  # and not raftctl.sdk, which is slow to import: processes that run batches import this module too
+import raftctl  # not its classes: the processes that run batches import this module too, and do not need gRPC
 
 try:
     import joblib  # type: ignore[import-untyped]  # joblib has no types

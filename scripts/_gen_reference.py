@@ -46,12 +46,6 @@ PARTS = {
     ),
 }
 
-CONSTRUCTORS = {
-    "raftctl.client.executor.RaftExecutor": "raftctl.sdk.RaftExecutor",
-    "raftctl.client.sync_client.Client": "raftctl.sdk.Client",
-}
-"""The classes that users import are subclasses of these, with another constructor."""
-
 TITLES = {"BlockingCalls": "Further methods of Client", "ArraySpec": "`ArrayRange`"}
 
 
@@ -98,8 +92,6 @@ def text_of(found: griffe.Object) -> str:
 
 def reference() -> str:
     """Return the whole page."""
-    for name, public in CONSTRUCTORS.items():
-        definition(name).members["__init__"] = definition(public).members["__init__"]
     parts = [HEAD.strip()]
     for title, names in PARTS.items():
         parts += [f"## {title}", *(text_of(definition(name)) for name in names)]

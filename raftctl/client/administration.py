@@ -2,25 +2,17 @@
 
 from __future__ import annotations
 
-from collections.abc import AsyncGenerator, Callable, Iterable, Mapping
+from collections.abc import AsyncGenerator, Iterable, Mapping
 from pathlib import Path
-from typing import TYPE_CHECKING, TypeVar
-
-from grpc import aio
 
 from raftctl.client import errors, wire
 from raftctl.client import nodes as n
 from raftctl.client.blobs.backups import SILENCE_S, write_backup
 from raftctl.client.reads.raft_watching import RaftWatcher
 from raftctl.client.routing import diagnosis, survey
-from raftctl.client.routing.router import Router, Stubs
+from raftctl.client.sender import Pick, Req, Res, Sender
+from raftd.backup.archive import Checked
 from raftd.pb import admin_pb2 as admin
-
-if TYPE_CHECKING:
-    from raftd.backup.archive import Checked
-
-Req = TypeVar("Req")
-Res = TypeVar("Res")
 
 
 class Administration:
@@ -30,9 +22,9 @@ class Administration:
     name or the address of a node. All methods raise a `RaftdError` if no node answers in time.
     """
 
-    def __init__(self, router: Router, timeout_s: float) -> None:
-        self._router = router
-        self._timeout_s = timeout_s
+    def __init__(self, sender: Sender) -> None:
+        self._sender = sender
+        self._router = sender.router
 
     # --- members and leadership ---------------------------------------------------------------------------------------
 
@@ -44,7 +36,7 @@ class Administration:
         Raises:
             NodeUnreachable: no node answers.
         """
-        limit_s = self._limit_s(timeout_s)
+        limit_s = self._sender.limit_s(timeout_s)
         infos, _ = await survey.node_infos(self._router, min(limit_s, survey.NODE_ANSWERS_S))
         leader = survey.leading(infos.values())
         if leader is None and (named := next((info for info in infos.values() if info.leader_address), None)):
@@ -89,7 +81,7 @@ class Administration:
         request = admin.AddMemberRequest(
             name=name, store_id=store_id, address=address, learner=learner, replaces=replaces
         )
-        return (await self._change(lambda s: s.admin.AddMember, request, timeout_s)).index
+        return (await self._sender.call_once(lambda s: s.admin.AddMember, request, timeout_s)).index
 
     async def promote_member(self, name: str, *, timeout_s: float | None = None) -> int:
         """Make a learner a voter as soon as it has caught up. Return the index of this change in the log.
@@ -99,7 +91,7 @@ class Administration:
             RaftdError: the errors of `add_member`.
         """
         request = admin.PromoteMemberRequest(name=name)
-        return (await self._change(lambda s: s.admin.PromoteMember, request, timeout_s)).index
+        return (await self._sender.call_once(lambda s: s.admin.PromoteMember, request, timeout_s)).index
 
     async def remove_member(self, name: str, *, force: bool = False, timeout_s: float | None = None) -> int:
         """Remove a member. Return the index of this change in the log.
@@ -117,7 +109,7 @@ class Administration:
             RaftdError: the errors of `add_member`.
         """
         request = admin.RemoveMemberRequest(name=name, force=force)
-        return (await self._change(lambda s: s.admin.RemoveMember, request, timeout_s)).index
+        return (await self._sender.call_once(lambda s: s.admin.RemoveMember, request, timeout_s)).index
 
     async def transfer_leadership(self, target: str = "", *, timeout_s: float | None = None) -> n.Leadership:
         """Make another voter the leader; return when it leads.
@@ -130,7 +122,7 @@ class Administration:
             TransferFailed: the target did not become the leader; the old leader still leads.
         """
         request = admin.TransferLeadershipRequest(target=target)
-        answer = await self._change(lambda s: s.admin.TransferLeadership, request, timeout_s)
+        answer = await self._sender.call_once(lambda s: s.admin.TransferLeadership, request, timeout_s)
         return n.Leadership(answer.leader, answer.term)
 
     async def why_no_leader(self) -> errors.RaftdError:
@@ -148,7 +140,7 @@ class Administration:
             NodeNotFound: no node has this name.
             NodeUnreachable: the node does not answer.
         """
-        limit_s, request = self._limit_s(timeout_s), admin.NodeInfoRequest()
+        limit_s, request = self._sender.limit_s(timeout_s), admin.NodeInfoRequest()
         try:
             address, worker = await self._address_of(node, limit_s), ""
         except errors.NodeNotFound:
@@ -264,7 +256,7 @@ class Administration:
             NodeNotFound: no node has this name.
         """
         request = admin.SetEligibilityRequest(node=node, eligibility=eligibility, deadline_ms=deadline_ms)
-        return (await self._change(lambda s: s.admin.SetEligibility, request, timeout_s)).running
+        return (await self._sender.call_once(lambda s: s.admin.SetEligibility, request, timeout_s)).running
 
     async def set_labels(
         self,
@@ -280,7 +272,7 @@ class Administration:
         the same name. If it is removed here, the node's own label is used again.
         """
         request = admin.SetLabelsRequest(node=node, set=dict(set_ or {}), remove=list(remove))
-        return dict((await self._change(lambda s: s.admin.SetLabels, request, timeout_s)).labels)
+        return dict((await self._sender.call_once(lambda s: s.admin.SetLabels, request, timeout_s)).labels)
 
     async def declare_node_dead(self, node: str, *, timeout_s: float | None = None) -> None:
         """Start the tasks of an unreachable node elsewhere at once. Nothing may run on that node any more.
@@ -289,7 +281,9 @@ class Administration:
             NodeNotFound: no node has this name.
             Rejected: the lease of the node has not expired.
         """
-        await self._change(lambda s: s.admin.DeclareDead, admin.DeclareDeadRequest(node=node), timeout_s)
+        await self._sender.call_once(
+            lambda s: s.admin.DeclareDead, admin.DeclareDeadRequest(node=node), timeout_s
+        )
 
     async def forget_node(self, node: str, *, timeout_s: float | None = None) -> None:
         """Delete the record of a node that is lost and is not a member.
@@ -298,11 +292,15 @@ class Administration:
             NodeNotFound: no node has this name.
             Rejected: the node is up, or is a member.
         """
-        await self._change(lambda s: s.admin.ForgetNode, admin.ForgetNodeRequest(node=node), timeout_s)
+        await self._sender.call_once(
+            lambda s: s.admin.ForgetNode, admin.ForgetNodeRequest(node=node), timeout_s
+        )
 
     async def settings(self, *, timeout_s: float | None = None) -> tuple[n.Setting, ...]:
         """Return the replicated settings: limits, retention, leases."""
-        answer = await self._change(lambda s: s.admin.GetSettings, admin.GetSettingsRequest(), timeout_s)
+        answer = await self._sender.call_once(
+            lambda s: s.admin.GetSettings, admin.GetSettingsRequest(), timeout_s
+        )
         return tuple(map(wire.SETTING.from_message, answer.settings))
 
     async def set_settings(
@@ -314,7 +312,7 @@ class Administration:
             InvalidRequest: a name is unknown, or a value is out of its bounds.
         """
         request = admin.SetSettingsRequest(changes=dict(changes))
-        answer = await self._change(lambda s: s.admin.SetSettings, request, timeout_s)
+        answer = await self._sender.call_once(lambda s: s.admin.SetSettings, request, timeout_s)
         return tuple(map(wire.SETTING.from_message, answer.settings))
 
     async def invite(
@@ -331,7 +329,7 @@ class Administration:
             NameTaken: there is an invitation with this name.
         """
         request = admin.InviteRequest(name=name, role=role, duration_ms=duration_ms)
-        return (await self._change(lambda s: s.admin.Invite, request, timeout_s)).token
+        return (await self._sender.call_once(lambda s: s.admin.Invite, request, timeout_s)).token
 
     async def uninvite(self, name: str, *, timeout_s: float | None = None) -> None:
         """Withdraw an invitation: its token is not accepted any more. Workers that have joined with it stay.
@@ -339,45 +337,28 @@ class Administration:
         Raises:
             NotFound: there is no invitation with this name.
         """
-        await self._change(lambda s: s.admin.Uninvite, admin.UninviteRequest(name=name), timeout_s)
+        await self._sender.call_once(lambda s: s.admin.Uninvite, admin.UninviteRequest(name=name), timeout_s)
 
     async def renew_key(self, *, timeout_s: float | None = None) -> n.KeyRenewal:
         """Replace the key that signs the certificates of nodes, because a removed member still has it.
 
         If the key is being replaced already, this only gives it to the members that do not have it yet.
         """
-        answer = await self._change(lambda s: s.admin.RenewKey, admin.RenewKeyRequest(), timeout_s)
+        answer = await self._sender.call_once(lambda s: s.admin.RenewKey, admin.RenewKeyRequest(), timeout_s)
         return n.KeyRenewal(answer.left_ms, dict(answer.missing))
 
     async def invitations(self, *, timeout_s: float | None = None) -> tuple[n.Invitation, ...]:
         """Return the invitations that are valid now, oldest first."""
-        answer = await self._change(
+        answer = await self._sender.call_once(
             lambda s: s.admin.GetInvitations, admin.GetInvitationsRequest(), timeout_s
         )
         return tuple(n.Invitation(one.name, one.role, one.left_ms or None) for one in answer.invitations)
 
     # --- how nodes are asked ------------------------------------------------------------------------------------------
 
-    async def _change(
-        self,
-        pick: Callable[[Stubs], aio.UnaryUnaryMultiCallable[Req, Res]],
-        request: Req,
-        timeout_s: float | None = None,
-    ) -> Res:
-        """Send a request that must not be executed twice."""
-        return await diagnosis.call_once(
-            self._router, pick, request, self._limit_s(timeout_s), "raftctl raft members"
-        )
-
-    async def _ask(
-        self,
-        node: str,
-        pick: Callable[[Stubs], aio.UnaryUnaryMultiCallable[Req, Res]],
-        request: Req,
-        timeout_s: float | None,
-    ) -> Res:
+    async def _ask(self, node: str, pick: Pick[Req, Res], request: Req, timeout_s: float | None) -> Res:
         """Send a request to one node, without repeating it."""
-        limit_s = self._limit_s(timeout_s)
+        limit_s = self._sender.limit_s(timeout_s)
         return await self._router.ask(await self._address_of(node, limit_s), pick, request, limit_s)
 
     async def _address_of(self, node: str, timeout_s: float) -> str:
@@ -391,6 +372,3 @@ class Administration:
         if address is None:
             raise errors.NodeNotFound(f"there is no node {node!r}", "raftctl node list")
         return address
-
-    def _limit_s(self, timeout_s: float | None) -> float:
-        return self._timeout_s if timeout_s is None else timeout_s

@@ -1,18 +1,17 @@
 """`AsyncClient`: the methods of the SDK for tasks and jobs, as coroutines.
 
-Methods for operators are in `administration`, those for blobs and files in `transfer` and `files`.
+It inherits those for functions from `calls.caller`, and those for blobs and files from `blobs.store` and `blobs.files`.
+The methods for operators are in `administration`.
 """
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncGenerator, Callable, Iterable, Mapping, Sequence
+from collections.abc import AsyncGenerator, Callable, Iterable, Sequence
 from contextlib import aclosing
 from functools import partial
-from types import TracebackType
 from typing import Any, Never, Self, TypeVar
 
-from grpc import aio
 from msgspec.structs import replace
 
 from raftctl.client import errors, wire
@@ -30,14 +29,14 @@ from raftctl.client.reads.follower_reads import FollowerReads
 from raftctl.client.reads.history import AttemptHistory, read_history
 from raftctl.client.reads.task_output import TaskOutput
 from raftctl.client.reads.watching import Watcher, WatchFilter
-from raftctl.client.routing import diagnosis
-from raftctl.client.routing.router import Router, Stubs
-from raftctl.discovery.endpoints import DEFAULT_TIMEOUT_S, Endpoints
+from raftctl.client.routing.router import Router
+from raftctl.client.sender import Sender
+from raftctl.discovery import last
+from raftctl.discovery.endpoints import Endpoints
+from raftctl.discovery.find import find_endpoints
 from raftd.pb import scheduler_pb2 as pb
 
 T = TypeVar("T")
-Req = TypeVar("Req")
-Res = TypeVar("Res")
 
 PAGE_COUNT = 500
 READS_AT_ONCE = 16
@@ -46,90 +45,59 @@ READS_AT_ONCE = 16
 class AsyncClient(Caller, FileTransfers):
     """A client of one cluster, for programs with an event loop.
 
-    Use it as a context manager:
-
         async with AsyncClient() as client:
             accepted = await client.submit(Submission("shell", ("echo", "hello")))
             output = await client.result(accepted.task_id)
 
-    Each method finds the leader by itself. If a request fails but may succeed later, the method repeats it for up to
-    `timeout_s` seconds, and then raises a `raftctl.client.errors.RaftdError`.
+    It has the methods of `Client`, as coroutines and asynchronous generators.
     """
 
     def __init__(
         self,
-        endpoints: Endpoints,
+        cluster: str | Endpoints | None = None,
         *,
-        timeout_s: float = DEFAULT_TIMEOUT_S,
+        address: str | None = None,
+        token: str | None = None,
+        timeout_s: float | None = None,
         unreachable_timeout_s: float = UNREACHABLE_TIMEOUT_S,
         max_in_flight: int = MAX_IN_FLIGHT,
     ) -> None:
-        """Create a client. It connects with the first request.
-
-        Args:
-            endpoints: the addresses of the nodes.
-            timeout_s: how long to repeat a request before it fails, in seconds.
-            unreachable_timeout_s: if no node answers for this many seconds, the futures of all calls fail.
-            max_in_flight: how many calls of functions may be in the cluster at a time; others wait in this process.
-        """
+        """Create a client. It connects with the first request. The arguments are those of `Client`."""
+        endpoints = find_endpoints(cluster, address, token)
         self._router = Router(endpoints)
-        super().__init__(
-            Calls(self, self._router, max_in_flight, unreachable_timeout_s),
-            ProgramSurroundings(endpoints.state, endpoints.cluster),
-        )
-        self._timeout_s = timeout_s
-        self.admin = Administration(self._router, timeout_s)
+        self._sender = Sender(self._router, endpoints.timeout_s(timeout_s))
+        calls = Calls(self._sender, endpoints.title, max_in_flight, unreachable_timeout_s)
+        Caller.__init__(self, calls, ProgramSurroundings(endpoints.state, endpoints.cluster))
+        FileTransfers.__init__(self, self._sender, calls.heard)
+        self.admin = Administration(self._sender)
         self.cluster = endpoints.cluster  # the cluster's name; empty if only addresses are known
         self.title = endpoints.title
         self.place = endpoints.place
-        self._note_last = endpoints.note_last
-        self._noted = ("", "")
-        self._watcher = Watcher(self._router, self._current_status, self._calls.notice)
+        self._noted = ("", "")  # the task id and the request id that the word ``last`` means
+        self._watcher = Watcher(self._router, self._current_status, calls.notice)
         self._output = TaskOutput(self._router)
 
     async def __aenter__(self) -> Self:
         return self
 
-    async def __aexit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
-    ) -> None:
+    async def __aexit__(self, *_: object) -> None:
         await self.close()
 
     async def close(self) -> None:
         """Close the connections. Futures that have not ended fail with `ClientClosed`; their tasks continue."""
-        if self._calls.latest != self._noted:
-            self._noted = self._calls.latest
-            self._note_last(*self._noted)
-        await self._calls.close()
+        if self.calls.latest != self._noted:
+            self._noted = self.calls.latest
+            last.note(self.place, *self._noted)
+        await self.calls.close()
         await self._router.close()
 
     def _note(self, accepted: m.Accepted) -> m.Accepted:
         """Note what was submitted last: the first submission at once, the others when the client is closed."""
-        self._calls.latest = latest = accepted.task_id or accepted.task_ids[0], accepted.request_id
+        self.calls.latest = latest = accepted.task_id or accepted.task_ids[0], accepted.request_id
         if self._noted == ("", ""):
             self._noted = latest
-            self._note_last(*latest)
+            last.note(self.place, *latest)
         return accepted
-
-    async def _call(
-        self,
-        pick: Callable[[Stubs], aio.UnaryUnaryMultiCallable[Req, Res]],
-        request: Req,
-        timeout_s: float | None = None,
-        before_try: Callable[[Req], None] = lambda request: None,
-    ) -> Res:
-        """Send a request that is safe to repeat. If it fails, ask all nodes for the cause."""
-        limit_s = self._timeout_s if timeout_s is None else timeout_s
-        try:
-            return await self._router.call(pick, request, limit_s, before_try)
-        except errors.Unavailable as failure:
-            raise await diagnosis.explain(self._router, failure) from failure
-
-    async def _change(
-        self, pick: Callable[[Stubs], aio.UnaryUnaryMultiCallable[Req, Res]], request: Req, look: str
-    ) -> Res:
-        """Send a request that must not be executed twice. The command `look` shows whether it was executed."""
-        return await diagnosis.call_once(self._router, pick, request, self._timeout_s, look)
 
     # --- submit and cancel --------------------------------------------------------------------------------------------
 
@@ -158,15 +126,11 @@ class AsyncClient(Caller, FileTransfers):
         Raises:
             Unavailable: see `submit`.
         """
-        found, blobs = requests.messages_of(submissions, self._surroundings)
+        found, blobs = requests.messages_of(submissions, self.surroundings)
         messages = [one for one in found if isinstance(one, pb.Submission)]
-        await self._store(blobs)
-        try:
-            replies = iter(
-                await self._calls.submit(messages, self._timeout_s if timeout_s is None else timeout_s)
-            )
-        except errors.Unavailable as failure:
-            raise await diagnosis.explain(self._router, failure) from failure
+        async with self._sender.explaining():
+            await self.calls.store(blobs)
+            replies = iter(await self.calls.submit(messages, self._sender.limit_s(timeout_s)))
         answers = [next(replies) if isinstance(one, pb.Submission) else one for one in found]
         if accepted := next((one for one in reversed(answers) if isinstance(one, m.Accepted)), None):
             self._note(accepted)
@@ -180,21 +144,15 @@ class AsyncClient(Caller, FileTransfers):
             graph = replace(graph, request_id=new_request_id())
         request = pb.SubmitGraphRequest(graph=wire.graph_to_wire(graph))
         messages = [task.submission for task in request.graph.tasks]
-        blobs, failed = self._surroundings.add_to_all(messages, [task.submission for task in graph.tasks])
+        blobs, failed = self.surroundings.add_to_all(messages, [task.submission for task in graph.tasks])
         for error in failed.values():
             raise error
-        await self._store(blobs)
-        answer = await self._call(
+        async with self._sender.explaining():
+            await self.calls.store(blobs)
+        answer = await self._sender.call(
             lambda s: s.scheduler.SubmitGraph, request, timeout_s, lambda request: note_age(request.graph)
         )
         return self._note(wire.accepted_or_raise(answer.reply))
-
-    async def _store(self, blobs: Mapping[str, bytes]) -> None:
-        """Store the blobs of submissions. If the cluster is unavailable, the error says why, as for the submissions."""
-        try:
-            await self._calls.store(blobs)
-        except errors.Unavailable as failure:
-            raise await diagnosis.explain(self._router, failure) from failure
 
     async def retry(self, ident: str, *, failed_only: bool = False, request_id: str = "") -> m.Accepted:
         """Run an ended task again, as a new task, or the tasks of an ended array, as a new job.
@@ -213,7 +171,7 @@ class AsyncClient(Caller, FileTransfers):
             item.job_id = ident
         else:
             item.task_id = ident
-        answer = await self._call(
+        answer = await self._sender.call(
             lambda s: s.scheduler.Retry,
             pb.RetryRequest(items=[item]),
             before_try=lambda request: note_age(request.items[0]),
@@ -235,7 +193,9 @@ class AsyncClient(Caller, FileTransfers):
             older_than_ms=older_than_ms,
             states=[wire.state_to_wire(state) for state in states],
         )
-        return wire.purged(await self._change(lambda s: s.scheduler.Purge, request, look="raftctl task list"))
+        return wire.purged(
+            await self._sender.call_once(lambda s: s.scheduler.Purge, request, look="raftctl task list")
+        )
 
     async def cancel(self, *work: str | Future[Any]) -> list[m.Affected]:
         """Cancel tasks, jobs and calls; return for each how many tasks were cancelled.
@@ -249,7 +209,7 @@ class AsyncClient(Caller, FileTransfers):
         unsent = {id(one): one.cancel() for one in work if not isinstance(one, str) and one.task_id is None}
         request = pb.CancelRequest(ids=[one for one in ids if one is not None])
         replies = iter(
-            (await self._call(lambda s: s.scheduler.Cancel, request)).replies if request.ids else ()
+            (await self._sender.call(lambda s: s.scheduler.Cancel, request)).replies if request.ids else ()
         )
         return [
             m.Affected("", m.TaskState.CANCELLED, int(unsent[id(one)]), None)
@@ -274,7 +234,9 @@ class AsyncClient(Caller, FileTransfers):
             request = pb.SetPriorityRequest(ids=ids, priority=priority)
         except ValueError as error:
             raise errors.InvalidRequest(f"{priority} is not a possible priority: {error}") from None
-        answer = await self._change(lambda s: s.scheduler.SetPriority, request, look="raftctl task list")
+        answer = await self._sender.call_once(
+            lambda s: s.scheduler.SetPriority, request, look="raftctl task list"
+        )
         return [wire.affected(reply) for reply in answer.replies]
 
     async def signal(self, task_id: str, name: str) -> None:
@@ -290,14 +252,16 @@ class AsyncClient(Caller, FileTransfers):
             TaskNotFound: there is no such task.
         """
         request = pb.SignalRequest(task_id=task_id, signal=name)
-        await self._change(lambda s: s.scheduler.Signal, request, look=f"raftctl task info {task_id}")
+        await self._sender.call_once(
+            lambda s: s.scheduler.Signal, request, look=f"raftctl task info {task_id}"
+        )
 
     async def keep_alive(self, client: str) -> float:
         """Tell the cluster that the program with this name (`Submission.client`) still runs.
 
         Call this again after the returned number of seconds. Otherwise the cluster cancels the program's tasks.
         """
-        answer = await self._call(lambda s: s.scheduler.KeepAlive, pb.KeepAliveRequest(client=client))
+        answer = await self._sender.call(lambda s: s.scheduler.KeepAlive, pb.KeepAliveRequest(client=client))
         return answer.timeout_ms / 4000  # four calls in each timeout, because some of them may get lost
 
     # --- read ---------------------------------------------------------------------------------------------------------
@@ -316,7 +280,7 @@ class AsyncClient(Caller, FileTransfers):
 
     async def _task_at(self, task_id: str, *, stale: bool = False) -> tuple[m.Task, int]:
         request = pb.GetRequest(task_id=task_id, options=pb.ReadOptions(stale=stale))
-        answer = await self._call(lambda s: s.scheduler.Get, request)
+        answer = await self._sender.call(lambda s: s.scheduler.Get, request)
         return wire.task(answer.task, wire.READ_INFO.from_message(answer.read)), answer.read.applied_index
 
     async def _tasks_at(self, job_id: str, task_ids: Sequence[str]) -> tuple[list[m.Task], int]:
@@ -348,7 +312,7 @@ class AsyncClient(Caller, FileTransfers):
 
     async def _job_at(self, job_id: str, *, stale: bool = False) -> tuple[m.Job, int]:
         request = pb.GetJobRequest(job_id=job_id, options=pb.ReadOptions(stale=stale))
-        answer = await self._call(lambda s: s.scheduler.GetJob, request)
+        answer = await self._sender.call(lambda s: s.scheduler.GetJob, request)
         return wire.job(answer.job, answer.read), answer.read.applied_index
 
     async def jobs(
@@ -376,7 +340,7 @@ class AsyncClient(Caller, FileTransfers):
                 page_token=token,
                 options=pb.ReadOptions(stale=stale),
             )
-            answer = await self._call(lambda s: s.scheduler.ListJobs, request)
+            answer = await self._sender.call(lambda s: s.scheduler.ListJobs, request)
             for message in answer.jobs:
                 yield wire.job(message, answer.read)
             left = None if left is None else left - len(answer.jobs)
@@ -391,7 +355,7 @@ class AsyncClient(Caller, FileTransfers):
             TaskNotFound: there is no such task, or the cluster has forgotten it.
         """
         request = pb.ExplainRequest(task_id=task_id, options=pb.ReadOptions(stale=stale))
-        return wire.EXPLANATION.from_message(await self._call(lambda s: s.scheduler.Explain, request))
+        return wire.EXPLANATION.from_message(await self._sender.call(lambda s: s.scheduler.Explain, request))
 
     async def tasks(
         self,
@@ -442,7 +406,7 @@ class AsyncClient(Caller, FileTransfers):
                 page_token=token,
                 options=pb.ReadOptions(stale=stale),
             )
-            answer = await self._call(lambda s: s.scheduler.List, request)
+            answer = await self._sender.call(lambda s: s.scheduler.List, request)
             read = wire.READ_INFO.from_message(answer.read)
             yield [wire.task(message, read) for message in answer.tasks], read.applied_index
             left = None if left is None else left - len(answer.tasks)
@@ -458,11 +422,13 @@ class AsyncClient(Caller, FileTransfers):
             recent_count: the maximum number of ended tasks in the answer. It contains the latest ones.
         """
         request = pb.StatusRequest(options=pb.ReadOptions(stale=stale), recent_count=recent_count)
-        return wire.status(await self._call(lambda s: s.scheduler.Status, request))
+        return wire.status(await self._sender.call(lambda s: s.scheduler.Status, request))
 
     async def _current_status(self) -> m.Status:
         """Return the state of the cluster. Unlike `status`, do not ask all nodes why the leader does not answer."""
-        answer = await self._router.call(lambda s: s.scheduler.Status, pb.StatusRequest(), self._timeout_s)
+        answer = await self._router.call(
+            lambda s: s.scheduler.Status, pb.StatusRequest(), self._sender.timeout_s
+        )
         status = wire.status(answer)
         for row in status.nodes:
             if row.is_member:
@@ -487,7 +453,7 @@ class AsyncClient(Caller, FileTransfers):
             stale: do not ask the leader.
             leader_timeout_s: how long to wait for an election if there is no leader, in seconds.
         """
-        limit_s = self._timeout_s if timeout_s is None else timeout_s
+        limit_s = self._sender.limit_s(timeout_s)
         return await view_cluster(
             self._router, limit_s, recent_count, stale=stale, leader_timeout_s=leader_timeout_s
         )
@@ -500,7 +466,7 @@ class AsyncClient(Caller, FileTransfers):
         A follower sends them, so that the leader has no work. The latest changes may be missing: ``watch`` continues
         the list from its ``next_index`` on.
         """
-        return await read_history(self._router, self._timeout_s if timeout_s is None else timeout_s)
+        return await read_history(self._router, self._sender.limit_s(timeout_s))
 
     def from_follower(self) -> FollowerReads:
         """Return an object that reads the state and the changes from a follower, so that the leader has no work."""
@@ -643,7 +609,7 @@ class AsyncClient(Caller, FileTransfers):
             attempt: the number of the attempt, from 1 on.
         """
         request = pb.ConfirmOutputRequest(task_id=task_id, attempt=attempt, release=True)
-        await self._call(lambda s: s.scheduler.ConfirmOutput, request)
+        await self._sender.call(lambda s: s.scheduler.ConfirmOutput, request)
 
     # --- calls of functions -------------------------------------------------------------------------------------------
 

@@ -24,6 +24,7 @@ from raftctl.client.program.main_program import ExecutorSetup
 from raftctl.client.progress import CallProgress, shown
 from raftctl.client.sync_client import Client
 from raftctl.discovery.endpoints import Endpoints
+from raftctl.discovery.find import find_endpoints
 from raftd.tasks.surroundings import SETUP_FAILED
 
 if TYPE_CHECKING:
@@ -45,6 +46,8 @@ class RaftExecutor(concurrent.futures.Executor):
         with RaftExecutor() as executor:
             powers = list(executor.map(pow, [2, 3, 4], [5, 4, 3]))
 
+    ``RaftExecutor(cluster="test", retries=2)`` chooses a cluster, and options for all calls.
+
     It can replace ``ProcessPoolExecutor``, and works in the same way: functions, arguments and results are pickled, an
     exception has its remote traceback as its cause, a call that has started cannot be cancelled, and the interpreter
     waits for all calls before it exits. In addition, lambdas work, and if a node is lost, its calls run again on
@@ -57,12 +60,14 @@ class RaftExecutor(concurrent.futures.Executor):
 
     def __init__(
         self,
-        endpoints: Endpoints,
         max_workers: int | None = None,
         mp_context: BaseContext | None = None,
         initializer: Callable[..., object] | None = None,
         initargs: Iterable[Any] = (),
         *,
+        cluster: str | Endpoints | None = None,
+        address: str | None = None,
+        token: str | None = None,
         max_tasks_per_child: int | None = None,
         unreachable_timeout_s: float = UNREACHABLE_TIMEOUT_S,
         cancel_on_disconnect: bool = False,
@@ -71,13 +76,13 @@ class RaftExecutor(concurrent.futures.Executor):
         """Create an executor. It connects with the first call.
 
         Args:
-            endpoints: the addresses of the nodes.
             max_workers: how many calls may run at a time. By default, all slots of the cluster can be used.
             mp_context: with the context "spawn" or "forkserver" of ``multiprocessing``, each interpreter imports the
                 main file, and finds functions and classes there by name.
             initializer: a function that each interpreter calls before its first call. If it fails, the executor is
                 broken.
             initargs: its arguments.
+            cluster, address, token: choose the cluster, as for `Client`.
             max_tasks_per_child: is not supported.
             unreachable_timeout_s: if no node answers for this many seconds, the executor is broken.
             cancel_on_disconnect: cancel all calls, also running ones, after Ctrl-C or if this process dies. The cluster
@@ -89,6 +94,7 @@ class RaftExecutor(concurrent.futures.Executor):
         Raises:
             ValueError: `max_workers` is not positive, or `max_tasks_per_child` is set.
             TypeError: a submission has no such field, or `initializer` cannot be called.
+            CliError: there is no such cluster.
         """
         if max_workers is not None and max_workers <= 0:
             raise ValueError("max_workers must be greater than 0")
@@ -96,6 +102,7 @@ class RaftExecutor(concurrent.futures.Executor):
             raise ValueError("max_tasks_per_child is not supported; try: leave it out")
         if initializer is not None and not callable(initializer):
             raise TypeError("initializer must be a callable")
+        endpoints = find_endpoints(cluster, address, token)
         imports_main = _imports_main(mp_context)
         if imports_main or initializer is not None:
             options["setup"] = ExecutorSetup(imports_main, initializer, initargs)

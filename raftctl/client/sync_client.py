@@ -8,7 +8,6 @@ from __future__ import annotations
 import contextlib
 import functools
 from collections.abc import AsyncGenerator, Callable, Coroutine, Iterable, Iterator
-from types import TracebackType
 from typing import Any, Concatenate, Generic, ParamSpec, Self, TypeVar
 
 from raftctl.client.administration import Administration
@@ -17,9 +16,9 @@ from raftctl.client.calls.caller import Caller
 from raftctl.client.calls.driver import MAX_IN_FLIGHT, UNREACHABLE_TIMEOUT_S
 from raftctl.client.calls.futures import Future, outcomes, settled
 from raftctl.client.loop_thread import LoopThread
-from raftctl.client.program.surroundings import ProgramSurroundings
 from raftctl.client.progress import CallProgress, showing
-from raftctl.discovery.endpoints import DEFAULT_TIMEOUT_S, Endpoints
+from raftctl.discovery.endpoints import Endpoints
+from raftctl.discovery.find import find_endpoints
 
 A = TypeVar("A")
 A_co = TypeVar("A_co", covariant=True)
@@ -94,8 +93,13 @@ class Client(Caller, _Blocking[AsyncClient]):
     """A client of one cluster. It can be used by several threads at the same time.
 
         with Client() as client:
+            power = client.call(pow, 2, 10).result()
             accepted = client.submit(Submission("shell", ("echo", "hello")))
-            output = client.result(accepted.task_id, timeout_s=60)
+            output = client.result(accepted.task_id)
+
+    ``Client("test")`` chooses another cluster than the default. ``call`` and ``map`` run Python functions, ``submit``
+    runs tasks of any kind, and ``status``, ``task``, ``tasks``, ``job`` and ``watch`` show what happens. ``admin`` has
+    the methods for operators.
 
     Each method finds the leader by itself. If a request fails but may succeed later, the method repeats it for up to
     `timeout_s` seconds, and then raises a `raftctl.client.errors.RaftdError`.
@@ -103,21 +107,34 @@ class Client(Caller, _Blocking[AsyncClient]):
 
     def __init__(
         self,
-        endpoints: Endpoints,
+        cluster: str | Endpoints | None = None,
         *,
-        timeout_s: float = DEFAULT_TIMEOUT_S,
+        address: str | None = None,
+        token: str | None = None,
+        timeout_s: float | None = None,
         unreachable_timeout_s: float = UNREACHABLE_TIMEOUT_S,
         max_in_flight: int = MAX_IN_FLIGHT,
     ) -> None:
         """Create a client. It connects with the first request.
 
         Args:
-            endpoints: the addresses of the nodes.
-            timeout_s: how long to repeat a request before it fails, in seconds.
+            cluster: the name of a local cluster, or `Endpoints`. If ``cluster`` and ``address`` are None, the cluster
+                is that of RAFTCTL_ADDRESS, RAFTCTL_JOIN_FILE or RAFTCTL_CLUSTER, that of ``raftctl cluster use``, or
+                ``default``.
+            address: ``@FILE`` for a join file. ``host:port,...``, alone or before the ``@``, chooses the nodes to ask.
+                An address alone does not say which cluster is meant, so it also needs ``cluster``, RAFTCTL_JOIN_FILE,
+                or a default cluster that has these nodes.
+            token: the secret that each call contains. None uses that of the local cluster, the join file or the task.
+            timeout_s: how long to repeat a request before it fails, in seconds. None is 10 seconds, or longer if the
+                elections of the cluster take long.
             unreachable_timeout_s: if no node answers for this many seconds, the futures of all calls fail.
             max_in_flight: how many calls of functions may be in the cluster at a time; others wait in this process.
+
+        Raises:
+            CliError: there is no such cluster.
+            UsageError: an address or the token is not valid, or the cluster of an address is not known.
         """
-        self._thread = LoopThread()
+        endpoints = find_endpoints(cluster, address, token)
 
         async def connect() -> AsyncClient:
             return AsyncClient(
@@ -127,18 +144,17 @@ class Client(Caller, _Blocking[AsyncClient]):
                 max_in_flight=max_in_flight,
             )
 
+        self._thread = LoopThread()
         self._async = self._thread.run(connect())
-        super().__init__(self._async.calls, ProgramSurroundings(endpoints.state, endpoints.cluster))
-        self._calls.attach(self._thread.loop)
+        super().__init__(self._async.calls, self._async.surroundings)
+        self.calls.attach(self._thread.loop)
         self.admin = BlockingAdministration(self._async.admin, self._thread)
         self.cluster = endpoints.cluster  # the cluster's name; empty if only addresses are known
 
     def __enter__(self) -> Self:
         return self
 
-    def __exit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
-    ) -> None:
+    def __exit__(self, *_: object) -> None:
         self.close()
 
     def close(self) -> None:
@@ -146,7 +162,7 @@ class Client(Caller, _Blocking[AsyncClient]):
 
         Does nothing in a fork of the process that created the client.
         """
-        self._thread.close(self._async.close, self._calls.join)
+        self._thread.close(self._async.close, self.calls.join)
 
     submit = _waiting(AsyncClient.submit)
     submit_many = _waiting(AsyncClient.submit_many)

@@ -9,15 +9,15 @@ from types import TracebackType
 from typing import Any, Self
 
 from raftctl.base.text import count_of
-from raftctl.client.executor import wait_at_exit
+from raftctl.client.executor import RaftExecutor, wait_at_exit
 from raftctl.client.home_process import HomeProcess
+from raftctl.client.sync_client import Client
 from raftctl.cluster.launcher import Launcher
 from raftctl.cluster.nodes import LocalNodes
 from raftctl.cluster.request import DEFAULT_SIZE, MAX_SIZE, UpRequest, check_kinds
 from raftctl.cluster.start_errors import StartFailed
 from raftctl.discovery.cluster_files import ClusterDirectory
 from raftctl.errors import UsageError
-from raftctl.sdk import Client, RaftExecutor
 
 START_TIMEOUT_S = 60.0
 LOCK_TIMEOUT_S = 60.0

@@ -23,7 +23,7 @@ from raftd.errors import ExitCode, NotFound, RaftdError
 from raftd.security.join_file import WORKER
 
 if TYPE_CHECKING:
-    from raftctl.client import Client
+    from raftctl.client.sync_client import Client
 
 POLL_S = 0.04
 # The pause between two rounds of requests is this much longer for each node. Otherwise, the requests would slow down
@@ -281,7 +281,7 @@ class LocalNodes:
 
     def client(self) -> Client:
         """Return a client of the cluster with its current members."""
-        from raftctl.client import Client
+        from raftctl.client.sync_client import Client
 
         with self._lock:
             found = load_endpoints(self._directory.name)

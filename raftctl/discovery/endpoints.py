@@ -1,7 +1,4 @@
-"""`Endpoints`: the addresses, the token and the certificates of a cluster.
-
-The launcher, the command line and the SDK use this module, so it imports only `Record`.
-"""
+"""`Endpoints`: the addresses, the token and the certificates of a cluster."""
 
 from collections.abc import Callable, Mapping
 from pathlib import Path
@@ -41,7 +38,7 @@ def after_lost_majority(cluster: str) -> str:
 
 
 def _ignore(*_: str) -> None:
-    """Do nothing. The default of `Endpoints.note_last` and `Endpoints.note_leader`."""
+    """Do nothing. The default of `Endpoints.note_leader`."""
 
 
 class Endpoints(Record):
@@ -58,7 +55,6 @@ class Endpoints(Record):
         state: the directory of the cluster's files; None if this machine does not run the nodes.
         own_node: the address and the store id of the node that runs this program as a task. A task may send its token
             to this node, also if it is a worker.
-        note_last: is called with the id of a task that the cluster has accepted, and its request id.
         last_leader: the address of the last leader that an earlier command has found, or empty. It is asked first.
         note_leader: is called when the client closes, if the known leader has changed. It gets the new address, or an
             empty string.
@@ -74,7 +70,6 @@ class Endpoints(Record):
     wake: Callable[[str], str] = start_command
     absent: Callable[[], Mapping[str, str]] = dict
     state: Path | None = None
-    note_last: Callable[[str, str], None] = _ignore
     join_file: str = ""
     own_node: tuple[str, int] = ("", 0)
     least_timeout_s: float = 0.0

@@ -4,12 +4,10 @@ from __future__ import annotations
 
 import os
 from collections.abc import Sequence
-from functools import partial
 from pathlib import Path
 
 from msgspec.structs import replace
 
-from raftctl.discovery import last
 from raftctl.discovery.choice import JOIN_FILE, chosen_address, resolve_cluster
 from raftctl.discovery.cluster_files import load_endpoints, local_nodes
 from raftctl.discovery.endpoints import Endpoints, start_elsewhere
@@ -18,12 +16,12 @@ from raftd.security import join_file
 
 
 def find_endpoints(
-    cluster: str | None = None, address: str | None = None, token: str | None = None
+    cluster: str | Endpoints | None = None, address: str | None = None, token: str | None = None
 ) -> Endpoints:
-    """Return how to reach a cluster. What its clients submit is noted for the word ``last`` of the command line.
+    """Return how to reach a cluster.
 
     Args:
-        cluster: the name of a local cluster.
+        cluster: the name of a local cluster, or its endpoints, which are returned as they are.
         address: ``@FILE`` for a join file, ``host:port,...`` to choose the nodes of a cluster, or both. If
             ``cluster`` and ``address`` are None, this function looks for a cluster in this order: RAFTCTL_ADDRESS (in a
             task, the address of the task's own node), RAFTCTL_JOIN_FILE, RAFTCTL_CLUSTER, the choice of ``cluster
@@ -35,12 +33,14 @@ def find_endpoints(
         UsageError: an address or the token is not valid, or it is not known to which cluster an address belongs.
         ConfigError, UnknownFormat: the join file cannot be used.
     """
+    if isinstance(cluster, Endpoints):
+        if address is not None or token is not None:
+            raise TypeError("Endpoints contain the addresses and the token; try: leave out address and token")
+        return cluster
     if token is not None and not (token.isascii() and token.isprintable()):
         raise UsageError("the token contains characters that are not printable ASCII", "leave out the token")
     found = _find(cluster, chosen_address(cluster, address))
-    return replace(
-        found, token=found.token if token is None else token, note_last=partial(last.note, found.place)
-    )
+    return found if token is None else replace(found, token=token)
 
 
 def _find(cluster: str | None, address: str | None) -> Endpoints:
@@ -75,9 +75,8 @@ def _local_cluster_of(addresses: Sequence[str]) -> Endpoints | None:
     try:
         name = resolve_cluster()
         is_own = {node.address for node in local_nodes(name)}.issuperset(addresses)
-    except (
-        CliError
-    ):  # the addresses may belong to another cluster, which must work even if this one is broken
+    except CliError:
+        # The addresses may belong to another cluster, which must work even if this one is broken.
         return None
     return load_endpoints(name) if is_own else None
 

@@ -18,13 +18,13 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from pathlib import Path
 
+from raftctl import AsyncClient
 from raftctl.cluster.launcher import Launcher
 from raftctl.cluster.nodes import LocalNodes
 from raftctl.cluster.ports import free_ports
 from raftctl.commands.bench.measurements import Workbench, kill_leader
 from raftctl.commands.bench.timing import percentile
 from raftctl.discovery.cluster_files import ClusterDirectory
-from raftctl.sdk import AsyncClient
 from scripts._bench.processes import cpu_ms, memory_mib
 
 RAFTCTL = str(Path(sys.executable).parent / "raftctl")

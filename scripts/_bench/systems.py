@@ -104,12 +104,12 @@ class RaftScheduler(CallSystem, ProgramSystem, StoreSystem):
     """This project."""
 
     async def start(self) -> None:
+        from raftctl import AsyncClient
         from raftctl.cluster.launcher import Launcher
         from raftctl.cluster.nodes import LocalNodes
         from raftctl.cluster.request import UpRequest
         from raftctl.commands.bench.measurements import Workbench
         from raftctl.discovery.cluster_files import ClusterDirectory
-        from raftctl.sdk import AsyncClient
 
         directory = ClusterDirectory("default")
         self._launcher = Launcher(directory, LocalNodes(directory))

@@ -6,7 +6,13 @@ import importlib
 from raftctl.cli import root
 from raftd.codec import mirror
 
-for module in ("grpc._channel", "plumbum", "raftctl.cli.app", "raftctl.sdk", "raftd.security.certificates"):
+for module in (
+    "grpc._channel",
+    "plumbum",
+    "raftctl.cli.app",
+    "raftctl.client.executor",
+    "raftd.security.certificates",
+):
     importlib.import_module(module)
 for command in root.WORDS:
     root.command().get_command(None, command)

@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from raftctl.client import Client
+from raftctl import Client
 from raftctl.client.errors import Unavailable
 from raftctl.client.models import Submission
 from tests.e2e.conftest import COMMAND_TIMEOUT_S, Cluster, ClusterFactory, RunByHand, says

@@ -5,7 +5,7 @@ from pathlib import Path
 
 import pytest
 
-from raftctl.sdk import Client as NamedClient
+from raftctl import Client as NamedClient
 from tests.e2e.conftest import PATIENT, Cluster, ClusterFactory, RunByHand, says, shell
 from tests.e2e.writes import writing
 from tests.support import wait_until

@@ -8,7 +8,7 @@ from collections.abc import Iterator
 import pytest
 from msgspec.structs import replace
 
-from raftctl.client import Client
+from raftctl import Client
 from raftd.errors import Unauthenticated
 from tests.e2e.conftest import Cluster, new_home, shell
 

@@ -12,7 +12,7 @@ from pathlib import Path
 
 import pytest
 
-from raftctl.client import Client
+from raftctl import Client
 from raftctl.client.models import Submission
 from raftd.base.addresses import node_port, split_address
 from raftd.security import join_file

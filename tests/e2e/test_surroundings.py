@@ -13,9 +13,9 @@ from typing import Any
 import pytest
 from msgspec.structs import replace
 
+from raftctl import Client, RaftExecutor
 from raftctl.cli.dispatch import run
 from raftctl.client.models import Accepted, ArrayRange, Graph, GraphEdge, GraphTask, Submission
-from raftctl.sdk import Client, RaftExecutor
 from tests.e2e import pools
 from tests.e2e.conftest import ROOT, Cluster, ClusterFactory
 from tests.slot.test_projects import UV

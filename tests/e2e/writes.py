@@ -13,7 +13,7 @@ from contextlib import contextmanager
 
 import grpc
 
-from raftctl.client import AsyncClient
+from raftctl import AsyncClient
 from raftctl.client.errors import Unavailable
 from raftctl.client.models import Submission as OneTask
 from raftd.pb.admin_pb2 import NodeInfoRequest

@@ -8,9 +8,9 @@ from pathlib import Path
 
 import pytest
 
+from raftctl import Client
 from raftctl.cli import completion, root
 from raftctl.cli.completion import CompleteFiles, split
-from raftctl.client import Client
 from raftctl.client.models import ArrayRange, Submission
 from raftctl.discovery.cluster_files import ClusterDirectory
 from tests.raftctl.fake_server import FakeCluster

@@ -15,7 +15,9 @@ import pytest
 from raftctl.discovery import last
 from raftctl.discovery.choice import state_home
 
-SHELL = "import sys; from raftctl import last; [print(eval(line), flush=True) for line in sys.stdin]"
+SHELL = (
+    "import sys; from raftctl.discovery import last; [print(eval(line), flush=True) for line in sys.stdin]"
+)
 
 
 @pytest.fixture(autouse=True)
@@ -70,7 +72,7 @@ def test_each_terminal_has_its_own_last_submission() -> None:
         assert first.evaluate("last.noted('default')") == "('t1', 'a')"
         assert second.evaluate("last.noted('default')") == "('t2', 'b')"
         assert second.evaluate("last.noted('127.0.0.1:4001')") == "('t9', 'c')"
-        program = [sys.executable, "-c", "from raftctl import last; print(last.noted('default'))"]
+        program = [sys.executable, "-c", "from raftctl.discovery import last; print(last.noted('default'))"]
         child = f"__import__('subprocess').check_output({program!r})"
         assert "t1" in first.evaluate(child), "a program that is started in a terminal belongs to it"
     assert last.noted("default") == ("", ""), "this process has another session"

@@ -11,7 +11,7 @@ import pytest
 from google.protobuf import descriptor_pool
 from msgspec.structs import replace
 
-from raftctl.client import AsyncClient
+from raftctl import AsyncClient
 from raftctl.client.errors import NodeUnreachable
 from raftctl.discovery.endpoints import Endpoints
 from raftd.base.addresses import node_port

@@ -157,7 +157,7 @@ async def test_a_project_can_have_other_versions_of_the_packages_that_raftd_need
         import cloudpickle
         import msgspec
 
-        from raftctl.sdk import Client
+        from raftctl import Client
 
         return cloudpickle.VERSION, msgspec.VERSION, Client.__name__  # type: ignore[attr-defined]  # see above
 

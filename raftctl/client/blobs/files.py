@@ -9,6 +9,7 @@ import subprocess
 from collections.abc import Iterable, Iterator, Mapping
 from contextlib import contextmanager
 from pathlib import Path
+from tempfile import TemporaryDirectory
 
 from raftctl.client import errors
 from raftctl.client.blobs.store import BlobStore
@@ -91,8 +92,6 @@ class FileTransfers(BlobStore):
         return await self._upload_archive(await asyncio.to_thread(files_below, path))
 
     async def _upload_archive(self, files: Mapping[str, Path]) -> BlobRef:
-        from tempfile import TemporaryDirectory  # slow to import
-
         with TemporaryDirectory(prefix="raftctl-") as directory:
             archive = Path(directory, "archive.tar")
             await asyncio.to_thread(pack, files, archive)
@@ -119,8 +118,6 @@ class FileTransfers(BlobStore):
         return written
 
     async def _download(self, name: str, digest: str, target: Path) -> None:
-        from tempfile import TemporaryDirectory  # slow to import
-
         if name.endswith("/"):
             with TemporaryDirectory(prefix="raftctl-") as temporary:
                 archive = Path(temporary, "archive.tar")

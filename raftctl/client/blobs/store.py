@@ -4,32 +4,26 @@ from __future__ import annotations
 
 import asyncio
 import io
-from functools import cached_property
+from collections.abc import Callable
 from pathlib import Path
-from typing import TYPE_CHECKING
 
+from raftctl.client.blobs.transfer import Transfers
 from raftctl.client.models import BlobRef, BlobStat
+from raftctl.client.sender import Sender
 from raftd.base.replacing import replacing
 from raftd.tasks.files import check_special
 
-if TYPE_CHECKING:
-    from raftctl.client.blobs.transfer import Transfers
-    from raftctl.client.calls.driver import Calls
-    from raftctl.client.routing.router import Router
-
 
 class BlobStore:
-    """The methods of `AsyncClient` for blobs."""
+    """The methods of `AsyncClient` for blobs.
 
-    _router: Router
-    _calls: Calls
-    _timeout_s: float
+    Args:
+        on_moved: called for each piece of a blob that is sent or received.
+    """
 
-    @cached_property
-    def _transfers(self) -> Transfers:
-        from raftctl.client.blobs.transfer import Transfers  # imports modules that most commands do not need
-
-        return Transfers(self._router, self._calls.heard)
+    def __init__(self, sender: Sender, on_moved: Callable[[], None]) -> None:
+        self._transfers = Transfers(sender.router, on_moved)
+        self._timeout_s = sender.timeout_s
 
     async def blob_get(self, digest: str, *, timeout_s: float | None = None, size_bytes: int = 0) -> bytes:
         """Return the bytes of a blob, checked against its digest.

@@ -48,8 +48,8 @@ class Caller:
     """Calls functions on the cluster, on nodes that allow tasks of the kind ``python``."""
 
     def __init__(self, calls: Calls, surroundings: ProgramSurroundings, template: Submission = PLAIN) -> None:
-        self._calls = calls
-        self._surroundings = surroundings
+        self.calls = calls  # sends the calls of the client, and completes their futures
+        self.surroundings = surroundings
         self._template = template
         # Functions are usually called many times. So store the message for each function name, without the arguments.
         self._messages: dict[str, pb.Submission] = {}
@@ -58,12 +58,7 @@ class Caller:
         self._warned: set[str] = set()  # the names of functions whose calls are large
 
     def __repr__(self) -> str:
-        return f"<{type(self).__name__} {self._calls}>"
-
-    @property
-    def calls(self) -> Calls:
-        """The object that manages the calls of this client. `RaftExecutor` uses it."""
-        return self._calls
+        return f"<{type(self).__name__} {self.calls}>"
 
     def call(self, fn: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> Future[T]:
         """Run ``fn(*args, **kwargs)`` on the cluster. Returns its future at once.
@@ -108,9 +103,9 @@ class Caller:
     def _find_surroundings(self) -> SentSurroundings:
         batch = vars(self._batch)
         if not batch:
-            return self._surroundings.sent()
+            return self.surroundings.sent()
         if "sent" not in batch:
-            batch["sent"] = self._surroundings.sent()
+            batch["sent"] = self.surroundings.sent()
         found: SentSurroundings = batch["sent"]
         return found
 
@@ -130,11 +125,11 @@ class Caller:
         own: dict[str, Any] = {name: options.pop(name) for name in names & options.keys()}
         if PROJECT in options.get("files", {}):
             own["send_modules"] = False  # the task already gets all modules with the files of its project
-        surroundings = self._surroundings.with_options(**own) if own else self._surroundings
+        surroundings = self.surroundings.with_options(**own) if own else self.surroundings
         known = {field.name for field in fields(Submission)} - _NO_OPTIONS
         for name in options.keys() - known:
             raise TypeError(f"{name!r} is not an option of a call; try: {', '.join(sorted(known))}")
-        return Caller(self._calls, surroundings, replace(self._template, **options))
+        return Caller(self.calls, surroundings, replace(self._template, **options))
 
     def prepare(self, fn: Callable[..., T], args: tuple[Any, ...], kwargs: dict[str, Any]) -> Call:
         """Return a new call, without sending it. If it cannot be pickled, its future fails."""
@@ -143,7 +138,7 @@ class Caller:
                 f"{reprlib.repr(fn)} cannot be called; for a task that is not a function, try: "
                 "Client().submit(Submission('shell', ('echo', 'hello')))"
             )
-        future = Future[T](self._calls)
+        future = Future[T](self.calls)
         try:
             sent = self._find_surroundings()
             message = self._message(self._template.name or pickling.name_of(fn, args), sent)
@@ -169,7 +164,7 @@ class Caller:
             submission = replace(
                 self._template,
                 name=name,
-                priority=self._template.priority + self._calls.notice.priority,
+                priority=self._template.priority + self.calls.notice.priority,
             )
             message = wire.submission_to_wire(submission)
             sent.add_to(message)
@@ -179,4 +174,4 @@ class Caller:
     def send(self, call: Call) -> None:
         """Send a call that `prepare` returned."""
         if not call.future.done():
-            self._calls.start(call)
+            self.calls.start(call)

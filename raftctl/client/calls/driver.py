@@ -1,6 +1,6 @@
 """Everything that a client submits: the tasks of function calls, and the submissions of its callers.
 
-`Calls` works on the client's event loop. `call_core` decides what to send, and `runs` keeps the connection. The event
+`Calls` works on the client's event loop. `core` decides what to send, and `connection` keeps the connection. The event
 loop unpickles only results of built-in types. Unpickling others can execute any code, so it happens on another thread
 (`futures.Completer`).
 """
@@ -15,10 +15,11 @@ import threading
 from collections import deque
 from collections.abc import Awaitable, Callable, Coroutine, Iterable, Mapping, Sequence
 from functools import partial
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import Any, TypeVar
 
 from raftctl.base.text import count_of
 from raftctl.client import errors, pickling, wire
+from raftctl.client.blobs.store import BlobStore
 from raftctl.client.calls import core as call_core
 from raftctl.client.calls import futures
 from raftctl.client.calls.connection import Runs
@@ -28,13 +29,10 @@ from raftctl.client.calls.shared_blobs import SharedBlobs
 from raftctl.client.calls.waiting_notice import WaitingNotice
 from raftctl.client.home_process import HomeProcess
 from raftctl.client.models import Accepted
-from raftctl.client.routing.router import Router, more_useful
+from raftctl.client.routing.router import more_useful
+from raftctl.client.sender import Sender
 from raftd.base.pauses import GrowingPause
 from raftd.pb import scheduler_pb2 as pb
-
-if TYPE_CHECKING:
-    from raftctl.client.async_client import AsyncClient
-
 
 T = TypeVar("T")
 
@@ -50,25 +48,21 @@ class Calls:
     """Sends what one client submits, and completes the futures.
 
     Args:
-        cluster: the client.
-        router: the connections of the client.
+        sender: sends the requests of the client.
+        title: names the cluster in ``repr``.
         max_in_flight: how many calls may be in the cluster at a time; others wait in this process.
         unreachable_timeout_s: if no node answers for this many seconds, all futures fail.
     """
 
-    def __init__(
-        self,
-        cluster: AsyncClient,
-        router: Router,
-        max_in_flight: int = MAX_IN_FLIGHT,
-        unreachable_timeout_s: float = UNREACHABLE_TIMEOUT_S,
-    ) -> None:
+    def __init__(self, sender: Sender, title: str, max_in_flight: int, unreachable_timeout_s: float) -> None:
         self.home = HomeProcess()
-        self._cluster = cluster
-        self._shared = SharedBlobs(lambda data: self._in_turn(partial(cluster.blob_put, data)))
+        self._sender = sender
+        self._title = title
+        self._store = BlobStore(sender, self.heard)
+        self._shared = SharedBlobs(lambda data: self._in_turn(partial(self._store.blob_put, data)))
         self._core = CallCore(max_in_flight, self._shared.are_stored, lambda: random.uniform(0.5, 1.5))
-        self._runs = Runs(router, self)
-        self.notice = WaitingNotice(router, self.failed)
+        self._runs = Runs(sender.router, self)
+        self.notice = WaitingNotice(sender.router, self.failed)
         self._unreachable_timeout_s = unreachable_timeout_s
         self._loop: asyncio.AbstractEventLoop | None = None
         self._completer = Completer()
@@ -106,7 +100,7 @@ class Calls:
 
     def __str__(self) -> str:
         state = "closed" if self._closed else f"{count_of(self.under_way, 'call')} under way"
-        return f"{self._cluster.title}: {state}"
+        return f"{self._title}: {state}"
 
     def attach(self, loop: asyncio.AbstractEventLoop) -> None:
         """Set the event loop. If this is not called, use the loop that runs when the user first submits a function."""
@@ -324,9 +318,11 @@ class Calls:
     async def _send_cancels(self) -> None:
         try:
             while self._to_cancel:
-                ids, self._to_cancel = self._to_cancel, []
+                request, self._to_cancel = pb.CancelRequest(ids=self._to_cancel), []
                 with contextlib.suppress(errors.ClusterLost):  # every future has failed already
-                    await self._until_answered(partial(self._cluster.cancel, *ids))
+                    await self._until_answered(
+                        partial(self._sender.call, lambda s: s.scheduler.Cancel, request)
+                    )
         finally:
             if self._cancelling is asyncio.current_task():
                 self._cancelling = None
@@ -409,7 +405,7 @@ class Calls:
         self._completer.run(partial(futures.end, future, wire.task_end(end), data))
 
     async def _fetch(self, call: Call, end: pb.TaskEnd) -> None:
-        get = partial(self._cluster.blob_get, end.blob.digest, size_bytes=end.blob.size_bytes)
+        get = partial(self._store.blob_get, end.blob.digest, size_bytes=end.blob.size_bytes)
         try:
             data = await self._until_answered(partial(self._in_turn, get))
         except Exception as error:  # of any type: otherwise the future would never end

@@ -3,19 +3,13 @@
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Callable, Sequence
-from typing import TypeVar
-
-from grpc import aio
+from collections.abc import Sequence
 
 from raftctl.client import errors
 from raftctl.client.nodes import NodeInfo
 from raftctl.client.routing import survey
-from raftctl.client.routing.router import Router, Stubs
+from raftctl.client.routing.router import Router
 from raftctl.discovery.endpoints import GO_THERE, NO_FILES, RUNNING_ON, after_lost_majority
-
-Req = TypeVar("Req")
-Res = TypeVar("Res")
 
 
 def no_node_answers(router: Router) -> errors.NodeUnreachable:
@@ -32,22 +26,6 @@ def no_node_answers(router: Router) -> errors.NodeUnreachable:
     if RUNNING_ON in known:
         try_ = GO_THERE
     return errors.NodeUnreachable(f"{message}; {known}" if known else message, try_)
-
-
-async def call_once(
-    router: Router,
-    pick: Callable[[Stubs], aio.UnaryUnaryMultiCallable[Req, Res]],
-    request: Req,
-    timeout_s: float,
-    look: str,
-) -> Res:
-    """Send a request with `Router.call_once`. If the cluster is unavailable, ask all nodes for the cause."""
-    try:
-        return await router.call_once(pick, request, timeout_s, look)
-    except (errors.OutcomeUnknown, errors.TransferFailed):
-        raise  # these errors already say what has happened
-    except errors.Unavailable as failure:
-        raise await explain(router, failure) from failure
 
 
 async def explain(router: Router, failure: errors.Unavailable) -> errors.RaftdError:

@@ -651,7 +651,7 @@ def wait_for_condition(
 ) -> dict[str, Any]:
     """Wait for one of `CONDITIONS`. Raises CliError (exit code 124) after `timeout_s`."""
     from raftctl.client.errors import Unavailable
-    from raftctl.sdk import Client
+    from raftctl.client.sync_client import Client
 
     deadline = time.monotonic() + timeout_s
     with Client(asked.cluster, address=asked.address, timeout_s=ASK_S) as client:

@@ -81,7 +81,7 @@ def invite(
     asked: Invocation, name: str, role: str, expires: str | None, allow: Sequence[str], *, force: bool
 ) -> None:
     """Write a join file for a person or for workers, with a new token."""
-    from raftctl.sdk import Client
+    from raftctl.client.sync_client import Client
 
     if role not in join_file.INVITED_ROLES:
         raise UsageError(f"--role {role} is not a role", f"one of: {', '.join(join_file.INVITED_ROLES)}")
@@ -131,7 +131,7 @@ def member_words(membership: Membership) -> tuple[str, ...]:
 
 def uninvite(asked: Invocation, name: str) -> None:
     """Withdraw an invitation."""
-    from raftctl.sdk import Client
+    from raftctl.client.sync_client import Client
 
     with Client(asked.cluster, address=asked.address, timeout_s=asked.timeout_s()) as client:
         client.admin.uninvite(name)
@@ -140,7 +140,7 @@ def uninvite(asked: Invocation, name: str) -> None:
 
 def renew_key(asked: Invocation) -> None:
     """Replace the key that signs certificates."""
-    from raftctl.sdk import Client
+    from raftctl.client.sync_client import Client
 
     with Client(asked.cluster, address=asked.address, timeout_s=asked.timeout_s()) as client:
         found = client.admin.renew_key()
@@ -169,7 +169,7 @@ def renew_key(asked: Invocation) -> None:
 
 def show_invitations(asked: Invocation) -> None:
     """List the invitations that are valid now."""
-    from raftctl.sdk import Client
+    from raftctl.client.sync_client import Client
 
     with Client(asked.cluster, address=asked.address, timeout_s=asked.timeout_s()) as client:
         found = client.admin.invitations()

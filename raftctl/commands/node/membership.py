@@ -24,9 +24,9 @@ from raftctl.errors import CliError
 from raftd.errors import ExitCode, NodeNotFound, OutcomeUnknown, RaftdError
 
 if TYPE_CHECKING:
-    from raftctl.client import Client
     from raftctl.client.models import NodeRow
     from raftctl.client.nodes import Membership
+    from raftctl.client.sync_client import Client
 
 TIMEOUT_S = 60.0
 ASK_S = 10.0
@@ -82,7 +82,7 @@ class Change:
 @contextmanager
 def changing(asked: Invocation, default_timeout_s: float = TIMEOUT_S) -> Iterator[Change]:
     """Connect to the cluster for a change of its members. After Ctrl-C, print `Change.unfinished`."""
-    from raftctl.sdk import Client as NamedClient
+    from raftctl.client.sync_client import Client as NamedClient
 
     deadline, change = time.monotonic() + asked.timeout_s(default_timeout_s), None
     try:

@@ -10,8 +10,8 @@ from raftctl.errors import CliError
 from raftd.errors import ExitCode
 
 if TYPE_CHECKING:
-    from raftctl.client import Client
     from raftctl.client.nodes import Membership
+    from raftctl.client.sync_client import Client
 
 
 LOOK_S = 1.0

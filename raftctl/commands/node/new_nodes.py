@@ -40,8 +40,8 @@ from raftd.errors import ExitCode, NodeNotFound, OutcomeUnknown, RaftdError, Una
 from raftd.security import join_file
 
 if TYPE_CHECKING:
-    from raftctl.client import Client
     from raftctl.client.nodes import Membership, NodeInfo
+    from raftctl.client.sync_client import Client
 
 BY_HAND_TIMEOUT_S = 600.0
 """How long to wait for a node that a person starts."""

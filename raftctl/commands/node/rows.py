@@ -36,7 +36,7 @@ def node_rows(asked: Invocation, view: ClusterView | None) -> list[dict[str, Any
 
 def why_no_leader(asked: Invocation) -> RaftdError:
     """Return the error that explains why no node leads."""
-    from raftctl.sdk import Client
+    from raftctl.client.sync_client import Client
 
     with Client(asked.cluster, address=asked.address) as client:
         return client.admin.why_no_leader()
@@ -46,7 +46,7 @@ def look_at_nodes(asked: Invocation) -> ClusterView | None:
     """Return the state of the cluster; None if no node of a local cluster answers."""
     from raftctl.client.errors import Unavailable
     from raftctl.client.reads.cluster_view import LEADER_S
-    from raftctl.sdk import Client
+    from raftctl.client.sync_client import Client
 
     timeout_s = asked.timeout_s(LOOK_TIMEOUT_S)
     with Client(asked.cluster, address=asked.address, timeout_s=timeout_s) as client, progress(asked):

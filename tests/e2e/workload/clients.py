@@ -16,8 +16,9 @@ from typing import Any
 
 from grpc import aio
 
-from raftctl.client import AsyncClient, wire
+from raftctl import AsyncClient
 from raftctl.client import models as m
+from raftctl.client import wire
 from raftctl.client.errors import NotFound, RaftdError, RequestIdConflict, Unavailable
 from raftctl.client.routing.router import error_of
 from raftctl.discovery.endpoints import Endpoints

@@ -17,7 +17,7 @@ from pathlib import Path
 from random import Random
 from typing import TypeVar
 
-from raftctl.client import AsyncClient
+from raftctl import AsyncClient
 from raftctl.client import models as m
 from raftctl.client.errors import Unavailable
 from tests.e2e.conftest import Cluster

@@ -40,7 +40,7 @@ def square(x: int) -> int:
 
 
 def test_a_program_for_a_process_pool_runs_unchanged(cluster: FakeCluster, slots: FakeSlots) -> None:
-    with RaftExecutor(cluster.endpoints, 4) as executor:
+    with RaftExecutor(4, cluster=cluster.endpoints) as executor:
         futures = {executor.submit(square, n): n for n in range(10)}
         for future in concurrent.futures.as_completed(futures):
             assert future.result() == futures[future] ** 2
@@ -57,32 +57,32 @@ def test_map_calls_submit_as_in_other_executors(cluster: FakeCluster, slots: Fak
             self.count += 1
             return super().submit(fn, *args, **kwargs)
 
-    with Counting(cluster.endpoints) as executor:
+    with Counting(cluster=cluster.endpoints) as executor:
         assert list(executor.map(square, range(3))) == [0, 1, 4]
         assert executor.count == 3
 
 
 @pytest.mark.parametrize("size", [1, 3, 10, 50])
 def test_map_in_chunks_returns_the_same(cluster: FakeCluster, slots: FakeSlots, size: int) -> None:
-    with RaftExecutor(cluster.endpoints) as executor:
+    with RaftExecutor(cluster=cluster.endpoints) as executor:
         assert list(executor.map(square, range(20), chunksize=size)) == [n * n for n in range(20)]
         assert len(cluster.tasks) == -(-20 // size)
 
 
 def test_invalid_arguments_are_refused(cluster: FakeCluster) -> None:
     with pytest.raises(ValueError, match="max_workers must be greater than 0"):
-        RaftExecutor(cluster.endpoints, 0)
+        RaftExecutor(0, cluster=cluster.endpoints)
     with pytest.raises(TypeError, match="colour"):
-        RaftExecutor(cluster.endpoints, colour=None)
+        RaftExecutor(cluster=cluster.endpoints, colour=None)
     with pytest.raises(ValueError, match="max_tasks_per_child"):
-        RaftExecutor(cluster.endpoints, max_tasks_per_child=1)
-    with RaftExecutor(cluster.endpoints) as executor, pytest.raises(ValueError, match="chunksize"):
+        RaftExecutor(cluster=cluster.endpoints, max_tasks_per_child=1)
+    with RaftExecutor(cluster=cluster.endpoints) as executor, pytest.raises(ValueError, match="chunksize"):
         executor.map(square, [1], chunksize=0)
 
 
 def test_objects_describe_themselves(cluster: FakeCluster, slots: FakeSlots) -> None:
     gate.clear()
-    with RaftExecutor(cluster.endpoints) as executor, Client(cluster.endpoints) as client:
+    with RaftExecutor(cluster=cluster.endpoints) as executor, Client(cluster.endpoints) as client:
         futures = [executor.submit(wait_for_gate, n) for n in range(5)]
         wait_until(lambda: sum(future.running() for future in futures) == 2, DEADLINE_S, "both slots work")
         assert repr(executor) == "<RaftExecutor 'fake', 3 nodes: 2 running, 3 waiting>"
@@ -108,7 +108,7 @@ def test_progress_is_shown_on_a_terminal(
             gate.set()
 
         opener = threading.Thread(target=open_gate)
-        with RaftExecutor(cluster.endpoints) as executor:
+        with RaftExecutor(cluster=cluster.endpoints) as executor:
             results = executor.map(wait_for_gate, range(12), progress=True)
             opener.start()
             assert list(results) == list(range(12))
@@ -124,14 +124,14 @@ def test_tab_completion_offers_the_public_names() -> None:
 
 
 def test_options_are_those_of_a_submission(cluster: FakeCluster, slots: FakeSlots) -> None:
-    with RaftExecutor(cluster.endpoints, priority=7, retries=2) as executor:
+    with RaftExecutor(cluster=cluster.endpoints, priority=7, retries=2) as executor:
         executor.submit(square, 3).result(DEADLINE_S)
     assert (cluster.tasks["t1"].priority, cluster.tasks["t1"].retries) == (7, 2)
 
 
 def test_max_workers_bounds_what_is_in_the_cluster(cluster: FakeCluster, slots: FakeSlots) -> None:
     slots.hold()
-    with RaftExecutor(cluster.endpoints, max_workers=2) as executor:
+    with RaftExecutor(cluster=cluster.endpoints, max_workers=2) as executor:
         futures = [executor.submit(square, n) for n in range(6)]
         wait_until(lambda: len(cluster.tasks) == 2, DEADLINE_S, "two are sent")
         slots.hold(held=False)
@@ -142,7 +142,7 @@ def test_shutdown_can_cancel_calls_that_have_not_started(cluster: FakeCluster, s
     slots.hold()
     for node in cluster.nodes.values():
         node.failures["Cancel"] = [Failure("no_leader")]  # only the first try fails
-    executor = RaftExecutor(cluster.endpoints, max_workers=2)
+    executor = RaftExecutor(cluster=cluster.endpoints, max_workers=2)
     futures = [executor.submit(square, n) for n in range(6)]
     wait_until(lambda: len(cluster.tasks) == 2, DEADLINE_S, "two are sent")
     executor.shutdown(cancel_futures=True)
@@ -161,7 +161,7 @@ gate = threading.Event()
 
 def test_shutdown_does_not_cancel_calls_that_have_started(cluster: FakeCluster, slots: FakeSlots) -> None:
     gate.clear()
-    executor = RaftExecutor(cluster.endpoints, max_workers=5)
+    executor = RaftExecutor(cluster=cluster.endpoints, max_workers=5)
     futures = [executor.submit(wait_for_gate, n) for n in range(50)]
     wait_until(lambda: sum(future.running() for future in futures) == 2, DEADLINE_S, "both slots have begun")
     executor.shutdown(wait=False, cancel_futures=True)
@@ -173,7 +173,7 @@ def test_shutdown_does_not_cancel_calls_that_have_started(cluster: FakeCluster, 
 
 def test_shutdown_without_waiting_lets_everything_end(cluster: FakeCluster, slots: FakeSlots) -> None:
     slots.hold()
-    executor = RaftExecutor(cluster.endpoints)
+    executor = RaftExecutor(cluster=cluster.endpoints)
     futures = [executor.submit(square, n) for n in range(6)]
     executor.shutdown(wait=False)
     slots.hold(held=False)
@@ -187,7 +187,7 @@ def test_shutdown_without_waiting_lets_everything_end(cluster: FakeCluster, slot
 
 def test_calls_end_after_their_executor_is_collected(cluster: FakeCluster, slots: FakeSlots) -> None:
     slots.hold()
-    executor = RaftExecutor(cluster.endpoints)
+    executor = RaftExecutor(cluster=cluster.endpoints)
     results = executor.map(square, range(6))
     del executor
     gc.collect()
@@ -202,7 +202,7 @@ def test_calls_end_after_their_executor_is_collected(cluster: FakeCluster, slots
 
 @pytest.mark.usefixtures("_impatient")
 def test_an_executor_is_broken_when_its_cluster_is_lost(cluster: FakeCluster, slots: FakeSlots) -> None:
-    with RaftExecutor(cluster.endpoints, unreachable_timeout_s=0.5) as executor:
+    with RaftExecutor(cluster=cluster.endpoints, unreachable_timeout_s=0.5) as executor:
         executor.submit(square, 2).result(DEADLINE_S)
         for name in cluster.nodes:
             cluster.stop(name)
@@ -219,7 +219,7 @@ def test_ctrl_c_cancels_what_has_not_started_and_names_what_runs(
     cluster: FakeCluster, slots: FakeSlots, caplog: pytest.LogCaptureFixture
 ) -> None:
     gate.clear()
-    executor = RaftExecutor(cluster.endpoints, max_workers=4)
+    executor = RaftExecutor(cluster=cluster.endpoints, max_workers=4)
     futures = [executor.submit(wait_for_gate, n) for n in range(9)]
     wait_until(lambda: sum(future.running() for future in futures) == 2, DEADLINE_S, "both slots work")
     with pytest.raises(KeyboardInterrupt), executor:
@@ -239,7 +239,7 @@ def test_an_executor_that_cancels_on_disconnect_reports_that_it_runs(
 ) -> None:
     gate.clear()
     reports = cluster.nodes["n1"].calls
-    executor = RaftExecutor(cluster.endpoints, cancel_on_disconnect=True)
+    executor = RaftExecutor(cluster=cluster.endpoints, cancel_on_disconnect=True)
     futures = [executor.submit(wait_for_gate, n) for n in range(3)]
     wait_until(lambda: sum(future.running() for future in futures) == 2, DEADLINE_S, "both slots work")
     wait_until(lambda: reports["KeepAlive"] >= 3, DEADLINE_S, "it reports regularly")
@@ -256,7 +256,7 @@ def test_the_files_of_a_project_are_kept_while_the_executor_exists(
 ) -> None:
     monkeypatch.setattr("raftctl.client.executor.KEEP_EVERY_S", 0.01)
     (tmp_path / "requirements.txt").write_text("")
-    with RaftExecutor(cluster.endpoints, project=tmp_path) as executor:
+    with RaftExecutor(cluster=cluster.endpoints, project=tmp_path) as executor:
         assert executor.submit(square, 2).result(DEADLINE_S) == 4
         [task] = cluster.tasks.values()
         assert cluster.blobs[task.files["project:/"]]
@@ -275,7 +275,7 @@ def test_ctrl_c_says_if_the_cluster_has_not_cancelled_the_calls_yet(
     for node in cluster.nodes.values():
         # The client repeats the call after a pause, so the calls are not cancelled yet when the executor closes.
         node.failures["Cancel"] = [Failure("no_leader")]
-    executor = RaftExecutor(cluster.endpoints)
+    executor = RaftExecutor(cluster=cluster.endpoints)
     future = executor.submit(square, 2)
     wait_until(lambda: cluster.tasks, DEADLINE_S, "it is sent")
     with pytest.raises(KeyboardInterrupt), executor:
@@ -299,7 +299,7 @@ def tell():
         threading.Event().wait(0.01)
     print("waiting", flush=True)
 
-executor = RaftExecutor(pickle.loads(bytes.fromhex(sys.argv[1])))
+executor = RaftExecutor(cluster=pickle.loads(bytes.fromhex(sys.argv[1])))
 running = executor.submit(Path(sys.argv[2]).read_text)
 threading.Thread(target=tell, daemon=True).start()
 {then}
@@ -347,7 +347,7 @@ def last():
 from raftctl.client.executor import RaftExecutor
 
 endpoints = pickle.loads(bytes.fromhex(sys.argv[1]))
-executor = RaftExecutor(endpoints)
+executor = RaftExecutor(cluster=endpoints)
 for x in (-1, -2):
     # Not with print: it writes the end of the line separately, and two threads can write at the same time.
     executor.submit(abs, x).add_done_callback(lambda future: sys.stdout.write(str(future.result()) + "\\n"))
@@ -379,7 +379,7 @@ from raftctl.client.executor import RaftExecutor
 from raftctl.client.sync_client import Client
 
 endpoints = pickle.loads(bytes.fromhex(sys.argv[1]))
-client, executor = Client(endpoints), RaftExecutor(endpoints)
+client, executor = Client(endpoints), RaftExecutor(cluster=endpoints)
 changes = client.watch(from_index=1)
 executor.submit(abs, -1)
 next(changes)

@@ -2,19 +2,24 @@
 
 import asyncio
 import concurrent.futures
+import inspect
 import os
 import signal
+import subprocess
+import sys
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from functools import partial
-from typing import Any
+from typing import Any, assert_type
 
 import pytest
 
 from raftctl.client import errors
+from raftctl.client.administration import Administration
 from raftctl.client.async_client import AsyncClient
-from raftctl.client.models import Submission
-from raftctl.client.sync_client import Client
+from raftctl.client.models import Accepted, Submission, Task
+from raftctl.client.nodes import Membership
+from raftctl.client.sync_client import BlockingAdministration, Client
 from raftctl.discovery.endpoints import Endpoints
 from tests.raftctl.conftest import with_client
 from tests.raftctl.fake_server import CERTIFICATES, FakeCluster
@@ -174,3 +179,51 @@ def test_ctrl_c_while_a_client_is_closed_leaves_no_future_behind(cluster: FakeCl
         client.close()
     with pytest.raises(errors.ClientClosed):
         left.result(DEADLINE_S)
+
+
+# --- the methods that it gets from AsyncClient ------------------------------------------------------------------------
+
+
+def methods_of(cls: type) -> dict[str, Callable[..., Any]]:
+    return {name: one for name, one in inspect.getmembers(cls, inspect.isfunction) if name[0] != "_"}
+
+
+@pytest.mark.parametrize(
+    ("blocking", "original"), [(Client, AsyncClient), (BlockingAdministration, Administration)]
+)
+def test_it_has_every_method_with_its_arguments_and_docstring(blocking: type, original: type) -> None:
+    found, expected = methods_of(blocking), methods_of(original)
+    # `from_follower` returns an object with coroutines, which only a program with an event loop can use.
+    assert found.keys() == expected.keys() - {"from_follower"}
+    for name in found.keys() - {"close", "gather"}:  # `Client` has its own versions of these
+        assert not inspect.iscoroutinefunction(found[name]), name
+        assert inspect.signature(found[name]) == inspect.signature(expected[name]), name
+        assert found[name].__doc__ == expected[name].__doc__, name
+
+
+def test_its_methods_have_types(cluster: FakeCluster) -> None:
+    """mypy checks this test: it also reports an ``ignore`` on a line that has no error."""
+    with Client(cluster.endpoints) as client:
+        accepted = assert_type(client.submit(Submission("noop")), Accepted)
+        assert [task.task_id for task in assert_type(client.tasks(), Iterator[Task])] == [accepted.task_id]
+        assert assert_type(client.admin.members(), Membership).leads
+        with pytest.raises(TypeError, match="colour"):
+            client.task(accepted.task_id, colour="red")  # type: ignore[call-arg]  # the wrong argument
+
+
+def test_endpoints_cannot_be_combined_with_an_address() -> None:
+    with pytest.raises(TypeError, match="leave out address and token"):
+        Client(Endpoints((("", "127.0.0.1:1"),), "", CERTIFICATES), address="127.0.0.1:2")
+
+
+IMPORTS = """
+import sys
+import raftctl.client.parts
+print("grpc" in sys.modules)
+from raftctl import AsyncClient, Client, RaftExecutor
+print("typer" in sys.modules, "rich" in sys.modules)
+"""
+
+
+def test_functions_do_not_need_grpc_and_the_sdk_does_not_need_the_command_line() -> None:
+    assert subprocess.check_output([sys.executable, "-c", IMPORTS], text=True) == "False\nFalse False\n"

@@ -154,7 +154,7 @@ def raftctl(
 
     nodes = type("Nodes", (Nodes,), {"cuts": {}, "deaf": set()})
     monkeypatch.setattr(local, "LocalNodes", nodes)
-    monkeypatch.setattr("raftctl.sdk.Client", lambda *_, **__: admin(made))
+    monkeypatch.setattr("raftctl.client.sync_client.Client", lambda *_, **__: admin(made))
     monkeypatch.setattr(local, "Launcher", functools.partial(Launcher, command=RaftdCommand(FAKE)))
     monkeypatch.setattr(membership_wait, "POLL_S", 0.01)
     monkeypatch.setenv("RAFTCTL_CLUSTER", launcher.name)

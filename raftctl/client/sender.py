@@ -1,0 +1,69 @@
+"""`Sender`: sends the requests of a client with its timeout, and finds out why one has failed."""
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterator, Callable
+from contextlib import asynccontextmanager
+from typing import TypeAlias, TypeVar
+
+from grpc import aio
+
+from raftctl.client import errors
+from raftctl.client.routing import diagnosis
+from raftctl.client.routing.router import Router, Stubs
+
+Req = TypeVar("Req")
+Res = TypeVar("Res")
+Pick: TypeAlias = "Callable[[Stubs], aio.UnaryUnaryMultiCallable[Req, Res]]"
+"""Chooses the method of a node's API, such as ``lambda s: s.scheduler.Get``."""
+
+
+class Sender:
+    """What all parts of one client share to send requests.
+
+    Attributes:
+        router: the connections to the nodes.
+        timeout_s: how long to repeat a request if its caller chooses no timeout, in seconds.
+    """
+
+    def __init__(self, router: Router, timeout_s: float) -> None:
+        self.router = router
+        self.timeout_s = timeout_s
+
+    def limit_s(self, timeout_s: float | None) -> float:
+        """Return `timeout_s`, or the client's timeout if it is None."""
+        return self.timeout_s if timeout_s is None else timeout_s
+
+    @asynccontextmanager
+    async def explaining(self) -> AsyncIterator[None]:
+        """If the block raises `Unavailable`, ask all nodes for the cause, and raise a more precise error."""
+        try:
+            yield
+        except errors.Unavailable as failure:
+            raise await diagnosis.explain(self.router, failure) from failure
+
+    async def call(
+        self,
+        pick: Pick[Req, Res],
+        request: Req,
+        timeout_s: float | None = None,
+        before_try: Callable[[Req], None] = lambda request: None,
+    ) -> Res:
+        """Send a request that is safe to repeat. The arguments are those of `Router.call`."""
+        async with self.explaining():
+            return await self.router.call(pick, request, self.limit_s(timeout_s), before_try)
+
+    async def call_once(
+        self,
+        pick: Pick[Req, Res],
+        request: Req,
+        timeout_s: float | None = None,
+        look: str = "raftctl raft members",
+    ) -> Res:
+        """Send a request that must not be executed twice. The arguments are those of `Router.call_once`."""
+        try:
+            return await self.router.call_once(pick, request, self.limit_s(timeout_s), look)
+        except (errors.OutcomeUnknown, errors.TransferFailed):
+            raise  # these errors already say what has happened
+        except errors.Unavailable as failure:
+            raise await diagnosis.explain(self.router, failure) from failure
