@@ -1,20 +1,26 @@
-"""The tasks and jobs that a command line names: ``t17``, ``t3-t9``, ``j3``, ``last`` and the names of tasks."""
+"""`named`: the one function that finds the tasks and jobs that a command line names.
 
-from __future__ import annotations
+``t17``, ``j3``  A task, and a job. A number without a letter is a task; for a command about jobs, it is a job.
+``t3-t9``        A range, also of jobs. The letters can be left out.
+``last``         What was submitted last from this terminal, or else by this user: a task, or the job of an array or a
+                 graph. For a command about jobs, it is the last job.
+``map``          Any other word is the name of a task, an array or a graph. If several have it, it means the newest.
+``t1,j2,map``    A list of the above. If something has the whole word as its name, the word is this name.
+"""
 
 import re
 from collections.abc import Iterable
-from typing import TYPE_CHECKING
+from enum import Enum, auto
 
 from raftctl.cli.options import Invocation
-from raftctl.cli.running import run
+from raftctl.cli.running import connect, run
+from raftctl.client.async_client import AsyncClient
+from raftctl.client.errors import TaskNotFound
+from raftctl.client.models import Task
+from raftctl.client.user import user_name
+from raftctl.discovery import last
 from raftctl.errors import CliError, UsageError
 from raftd.errors import ExitCode
-
-if TYPE_CHECKING:
-    from raftctl.client.async_client import AsyncClient
-    from raftctl.client.models import Task
-
 
 LAST = "last"
 MAX_RANGE = 10_000
@@ -24,154 +30,154 @@ MAX_OTHERS = 10_000
 MAX_GRAPHS = 500
 """How many of the newest jobs are searched for a graph with a given name."""
 
-_ID = r"(?a)[jt]?\d{1,18}"
-_RANGE = r"(?a)t?(\d{1,18})(?:-t?(\d{1,18}))?"
-_JOB = r"(?a)j\d{1,18}"
+_RANGE = r"(?a)([jt]?)(\d{1,18})(?:-([jt]?)(\d{1,18}))?"
 
 
-async def named_work(client: AsyncClient, words: Iterable[str], *, with_retries: bool = True) -> list[str]:
-    """Return the ids of the tasks and jobs that these words name, each once.
+class Want(Enum):
+    """Which ids a command needs.
 
-    ``last`` is what was submitted last from this terminal, or else by this user: a task, or the job if it was an array
-    or a graph. ``t3-t9`` are seven tasks; the letter can be left out. Any other word is the name of a task, an array or
-    a graph. If several have this name, it means the newest.
+    The examples are for an array j1 with the name ``map`` and the tasks t1 to t3. t4 is a retry of t2: it has the name
+    of the array, but is not part of the job.
+    """
+
+    CURRENT = auto()  # tasks and jobs, with retries in place of the old tasks: ``map`` is t1, t4, t3
+    TASKS = auto()  # the same, but a job stands for its tasks: ``j1`` is t1, t2, t3
+    ALL = auto()  # tasks and jobs, and their retries: ``map`` is j1, t4
+    ORIGINAL = auto()  # tasks and jobs without retries: ``map`` is j1
+    JOBS = auto()  # the same, but a task stands for its job, if it has one: ``t2`` is j1
+
+
+class UnknownName(CliError):
+    """No task, array or graph has this name. Exit code 3."""
+
+    def __init__(self, name: str) -> None:
+        super().__init__(
+            f"there is no task, job or name {name!r}",
+            "raftctl task list, or raftctl job list",
+            ExitCode.NOT_FOUND,
+        )
+
+
+async def named(
+    client: AsyncClient,
+    words: Iterable[str],
+    want: Want = Want.CURRENT,
+    *,
+    about_jobs: bool = False,
+    stale: bool = False,
+) -> list[str]:
+    """Return the ids of the tasks and jobs that these words name, each once. Do not check that an id exists.
 
     Args:
-        with_retries: the name of an array also means the tasks that have retried one of its tasks.
+        about_jobs: a number and ``last`` mean a job. `Want.JOBS` implies this.
+        stale: let any node answer.
 
     Raises:
-        UsageError: a range ends before it begins, or has too many tasks.
-        CliError: nothing has this name, or this user has submitted no task (exit code 3).
+        UsageError: a word is empty, or a range is invalid.
+        UnknownName: nothing has this name.
+        CliError: a word is ``last``, and this user has submitted nothing (exit code 3).
     """
+    letter = "j" if about_jobs or want is Want.JOBS else "t"
     found: list[str] = []
     for word in words:
-        span = re.fullmatch(_RANGE, word)
+        if not word:  # usually a shell variable that is not set
+            raise UsageError("the id of a task or job is empty", "t17, j3, last, or a name")
         if word == LAST:
-            newest = await _last_task(client)
-            found.append(newest.job_id or newest.task_id)
-        elif span is None:
-            ids = [word] if re.fullmatch(_JOB, word) else await _with_name(client, word)
-            found += ids if with_retries or not ids[0].startswith("j") else ids[:1]
+            found.append(await (_last_job if letter == "j" else _last_submitted)(client, stale=stale))
+        elif span := re.fullmatch(_RANGE, word):
+            found += _range(span, letter)
+        elif ids := await _with_name(client, word, want, stale=stale):
+            found += ids
+        elif "," in word:
+            found += await named(client, word.split(","), want, about_jobs=about_jobs, stale=stale)
         else:
-            first, last = int(span[1]), int(span[2] or span[1])
-            if not 0 <= last - first < MAX_RANGE:
-                raise UsageError(
-                    f"{word} must begin with the lower number and name at most {MAX_RANGE} tasks", "t3-t9"
-                )
-            found += [f"t{number}" for number in range(first, last + 1)]
-    return list(dict.fromkeys(found))
+            raise UnknownName(word)
+    converted = [one for ident in found for one in await _convert(client, ident, want, stale=stale)]
+    return list(dict.fromkeys(converted))
 
 
-async def named_tasks(client: AsyncClient, words: Iterable[str], *, stale: bool = False) -> list[str]:
-    """Return the ids of the tasks that these words name, each once. A job stands for all of its tasks.
-
-    With the name of an array, the newest retry of a task takes the place of this task.
-
-    Raises:
-        JobNotFound: there is no such job.
-        UsageError, CliError: as `named_work`.
-    """
-    found: list[str] = []
-    for word in words:
-        first, *others = await named_work(client, [word])
-        is_job = first.startswith("j")
-        ids = [*((await client.job(first, stale=stale)).task_ids if is_job else [first]), *others]
-        if is_job and others:
-            same = {
-                one.task_id: (one.array_index, one.args) async for one in client.tasks(name=word, stale=stale)
-            }
-            ids = list({same.get(one, one): one for one in ids}.values())
-        found += ids
-    return list(dict.fromkeys(found))
+async def _convert(client: AsyncClient, ident: str, want: Want, *, stale: bool) -> Iterable[str]:
+    """Return the tasks of a job, or the job of a task, if the command needs that sort. Otherwise, return the id."""
+    if want is Want.TASKS and ident.startswith("j"):
+        return (await client.job(ident, stale=stale)).task_ids
+    if want is Want.JOBS and ident.startswith("t"):
+        return [(await client.task(ident, stale=stale)).job_id or ident]
+    return [ident]
 
 
-async def named_task(client: AsyncClient, word: str) -> str:
-    """Return the id of the single task that a word names: ``last`` is the newest task of this user.
-
-    Raises:
-        UsageError: the word names several tasks.
-        CliError: this user has submitted no task (exit code 3).
-    """
-    if word == LAST:
-        return (await _last_task(client)).task_id
-    found = await named_work(client, [word])
-    if found[0].startswith("j") and len(found) > 1:
-        return found[-1]  # the newest retry of a task of an array
-    if len(found) > 1:
-        raise UsageError(f"{word} names {len(found)} tasks, but only one is possible here", found[0])
-    return found[0]
+def _range(span: re.Match[str], default_letter: str) -> list[str]:
+    """Return the ids in a range. A single id is a range, too."""
+    letter = span[1] or span[3] or default_letter
+    first, final = int(span[2]), int(span[4] or span[2])
+    example = f"{letter}3-{letter}9"
+    if span[3] not in (None, "", letter):
+        raise UsageError(f"{span[0]} must be a range of either tasks or jobs", example)
+    if not 0 <= final - first < MAX_RANGE:
+        raise UsageError(
+            f"{span[0]} must begin with the lower number and have at most {MAX_RANGE} ids", example
+        )
+    return [f"{letter}{number}" for number in range(first, final + 1)]
 
 
-async def named_jobs(client: AsyncClient, words: Iterable[str]) -> list[str]:
-    """Return the ids of the jobs that these words name: ``j3``, or ``last`` for the newest job of this user."""
-    return [await named_job(client, word) for word in words]
+async def _with_name(client: AsyncClient, name: str, want: Want, *, stale: bool) -> list[str]:
+    """Return the ids of the newest task, array or graph with this name; an empty list if there is none."""
+    newest: Task | None = None
+    retries: list[Task] = []  # such a task has an array index, but is not part of a job
+    async for task in client.tasks(name=name, newest_first=True, stale=stale):
+        if task.array_index is None or task.job_id:
+            newest = task
+            break
+        retries.insert(0, task)
+    async for job in client.jobs(newest_first=True, limit=MAX_GRAPHS, stale=stale):
+        is_newer = newest is None or job.first_task_id > int(newest.task_id[1:])
+        if job.graph and job.name == name and is_newer:
+            return [job.job_id]
+    retry_ids = [task.task_id for task in retries]
+    if newest is None:
+        return retry_ids
+    if newest.array_index is None or newest.job_id is None:
+        return retry_ids or [newest.task_id]
+    if not retries or want in (Want.ORIGINAL, Want.JOBS):
+        return [newest.job_id]
+    if want is Want.ALL:
+        return [newest.job_id, *retry_ids]
+    # A task and its retries have the same index and arguments. Of these, the dictionary keeps the newest.
+    same = {
+        task.task_id: (task.array_index, task.args) async for task in client.tasks(name=name, stale=stale)
+    }
+    task_ids = (await client.job(newest.job_id, stale=stale)).task_ids
+    return list({same.get(task_id, task_id): task_id for task_id in (*task_ids, *retry_ids)}.values())
 
 
-async def named_job(client: AsyncClient, word: str) -> str:
-    """Return the id of the job that a word names: ``last`` is the newest job of this user."""
-    if word != LAST:
-        return word if re.fullmatch(_ID, word) else (await _with_name(client, word))[0]
-    from raftctl.client.user import user_name
+async def _last_submitted(client: AsyncClient, *, stale: bool) -> str:
+    """Return the task or job that was submitted last from this terminal, or else the last one of this user."""
+    if (noted := await _noted_task(client, stale=stale)) is not None:
+        return noted.job_id or noted.task_id
+    for limit in (1, 100, MAX_OTHERS):  # usually the newest task of the cluster is this user's
+        async for task in client.tasks(newest_first=True, limit=limit, stale=stale):
+            if task.owner == user_name():
+                return task.job_id or task.task_id
+    raise CliError("you have no task in this cluster", "raftctl task list", ExitCode.NOT_FOUND)
 
-    if (noted := await _noted_task(client)) is not None and noted.job_id is not None:
+
+async def _last_job(client: AsyncClient, *, stale: bool) -> str:
+    """Return the job that was submitted last from this terminal, or else the last one of this user."""
+    if (noted := await _noted_task(client, stale=stale)) is not None and noted.job_id is not None:
         return noted.job_id
-    async for job in client.jobs(newest_first=True, limit=MAX_OTHERS):
-        async for task in client.tasks(job_id=job.job_id, limit=1):
+    async for job in client.jobs(newest_first=True, limit=MAX_OTHERS, stale=stale):
+        async for task in client.tasks(job_id=job.job_id, limit=1, stale=stale):
             if task.owner == user_name():
                 return job.job_id
     raise CliError("you have no job in this cluster", "raftctl job list", ExitCode.NOT_FOUND)
 
 
-async def _with_name(client: AsyncClient, name: str) -> list[str]:
-    """Return the id of the newest task, array or graph with this name. For an array, its retried tasks follow."""
-    found: list[tuple[int, list[str]]] = []
-    retried: list[str] = []  # such a task has an array index, but is not part of the job
-    async for task in client.tasks(name=name, newest_first=True):
-        if task.array_index is not None and not task.job_id:
-            retried.insert(0, task.task_id)
-            continue
-        ids = (retried or [task.task_id]) if task.array_index is None else [task.job_id or "", *retried]
-        found.append((task.submitted_at_ms or 0, ids))
-        break
-    found += [
-        (job.submitted_at_ms or 0, [job.job_id])
-        async for job in client.jobs(newest_first=True, limit=MAX_GRAPHS)
-        if job.graph and job.name == name
-    ]
-    if not found and not retried:
-        raise CliError(
-            f"there is no task, job or name {name!r}",
-            "raftctl task list, or raftctl job list",
-            ExitCode.NOT_FOUND,
-        )
-    return max(found)[1] if found else retried
-
-
-async def _last_task(client: AsyncClient) -> Task:
-    """Return the task that was submitted last from this terminal, or else the last one of this user."""
-    if (noted := await _noted_task(client)) is not None:
-        return noted
-    from raftctl.client.user import user_name
-
-    limit = 1  # usually the newest task of the cluster is this user's
-    while limit <= MAX_OTHERS:
-        async for task in client.tasks(newest_first=True, limit=limit):
-            if task.owner == user_name():
-                return task
-        limit *= 100
-    raise CliError("you have no task in this cluster", "raftctl task list", ExitCode.NOT_FOUND)
-
-
-async def _noted_task(client: AsyncClient) -> Task | None:
+async def _noted_task(client: AsyncClient, *, stale: bool) -> Task | None:
     """Return the task that was submitted last from this terminal; None if that is unknown."""
-    from raftctl.client.errors import TaskNotFound
-    from raftctl.discovery import last
-
     task_id, request_id = last.noted(client.place)
     if not task_id:
         return None
     try:
-        task = await client.task(task_id)
+        task = await client.task(task_id, stale=stale)
     except TaskNotFound:
         return None
     # Another cluster with this name or address can have a task with the same id, but not with the same request id.
@@ -182,14 +188,13 @@ def with_ids(asked: Invocation, after: list[str]) -> list[str]:
     """Replace ``last`` and ranges by ids: ``t3-t4:any`` becomes ``t3:any`` and ``t4:any``."""
     if all(LAST not in text and "-" not in text for text in after):
         return after
-    from raftctl.cli.running import connect
 
     async def find() -> list[str]:
         async with connect(asked) as client:
             return [
                 ident + colon + condition
                 for word, colon, condition in (text.partition(":") for text in after)
-                for ident in await named_work(client, [word])
+                for ident in await named(client, [word])
             ]
 
     return run(find())

@@ -66,6 +66,11 @@ def emit(
         raise CliError(f"{done}, but this message could not be written to standard output: {why}") from error
 
 
+def one_or_all(values: list[Any]) -> Any:
+    """Return the list, or its only value. So ``-o json`` prints one task as an object, and several as a list."""
+    return values[0] if len(values) == 1 else values
+
+
 def _write_answer(
     asked: Invocation,
     value: Any,

@@ -36,7 +36,7 @@ class EventPrinter:
 
     Args:
         client: reads the changes.
-        job_id, task_id: print only changes of this job or task; empty means all.
+        ids: print only changes of these tasks and jobs; empty means all.
         tail: until `end_tail` is called, print nothing and keep the last ones, at most this many; None prints all.
         shows_leader: whether to print which node leads, at the beginning and when another node leads.
     """
@@ -45,15 +45,16 @@ class EventPrinter:
         self,
         asked: Invocation,
         client: AsyncClient,
-        job_id: str,
-        task_id: str,
+        ids: Sequence[str],
         tail: int | None,
         *,
         shows_leader: bool,
     ) -> None:
         self._asked = asked
         self._client = client
-        self._about = {"job_id": job_id, "task_id": task_id}
+        self._ids = set(ids)
+        # The cluster selects the changes of one task or job. For several, it sends all changes.
+        self._about = {"job_id" if ids[0].startswith("j") else "task_id": ids[0]} if len(ids) == 1 else {}
         self._shows_leader = shows_leader
         self.earlier: deque[RaftEvent] = deque()
         """Raft events to print between the changes, sorted by time."""
@@ -75,9 +76,18 @@ class EventPrinter:
                 if batch.interruption is not None:
                     output.say(self._asked, f"{batch.interruption}: connecting to another node")
                 for change in batch.changes:
-                    if change.change != "leader" or self._shows_leader:
+                    if self._is_shown(change):
                         self.show_earlier(change.time_ms or 0)
                         self._print(change)
+
+    def _is_shown(self, change: Change) -> bool:
+        if change.change == "leader":
+            return self._shows_leader and not self._ids
+        if len(self._ids) <= 1:
+            return True
+        if change.task is None:
+            return change.message in self._ids  # the message of a change of a job is its id
+        return change.task.task_id in self._ids or change.task.job_id in self._ids
 
     def show_earlier(self, until_ms: float = math.inf) -> None:
         """Print the Raft events up to this time."""

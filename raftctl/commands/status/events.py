@@ -30,8 +30,8 @@ def events(
             help="Start at this log index. [default: the first that is kept]",
         ),
     ] = None,
-    job: Annotated[str, typer.Option("--job", metavar="ID", help="Only changes of this job.")] = "",
-    task: Annotated[str, typer.Option("--task", metavar="ID", help="Only changes of this task.")] = "",
+    job: Annotated[str, typer.Option("--job", metavar="ID", help="Only changes of these jobs.")] = "",
+    task: Annotated[str, typer.Option("--task", metavar="ID", help="Only changes of these tasks.")] = "",
     tail: Annotated[
         int | None, typer.Option("--tail", "-n", metavar="N", min=0, help="Begin with the last N changes.")
     ] = None,
@@ -52,20 +52,20 @@ def events(
 async def _events(
     asked: Invocation, *, follow: bool, from_index: int | None, job: str, task: str, tail: int | None
 ) -> None:
-    from raftctl.cli.ids import named_job, named_task
+    from raftctl.cli.ids import Want, named
     from raftctl.cli.running import connect
     from raftctl.client.routing.survey import NODE_ANSWERS_S
     from raftctl.commands.status.event_lines import EventPrinter, print_events, say_what_is_missing
 
     output.check_lines(asked)
     async with connect(asked) as client:
-        job = await named_job(client, job) if job else ""
-        task = await named_task(client, task) if task else ""
-        selects = from_index is not None or bool(job or task)
+        ids = await named(client, [job], Want.JOBS) if job else []
+        ids += await named(client, [task], Want.ALL) if task else []
+        selects = from_index is not None or bool(ids)
         # Whether to print first what has happened so far, and to continue from there.
         ends = not follow or not selects or tail is not None
         last = (await client.status(recent_count=0)).commit_index if ends else 0
-        printer = EventPrinter(asked, client, job, task, tail, shows_leader=follow and selects)
+        printer = EventPrinter(asked, client, ids, tail, shows_leader=follow and selects)
         if selects:
             await printer.show_changes(from_index or 1, last, warns=from_index is not None)
             printer.end_tail()

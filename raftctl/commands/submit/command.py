@@ -132,9 +132,9 @@ def submit(
         raise UsageError("the kind of task is missing", "raftctl submit sleep 2")
     submission = new_submission(asked, options, kind, args or ())
     if wait or follow:
-        from raftctl.commands.waiting.wait import submit_and_wait
+        from raftctl.commands.submit.and_wait import submit_and_wait
 
-        submit_and_wait(asked, submission, follow=follow)
+        run(submit_and_wait(asked, submission, follow=follow))
     else:
         run(submit_one(asked, submission))
         note_misunderstood(asked, kind, args or ())
@@ -161,14 +161,14 @@ def _submit_file(asked: Invocation, path: str, request_id: str, *, wait: bool) -
     If the user repeats the command with this ``--request-id``, no task is submitted twice.
     """
     from raftctl.client.models import Graph
+    from raftctl.commands.submit.and_wait import submit_and_wait, wait_for_submitted
     from raftctl.commands.submit.submission_file import from_file
-    from raftctl.commands.waiting.wait import submit_and_wait, wait_for
 
     found = from_file(path, only_timeout_s(asked))
     if isinstance(found, Graph):
         graph = replace(found, request_id=found.request_id or request_id)
         if wait:
-            submit_and_wait(asked, graph)
+            run(submit_and_wait(asked, graph))
         else:
             run(submit_one(asked, graph))
         return
@@ -178,14 +178,14 @@ def _submit_file(asked: Invocation, path: str, request_id: str, *, wait: bool) -
         for one, name in zip(found, names, strict=True)
     ]
     if wait and len(submissions) == 1:
-        submit_and_wait(asked, submissions[0])
+        run(submit_and_wait(asked, submissions[0]))
         return
     # Machine-readable output is one document. With --wait, it has the ended tasks.
     ids = run(submit_many(asked, submissions, request_id, prints_ids=not (wait and asked.machine)))
     if not wait:
         return
     try:
-        wait_for(asked, ids)
+        run(wait_for_submitted(asked, ids))
     except RaftdError:
         say_continues(asked, tuple(ids))
         raise

@@ -1,4 +1,4 @@
-"""The files of tasks: `submit` stores input files, and `task result` saves output files."""
+"""Stores the input files of a task in the cluster."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from typing import IO, TYPE_CHECKING
 
 from msgspec.structs import replace
 
-from raftctl.base.text import count_of, printable
+from raftctl.base.text import printable
 from raftctl.cli import output
 from raftctl.cli.ids import with_ids
 from raftctl.cli.input_files import FREE_BYTES, MAX_STREAM_BYTES, beginning, pieces
@@ -30,16 +30,13 @@ from raftctl.client.blobs.files import (
     PROJECT,
     STDIN,
     check_pattern,
-    fill,
     input_names,
     special_below,
 )
-from raftctl.errors import CliError, UsageError, naming_file
+from raftctl.errors import UsageError, naming_file
 
 if TYPE_CHECKING:
-    from raftctl.client.async_client import AsyncClient
-    from raftctl.client.errors import TaskFailed
-    from raftctl.client.models import ArrayRange, Submission, Task
+    from raftctl.client.models import ArrayRange, Submission
 
 _RETURNED = r"(?as)(last|[tj]\d+|t\d+-t?\d+)(:.+)?"
 _READING_S = 2.0
@@ -235,57 +232,3 @@ def _check_program(asked: Invocation, args: Sequence[str], files: Collection[str
         output.say(
             asked, f"note: the task runs in its own directory, without {printable(name)}; to send it: {more}"
         )
-
-
-async def save_outputs(client: AsyncClient, tasks: Sequence[Task], into: str) -> dict[str, list[str]]:
-    """Write the output files of the tasks that succeeded to a directory. Return the written paths by task id.
-
-    Args:
-        into: the directory; ``{}`` stands for the index or value of a task in its array, or for its id if it has none.
-
-    Raises:
-        TaskFailed: no task succeeded.
-        CliError: no task has returned a file, or two tasks have returned files with the same name.
-    """
-    if not any(task.state == "succeeded" for task in tasks):
-        raise without_outputs(tasks)
-    tasks = [task for task in tasks if task.state == "succeeded"]
-    owners: dict[Path, str] = {}
-    for task in tasks:
-        for name in task.output_files:
-            path = _directory(into, task) / name
-            if (other := owners.setdefault(path, task.task_id)) != task.task_id:
-                raise CliError(
-                    f"{other} and {task.task_id} have both returned {printable(name)}",
-                    f"--into {shlex.quote(os.path.join(into, '{}'))}, which makes a directory for each task",
-                )
-    if not owners:
-        raise CliError(
-            f"{tasks[0].task_id} has returned no files",
-            "raftctl submit --out 'frame_*.png' ... collects files",
-        )
-    written = {}
-    for task in tasks:
-        with naming_file(Path(into)):
-            paths = await client.download_files(task, _directory(into, task))
-        written[task.task_id] = [str(path) for path in paths]
-    return written
-
-
-def without_outputs(tasks: Sequence[Task]) -> TaskFailed:
-    """Return the error for tasks that failed or were cancelled, and so have no output files."""
-    from raftctl.client.errors import TaskFailed
-
-    first = tasks[0]
-    others = f" and {count_of(len(tasks) - 1, 'other task')}" if len(tasks) > 1 else ""
-    verb = "have" if others else "has"
-    return TaskFailed(
-        f"{first.task_id}{others} {verb} no output files, because only tasks that succeed return files",
-        f"raftctl task info {first.task_id}",
-    )
-
-
-def _directory(into: str, task: Task) -> Path:
-    if task.array_index is None:
-        return Path(into.replace("{}", task.task_id))
-    return Path(fill(into, task.array_index, task.values))

@@ -90,9 +90,9 @@ def run(
         env = {SHELL_VARIABLE: user_shell(asked, submission.array), **submission.env}
         submission = replace(submission, args=shell_words(program, submission.array), env=env)
     if submission.array is not None:
-        from raftctl.commands.waiting.wait import submit_and_wait
+        from raftctl.commands.submit.and_wait import submit_and_wait
 
-        submit_and_wait(asked, submission, follow=True, cancel=True)
+        run_coroutine(submit_and_wait(asked, submission, follow=True, cancel=True))
         return
     note_values(asked, submission.args)
     if options.stdin is None:

@@ -1,75 +1,51 @@
 """Commands that change several tasks and jobs at once, such as ``task cancel``."""
 
-from __future__ import annotations
+from collections.abc import Callable, Sequence
 
-from collections.abc import Awaitable, Callable, Sequence
-from typing import TYPE_CHECKING
-
+from raftctl import views
 from raftctl.base.text import count_of
 from raftctl.cli import output
 from raftctl.cli.options import Invocation
+from raftctl.client.async_client import AsyncClient
+from raftctl.client.models import Affected, Task, TaskState
+from raftctl.client.user import user_name
 from raftctl.errors import CliError
 from raftd.errors import RaftdError
-
-if TYPE_CHECKING:
-    from raftctl.client.async_client import AsyncClient
-    from raftctl.client.models import Affected, Task
-
 
 _TOGETHER = 1_000  # how many tasks or jobs one request cancels
 
 
-async def cancel_all(
-    asked: Invocation,
-    words: list[str],
-    named: Callable[[AsyncClient, list[str]], Awaitable[list[str]]],
-) -> None:
-    """Cancel tasks and jobs. If one does not exist, cancel the others before raising the error.
-
-    Args:
-        named: returns the ids that the words name.
-    """
-    from raftctl.cli.running import connect
-
-    async with connect(asked) as client:
-        ids = await named(client, words)
-        show_affected(asked, await client.cancel(*ids), "cancelled_count", _cancelled_line)
-
-
-async def cancel_everything(asked: Invocation, *, mine: bool) -> None:
-    """Cancel all tasks and jobs that have not ended.
-
-    Args:
-        mine: only those that this user has submitted.
-    """
-    from raftctl.cli.running import connect
-    from raftctl.client.models import TaskState
-    from raftctl.client.user import user_name
+async def cancel_everything(asked: Invocation, client: AsyncClient, *, mine: bool) -> None:
+    """Cancel all tasks and jobs that have not ended. With `mine`, cancel only those that this user has submitted."""
 
     def is_meant(task: Task) -> bool:
         return not mine or task.owner == user_name()
 
+    # For each job and task: whether it runs, and a number that is lower for newer ones.
+    found = {
+        job.job_id: (job.running > 0, -job.first_task_id)
+        async for job in client.jobs(unfinished=True)
+        # All tasks of a job have the same owner.
+        if not mine or any([is_meant(task) async for task in client.tasks(job_id=job.job_id, limit=1)])
+    }
+    async for task in client.tasks(states=[TaskState.PENDING, TaskState.RUNNING]):
+        if task.job_id not in found and is_meant(task):
+            found[task.task_id] = task.state is TaskState.RUNNING, -int(task.task_id[1:])
+    # The leader starts no task during a request, but it can between two. So cancel running work last, because that
+    # frees slots. And cancel newer work first, because it may start when older work ends.
+    ids = sorted(found, key=found.__getitem__)
     replies: list[Affected] = []
-    async with connect(asked) as client:
-        # For each job and task: whether it runs, and a number that is lower for newer ones.
-        found = {
-            job.job_id: (job.running > 0, -job.first_task_id)
-            async for job in client.jobs(unfinished=True)
-            # All tasks of a job have the same owner.
-            if not mine or any([is_meant(task) async for task in client.tasks(job_id=job.job_id, limit=1)])
-        }
-        async for task in client.tasks(states=[TaskState.PENDING, TaskState.RUNNING]):
-            if task.job_id not in found and is_meant(task):
-                found[task.task_id] = task.state is TaskState.RUNNING, -int(task.task_id[1:])
-        # The leader starts no task during a request, but it can between two. So cancel running work last, because that
-        # frees slots. And cancel newer work first, because it may start when older work ends.
-        ids = sorted(found, key=found.__getitem__)
-        for start in range(0, len(ids), _TOGETHER):
-            replies += await client.cancel(*ids[start : start + _TOGETHER])
+    for start in range(0, len(ids), _TOGETHER):
+        replies += await client.cancel(*ids[start : start + _TOGETHER])
     if replies:
-        show_affected(asked, replies[::-1], "cancelled_count", _cancelled_line)
+        show_cancelled(asked, replies[::-1])
     else:
         output.say(asked, "there was nothing to cancel")
+
+
+def show_cancelled(asked: Invocation, replies: Sequence[Affected]) -> None:
+    """Print what a cancellation did to each task and job, then raise the first error."""
+    show_affected(asked, replies, "cancelled_count", _cancelled_line)
 
 
 def show_affected(
@@ -81,12 +57,9 @@ def show_affected(
         count: how ``-o json`` names the number of affected tasks, for example ``changed_count``.
         line: returns the text for one task or job.
     """
-    from raftctl.views import data
-
-    values = [data.affected(reply, count) for reply in replies]
     output.emit(
         asked,
-        values if len(values) > 1 else values[0],
+        output.one_or_all([views.data.affected(reply, count) for reply in replies]),
         [reply.id for reply in replies if reply.error is None],
         lambda: "\n".join(line(reply) for reply in replies if reply.error is None),
     )

@@ -1,39 +1,31 @@
 """``raftctl job``: list, wait for and cancel arrays and graphs of tasks."""
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING, Annotated
+from collections.abc import Sequence
+from typing import Annotated
 
 import typer
 
+from raftctl import views
 from raftctl.cli import output
-from raftctl.cli.ids import named_job, named_jobs
-from raftctl.cli.options import Invocation, invocation
-from raftctl.cli.running import only_timeout_s, run
-from raftctl.commands.task.affected import cancel_all
-from raftctl.commands.waiting.failures import failures_of, say_retry
-from raftctl.commands.waiting.messages import say_continues
-from raftd.errors import ExitCode
+from raftctl.cli.commands import Commands
+from raftctl.cli.ids import Want, named
+from raftctl.cli.options import Invocation
+from raftctl.client.async_client import AsyncClient
+from raftctl.client.models import Job, Task, now_ms
+from raftctl.commands.task.affected import show_cancelled
+from raftctl.commands.waiting.wait import exit_if_failed, failures_of, wait_for
 
-if TYPE_CHECKING:
-    from collections.abc import Sequence
+app = Commands("List, wait for and cancel arrays and graphs of tasks.")
 
-    from raftctl.client.models import Job
-    from raftctl.views.reasons import Failures
-
-app = typer.Typer(
-    add_completion=False,
-    help="List, wait for and cancel arrays and graphs of tasks.",
-    no_args_is_help=True,
-)
-
-JobId = Annotated[str, typer.Argument(metavar="ID", help="A job: j3, or last for the newest.")]
-JobIds = Annotated[list[str], typer.Argument(metavar="ID", help="Jobs: j3, or last for the newest.")]
+Ids = Annotated[
+    list[str], typer.Argument(metavar="ID", help="Jobs: j3, j3-j5, j1,j4, a name, or last for the newest.")
+]
 
 
 @app.command("list")
-def list_(
-    ctx: typer.Context,
+async def list_(
+    asked: Invocation,
+    client: AsyncClient,
     unfinished: Annotated[
         bool, typer.Option("--unfinished", help="Only jobs with tasks that have not ended.")
     ] = False,
@@ -42,107 +34,68 @@ def list_(
     """List the newest jobs, the latest at the end.
 
     Examples:
-      raftctl job list
       raftctl job list --unfinished
     """
-    run(_list(invocation(ctx), limit, unfinished=unfinished))
-
-
-async def _list(asked: Invocation, limit: int, *, unfinished: bool) -> None:
-    from raftctl.cli.running import connect
-    from raftctl.client.models import now_ms
-    from raftctl.views import data
-    from raftctl.views import tasks as view
-
-    async with connect(asked) as client:
-        found = client.jobs(unfinished=unfinished, limit=limit, newest_first=True)
-        jobs = [job async for job in found][::-1]
+    jobs = [job async for job in client.jobs(unfinished=unfinished, limit=limit, newest_first=True)][::-1]
     output.emit(
         asked,
-        [data.job(job) for job in jobs],
+        [views.data.job(job) for job in jobs],
         [job.job_id for job in jobs],
-        lambda: view.jobs(jobs, now_ms(jobs[0].read if jobs else None)),
+        lambda: views.tasks.jobs(jobs, now_ms(jobs[0].read if jobs else None)),
     )
 
 
 @app.command()
-def info(ctx: typer.Context, job_id: JobId) -> None:
-    """Show how far a job is, and why tasks have failed.
+async def info(asked: Invocation, client: AsyncClient, ids: Ids) -> None:
+    """Show how far jobs are, and why tasks have failed.
+
+    A task stands for its job.
 
     Examples:
-      raftctl job info j3
-      raftctl job info last -o json
+      raftctl job info last
     """
-    run(_info(invocation(ctx), job_id))
+    chosen = await named(client, ids, Want.JOBS)
+    found = [await (client.job(ident) if ident.startswith("j") else client.task(ident)) for ident in chosen]
+    await _emit(asked, client, chosen, found)
 
 
-async def _info(asked: Invocation, word: str) -> None:
-    from raftctl.cli.running import connect
-
-    async with connect(asked) as client:
-        job = await client.job(await named_job(client, word))
-        failures = await failures_of(client, job)
-    _print(asked, job, failures)
-
-
-def _print(asked: Invocation, job: Job, failures: Sequence[Failures]) -> None:
-    from raftctl.client.models import now_ms
-    from raftctl.views import data
-    from raftctl.views import tasks as view
-
-    output.emit(
-        asked,
-        {**data.job(job), "failures": [data.failures(one) for one in failures]},
-        [job.job_id],
-        lambda: view.job(job, now_ms(job.read), failures),
-    )
+async def _emit(asked: Invocation, client: AsyncClient, ids: list[str], found: Sequence[Task | Job]) -> None:
+    """Print the details of jobs, and of tasks that are not part of a job."""
+    values, details = [], []
+    for one in found:
+        if isinstance(one, Task):
+            values.append(views.data.task(one))
+            details.append(views.tasks.detail(one, now_ms(one.read)))
+        else:
+            failures = await failures_of(client, one)
+            values.append(views.data.job(one) | {"failures": [views.data.failures(why) for why in failures]})
+            details.append(views.tasks.job(one, now_ms(one.read), failures))
+    output.emit(asked, output.one_or_all(values), ids, lambda: views.tasks.below_each_other(details))
 
 
 @app.command()
-def wait(ctx: typer.Context, job_id: JobId) -> None:
-    """Wait until all tasks of a job have ended.
+async def wait(asked: Invocation, client: AsyncClient, ids: Ids) -> None:
+    """Wait until all tasks of jobs have ended.
 
-    Exits with code 5 if one has not succeeded, and with 124 after --timeout.
+    A task stands for its job. Exits with code 5 if a task has not succeeded, and with 124 after --timeout.
 
     Examples:
-      raftctl job wait last
-      raftctl job wait j3 --timeout 1h
+      raftctl job wait last --timeout 1h
     """
-    asked = invocation(ctx)
-    awaited: list[str] = []
-    try:
-        job, failures = run(_wait(asked, job_id, awaited))
-    except KeyboardInterrupt:
-        if awaited:
-            say_continues(asked, tuple(awaited))
-        raise
-    _print(asked, job, failures)
-    say_retry(asked, job)
-    if job.succeeded < job.total:
-        raise typer.Exit(ExitCode.TASK_FAILED)
-
-
-async def _wait(asked: Invocation, word: str, awaited: list[str]) -> tuple[Job, list[Failures]]:
-    """Wait for the job that this word names. Add its id to `awaited` first, for a message after Ctrl-C."""
-    from raftctl.cli.running import connect
-    from raftctl.commands.waiting.progress import showing_job
-
-    async with connect(asked) as client:
-        job_id = await named_job(client, word)
-        awaited.append(job_id)
-        async with showing_job(asked, client, job_id):
-            job = await client.wait_job(job_id, timeout_s=only_timeout_s(asked))
-        return job, await failures_of(client, job)
+    chosen = await named(client, ids, Want.JOBS)
+    ended = await wait_for(asked, client, chosen)
+    if asked.machine or asked.quiet:
+        await _emit(asked, client, chosen, ended)
+    exit_if_failed(ended)
 
 
 @app.command()
-def cancel(ctx: typer.Context, ids: JobIds) -> None:
+async def cancel(asked: Invocation, client: AsyncClient, ids: Ids) -> None:
     """Cancel all tasks of jobs.
 
-    Running tasks get SIGTERM, and SIGKILL if they do not end.
+    If ID is a task, cancel only this task. Running tasks get SIGTERM, and SIGKILL if they do not end.
 
     Examples:
       raftctl job cancel last
-      raftctl job cancel j3 j4
     """
-    run(cancel_all(invocation(ctx), ids, named_jobs))
+    show_cancelled(asked, await client.cancel(*await named(client, ids, Want.ALL, about_jobs=True)))

@@ -1,7 +1,5 @@
 """Prints the output of a task while it runs, through all its attempts: for `run`, `submit --follow` and `logs -f`."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import sys
@@ -10,21 +8,18 @@ from collections.abc import AsyncIterator, Callable, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import aclosing, asynccontextmanager, closing
 from functools import partial
-from typing import TYPE_CHECKING
 
 from raftctl.cli import output
 from raftctl.cli.options import Invocation
 from raftctl.cli.running import task_group
 from raftctl.client import errors
+from raftctl.client.async_client import AsyncClient
 from raftctl.client.models import Attempt, AttemptOutcome, LogChunk, Task
 from raftctl.client.reads.task_output import Seen
 from raftctl.commands.waiting.messages import waiting_text
 from raftctl.commands.waiting.printing import LogWriter, last_lines
 from raftctl.commands.waiting.transcript import Transcript
 from raftd.base.pauses import GrowingPause
-
-if TYPE_CHECKING:
-    from raftctl.client.async_client import AsyncClient
 
 _FIRST_PAUSE_S, _LONGEST_PAUSE_S = 0.02, 0.5
 """The pauses before the output of an attempt is requested again. The first is short: most attempts begin soon."""

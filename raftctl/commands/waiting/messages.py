@@ -1,23 +1,18 @@
 """What commands print about tasks that were submitted: their ids, their problems, and what to do next."""
 
-from __future__ import annotations
-
 import asyncio
 import re
-from collections.abc import Iterable
-from typing import TYPE_CHECKING
+from collections.abc import Iterable, Sequence
 
+from raftctl import views
 from raftctl.base.text import printable
 from raftctl.cli import output
 from raftctl.cli.options import Invocation
+from raftctl.client.async_client import AsyncClient
 from raftctl.client.errors import WaitTimedOut
-from raftctl.client.models import TaskState
+from raftctl.client.models import Accepted, Explanation, Submission, TaskState
 from raftctl.errors import CliError, system_error
 from raftd.errors import RaftdError
-
-if TYPE_CHECKING:
-    from raftctl.client.async_client import AsyncClient
-    from raftctl.client.models import Accepted, Explanation, Submission
 
 
 def submitted_text(accepted: Accepted) -> str:
@@ -42,15 +37,22 @@ def after_submission(error: RaftdError | OSError, ident: str) -> CliError:
     return CliError(message, error.try_ or wait, error.exit_code)
 
 
-def timed_out(ident: str, timeout_s: float | None) -> WaitTimedOut:
-    """Return the error for a task or job that has not ended within ``--timeout``."""
-    return WaitTimedOut(
-        f"timed out after {timeout_s:g} s; {ident} is still in the cluster", f"raftctl logs -f {ident}"
-    )
+def timed_out(ident: str, timeout_s: float | None, *, others: int = 0, follows: bool = True) -> WaitTimedOut:
+    """Return the error for a task or job that has not ended within ``--timeout``.
+
+    Args:
+        others: how many other tasks and jobs have not ended either.
+        follows: whether the command has printed the output.
+    """
+    left = f"{ident} and {others} more are" if others else f"{ident} is"
+    again = f"raftctl logs -f {ident}" if follows else f"raftctl wait {ident}"
+    return WaitTimedOut(f"timed out after {timeout_s:g} s; {left} still in the cluster", again)
 
 
-def say_continues(asked: Invocation, ids: tuple[str, ...]) -> None:
+def say_continues(asked: Invocation, ids: Sequence[str]) -> None:
     """Print after Ctrl-C that these tasks or jobs continue, and how to cancel them."""
+    if not ids:
+        return
     shown = " ".join(ids[:5]) + (" ..." if len(ids) > 5 else "")
     verb = "continues" if len(ids) == 1 else "continue"
     output.say(asked, f"{shown} {verb} in the cluster; to cancel: raftctl task cancel {shown}")
@@ -94,9 +96,7 @@ async def note_problems(
         return
     for explanation in found:
         if explanation.task.state is TaskState.CANCELLED and not waits:
-            from raftctl.views.tasks import ending
-
-            output.say(asked, f"note: {ending(explanation.task)}")
+            output.say(asked, f"note: {views.tasks.ending(explanation.task)}")
         elif explanation.nodes and not any(one.fits for one in explanation.nodes):
             output.say(asked, f"note: {waiting_text(asked, explanation)}")
 

@@ -3,29 +3,21 @@
 What a task wrote to stdout goes to stdout, and what it wrote to stderr to stderr. Messages about the task go to stderr.
 """
 
-from __future__ import annotations
-
 import asyncio
 import sys
 from collections.abc import Sequence
-from typing import TYPE_CHECKING
 
 from msgspec.structs import replace
 
+from raftctl import views
 from raftctl.base.text import count_of, printable
 from raftctl.cli import output
 from raftctl.cli.options import Invocation
 from raftctl.cli.running import task_group
-from raftctl.client.models import Job, LogChunk, OutputStream, Task, TaskState
+from raftctl.client.async_client import AsyncClient
+from raftctl.client.models import LogChunk, OutputStream, Task, TaskState
 from raftctl.client.reads.task_output import stdout_in_record
-from raftctl.commands.waiting.progress import showing_job
 from raftd.errors import LogsGone, RaftdError
-
-if TYPE_CHECKING:
-    from raftctl.client.async_client import AsyncClient
-
-
-_PAUSE_S = 0.2
 
 
 class LogWriter:
@@ -37,12 +29,10 @@ class LogWriter:
     def write(self, chunk: LogChunk) -> None:
         """Write a part of the output. If the node did not keep this part, print how large it was."""
         if chunk.left_out_bytes:
-            from raftctl.views.raft import size
-
             # Write this to stderr, because a program may read stdout.
             line_end = "\n" if self._in_line else ""
             output.print_error(
-                f"{line_end}... {size(chunk.left_out_bytes)} of {chunk.stream} missing here ..."
+                f"{line_end}... {views.raft.size(chunk.left_out_bytes)} of {chunk.stream} missing here ..."
             )
             self._in_line = False
             return
@@ -178,20 +168,17 @@ async def print_with_reason(
                 output.say(asked, f"the {missing} of {task.task_id} cannot be read: {error.message}")
             output.write_output(stdout or b"")
     if task.state in (TaskState.FAILED, TaskState.CANCELLED):
-        from raftctl.views.tasks import ending
-
-        output.say(asked, ending(task))
+        output.say(asked, views.tasks.ending(task))
     return is_complete
 
 
-async def follow_job(
-    asked: Invocation, client: AsyncClient, job_id: str, task_ids: Sequence[str]
-) -> tuple[Job, list[str]]:
+async def follow_job(asked: Invocation, client: AsyncClient, job_id: str) -> list[str]:
     """Print the output of each task of a job when the task ends, until all have ended.
 
     Returns:
-        The job, and the ids of the tasks that have succeeded but whose stdout was not printed completely.
+        The ids of the tasks that have succeeded but whose stdout was not printed completely.
     """
+    task_ids = (await client.job(job_id)).task_ids
     ended: asyncio.Queue[Task | None] = asyncio.Queue()
     incomplete: list[str] = []
 
@@ -203,8 +190,8 @@ async def follow_job(
             if not await print_with_reason(asked, client, task) and task.state is TaskState.SUCCEEDED:
                 incomplete.append(task.task_id)
 
-    async with showing_job(asked, client, job_id), task_group() as group:
+    async with task_group() as group:
         group.create_task(print_all())
         await client.wait(task_ids, job_id=job_id, on_ended=ended.put_nowait)
         ended.put_nowait(None)
-    return await client.job(job_id), incomplete
+    return incomplete

@@ -10,8 +10,6 @@ bytes, the part that was printed is skipped. But often it writes something else,
 `raftctl.commands.waiting.following` reads and prints.
 """
 
-from __future__ import annotations
-
 import os
 import shutil
 import tempfile
@@ -22,6 +20,7 @@ from typing import IO
 
 from msgspec.structs import replace
 
+from raftctl import views
 from raftctl.cli.input_files import FREE_BYTES
 from raftctl.client.models import LogChunk, OutputStream, Task, TaskState
 from raftctl.errors import CliError
@@ -180,9 +179,7 @@ class Transcript:
                 self._problem = f"it {shorter}"
         if not self._problem:
             return
-        from raftctl.views.tasks import ending
-
-        message = f"{ending(task)}, but stdout does not have its whole output: {self._problem}"
+        message = f"{views.tasks.ending(task)}, but stdout does not have its whole output: {self._problem}"
         if self._copy is not None:
             with suppress(OSError):
                 os.link(self._copy.name, kept := f"{self._copy.name}.stdout")

@@ -1,232 +1,210 @@
-"""Waits until tasks have ended: for ``raftctl submit --wait``, ``submit --follow`` and ``task wait``."""
-
-from __future__ import annotations
+"""`wait_for`: the one way in which commands wait until tasks and jobs have ended, and print how they have ended."""
 
 import asyncio
-from collections.abc import Sequence
-from typing import TYPE_CHECKING
+from collections.abc import AsyncIterator, Sequence
+from contextlib import asynccontextmanager
 
 import typer
-import typer.core
-from msgspec import Struct
-from msgspec.structs import replace
 
+from raftctl import views
 from raftctl.base.text import count_of
 from raftctl.cli import output
 from raftctl.cli.options import Invocation
-from raftctl.cli.running import only_timeout_s, run
-from raftctl.commands.submit.sending import acknowledged, print_accepted, submitted_tasks
-from raftctl.commands.waiting.failures import say_failures
-from raftctl.commands.waiting.messages import (
-    after_submission,
-    note_problems,
-    say_continues,
-    submitted_text,
-    timed_out,
-)
-from raftctl.errors import CliError, UsageError
+from raftctl.cli.running import only_timeout_s, task_group
+from raftctl.client.async_client import AsyncClient
+from raftctl.client.models import Job, Submission, Task, TaskState
+from raftctl.commands.waiting.following import follow_task, transcript_of, watching
+from raftctl.commands.waiting.messages import after_submission, note_problems, say_continues, timed_out
+from raftctl.commands.waiting.printing import follow_job
+from raftctl.commands.waiting.progress import showing_progress
+from raftctl.errors import CliError
+from raftctl.views.reasons import Failures, group
 from raftd.errors import ExitCode, RaftdError
 
-if TYPE_CHECKING:
-    from raftctl.client.async_client import AsyncClient
-    from raftctl.client.models import Accepted, Graph, Job, Submission, Task
+JOBS_AT_ONCE = 16
+"""How many jobs are watched at the same time. Each needs a stream of its own."""
+
+MAX_FAILURES = 10_000
+"""How many failed tasks of a job are read at most, to keep the answer fast."""
 
 
-class _Waited(Struct):
-    """The progress of ``submit --wait``, which is printed even if the wait is interrupted."""
-
-    accepted: Accepted | None = None
-    task: Task | None = None
-    job: Job | None = None
-    incomplete: Sequence[str] = ()  # tasks of the job whose stdout was not printed completely
-
-    @property
-    def ident(self) -> str:
-        assert self.accepted is not None
-        return self.accepted.job_id or self.accepted.task_id
-
-    @property
-    def succeeded(self) -> bool:
-        if self.task is not None:
-            return self.task.state == "succeeded"
-        return self.job is not None and self.job.succeeded == self.job.total
-
-
-def submit_and_wait(
-    asked: Invocation, submission: Submission | Graph, *, follow: bool = False, cancel: bool = False
-) -> None:
-    """Submit a task, an array or a graph, and wait until it has ended. Raise ``typer.Exit`` if it fails.
+async def wait_for(
+    asked: Invocation,
+    client: AsyncClient,
+    ids: Sequence[str],
+    *,
+    follow: bool = False,
+    cancel: bool = False,
+    submitted: Sequence[tuple[Submission, str]] = (),
+) -> list[Task | Job]:
+    """Wait until tasks and jobs have ended, and return them. Show the progress, and print a summary of each.
 
     Args:
-        follow: print the output of the tasks meanwhile.
-        cancel: cancel the tasks after Ctrl-C, and if the program that reads stdout ends. Otherwise, they continue.
+        follow: print the output of the tasks, and the summary on stderr. `ids` must then have one id. If this is a
+            task, it must have been submitted with `complete_output`.
+        cancel: cancel the work after Ctrl-C, and if the program that reads stdout ends. Otherwise, it continues.
+        submitted: if this command has submitted the work, its tasks, as for `note_problems`. An error then says that
+            the work was submitted.
+
+    Raises:
+        WaitTimedOut: the work has not ended within ``--timeout``.
+        CliError: with `follow`, a part of the output could not be printed.
     """
-    if follow and asked.machine:
-        raise UsageError(
-            f"--follow prints the task's output and cannot be combined with -o {asked.format}", "--wait"
-        )
-    waited = _Waited()
+    wait = _Wait(asked, client, ids, follows=follow)
     try:
-        run(_wait(asked, submission, waited, follow=follow))
-    except (KeyboardInterrupt, BrokenPipeError) as reason:  # `head` closes the pipe when it has read enough
-        if waited.accepted is not None and cancel:
-            _cancel(asked, waited.ident)
-        elif waited.accepted is not None and isinstance(reason, KeyboardInterrupt):
-            say_continues(asked, (waited.ident,))
+        if not (follow and wait.task_ids):  # `follow_task` says why a single task waits
+            await note_problems(asked, client, submitted, waits=True)
+        async with wait.time_limit():
+            await (wait.follow() if follow else wait.watch())
+    except (
+        asyncio.CancelledError,
+        BrokenPipeError,
+    ) as reason:  # `head` closes the pipe when it has read enough
+        if cancel:
+            await _cancel(asked, client, wait.left)
+        elif isinstance(reason, asyncio.CancelledError):
+            say_continues(asked, wait.left)
         raise
     except (RaftdError, OSError) as error:
-        if waited.accepted is None:
-            raise
-        raise after_submission(error, waited.ident) from error
-    finally:
-        if waited.accepted is not None and asked.machine:
-            _print_waited(asked, waited)
-    if waited.incomplete:
-        first, *others = waited.incomplete
+        if submitted and len(ids) == 1:
+            raise after_submission(error, ids[0]) from error
+        if submitted:
+            say_continues(asked, wait.left)
+        raise
+    if wait.incomplete:
+        first, *others = wait.incomplete
         tasks = f"{first} and {count_of(len(others), 'other task')}" if others else first
         raise CliError(
             f"a part of the stdout of {tasks} is missing",
             "let each task write to a file, because a node keeps only 1 MiB for each task of a job",
         )
-    if not waited.succeeded:
-        raise typer.Exit(ExitCode.TASK_FAILED)
+    return [wait.ended[ident] for ident in ids]
 
 
-def wait_for(asked: Invocation, words: Sequence[str]) -> None:
-    """Wait for the tasks and jobs that these words name, and print how they end. Raise ``typer.Exit`` if one fails."""
-    from raftctl.cli.ids import named_tasks
-    from raftctl.cli.running import connect
-    from raftctl.commands.waiting.progress import showing_tasks
-    from raftctl.views.tasks import ending
+class _Wait:
+    """The state of one call of `wait_for`.
 
-    awaited: list[str] = []
+    Attributes:
+        ended: the tasks and jobs that have ended, by id.
+        incomplete: the tasks of a followed job that have succeeded, but whose stdout was not printed completely.
+    """
 
-    async def wait() -> list[Task]:
-        async with connect(asked) as client:
-            awaited.extend(await named_tasks(client, words))
-            async with showing_tasks(asked, client, awaited) as count:
+    def __init__(self, asked: Invocation, client: AsyncClient, ids: Sequence[str], *, follows: bool) -> None:
+        self._asked = asked
+        self._client = client
+        self._ids = ids
+        self._follows = follows
+        self._streams = asyncio.Semaphore(JOBS_AT_ONCE)
+        self.task_ids = [ident for ident in ids if ident.startswith("t")]
+        self.job_ids = [ident for ident in ids if ident.startswith("j")]
+        self.ended: dict[str, Task | Job] = {}
+        self.incomplete: list[str] = []
 
-                def ended(task: Task) -> None:
-                    count(task)
-                    if not asked.machine and not asked.quiet:
-                        output.show(ending(task))
+    @property
+    def left(self) -> list[str]:
+        """The tasks and jobs that have not ended."""
+        return [ident for ident in self._ids if ident not in self.ended]
 
-                return await client.wait(
-                    awaited,
-                    timeout_s=only_timeout_s(asked),
-                    on_ended=ended,
+    @asynccontextmanager
+    async def time_limit(self) -> AsyncIterator[None]:
+        """End the block with WaitTimedOut after ``--timeout``."""
+        timeout_s = only_timeout_s(self._asked)
+        try:
+            async with asyncio.timeout(timeout_s):
+                yield
+        except TimeoutError:
+            first, *others = self.left or self._ids
+            raise timed_out(first, timeout_s, others=len(others), follows=self._follows) from None
+
+    async def watch(self) -> None:
+        """Wait for all tasks and jobs. The cluster sends only the end of a job, and nothing about its tasks."""
+        asked, client = self._asked, self._client
+        async with showing_progress(asked, client, self._ids, self.ended), task_group() as waits:
+            for job_id in self.job_ids:
+                waits.create_task(self._wait_for_job(job_id))
+            if self.task_ids:
+                await client.wait(
+                    self.task_ids,
+                    on_ended=self._end_task,
                     on_interruption=lambda why: output.say(asked, f"{why}: connecting to another node"),
                 )
 
+    async def follow(self) -> None:
+        """Print the output of the only task, or of each task of the only job, until all have ended."""
+        asked, client, [ident] = self._asked, self._client, self._ids
+        if self.job_ids:
+            async with showing_progress(asked, client, self._ids, self.ended):
+                self.incomplete = await follow_job(asked, client, ident)
+            await self._wait_for_job(ident)
+            return
+        with transcript_of(asked, ident) as transcript:
+            async with watching(asked, client, ident) as watch:
+                task = await follow_task(asked, client, watch, transcript=transcript)
+            transcript.check_end(task)
+        self._end_task(task)
+
+    def _end_task(self, task: Task) -> None:
+        self.ended[task.task_id] = task
+        self._print(views.tasks.ending(task))
+
+    async def _wait_for_job(self, job_id: str) -> None:
+        """Wait for a job. Then print how its tasks have ended, why some have failed, and how to run these again."""
+        async with self._streams:
+            self.ended[job_id] = job = await self._client.wait_job(job_id)
+        counts = {"succeeded": job.succeeded, "failed": job.failed, "cancelled": job.cancelled}
+        self._print(
+            f"{job_id} ended: " + ", ".join(f"{count} {word}" for word, count in counts.items() if count)
+        )
+        if not job.failed or self._asked.machine or self._asked.quiet:
+            return
+        try:
+            self._print("\n".join(views.failures.groups(await failures_of(self._client, job))))
+        except RaftdError as error:  # the job has ended in any case
+            output.say(self._asked, f"the reasons of the failures cannot be read: {error.message}")
+        output.say(self._asked, f"to run the failed tasks again: raftctl task retry {job_id} --failed")
+
+    def _print(self, summary: str) -> None:
+        if self._follows:  # stdout is for the output of the tasks
+            output.say(self._asked, summary)
+        elif summary and not self._asked.machine and not self._asked.quiet:
+            output.show(summary)
+
+
+async def _cancel(asked: Invocation, client: AsyncClient, ids: Sequence[str]) -> None:
+    """Cancel jobs, and print how to run the rest of them later. If this fails, or after Ctrl-C, they continue."""
     try:
-        tasks = run(wait())
-    except KeyboardInterrupt:
-        if awaited:
-            say_continues(asked, tuple(awaited))
+        replies = await client.cancel(*ids)
+    except (RaftdError, asyncio.CancelledError):
+        say_continues(asked, ids)
         raise
-    if asked.machine:
-        from raftctl.views import data
-
-        values = [data.task(task) for task in tasks]
-        output.emit(asked, values[0] if len(values) == 1 else values, awaited, lambda: "")
-    if any(task.state != "succeeded" for task in tasks):
-        raise typer.Exit(ExitCode.TASK_FAILED)
+    for reply in replies:
+        again = f"to run them again: raftctl task retry {reply.id} --failed"
+        output.say(asked, f"{reply.id}: {count_of(reply.count, 'task')} cancelled; {again}")
 
 
-def _cancel(asked: Invocation, ident: str) -> None:
-    """Cancel a job, and print how to run the rest of it later. If this fails, or after Ctrl-C, the job continues."""
-    from raftctl.cli.running import connect
-
-    async def cancel() -> None:
-        async with connect(asked) as client:
-            [reply] = await client.cancel(ident)
-            again = asked.for_same_cluster(f"raftctl task retry {ident} --failed")
-            output.say(
-                asked, f"{ident}: {count_of(reply.count, 'task')} cancelled; to run them again: {again}"
-            )
-
-    try:
-        run(cancel())
-    except (RaftdError, KeyboardInterrupt):
-        say_continues(asked, (ident,))
-        raise
+async def failures_of(client: AsyncClient, job: Job) -> list[Failures]:
+    """Return the failed tasks of a job, grouped by their reasons."""
+    if not job.failed:
+        return []
+    failed = client.tasks(states=[TaskState.FAILED], job_id=job.job_id, limit=MAX_FAILURES)
+    return group([task async for task in failed])
 
 
-async def _wait(asked: Invocation, submission: Submission | Graph, waited: _Waited, *, follow: bool) -> None:
-    from raftctl.cli.running import connect
-    from raftctl.client.models import Submission
-    from raftctl.commands.waiting.progress import showing_job, showing_tasks
-
-    timeout_s = only_timeout_s(asked)
-    async with connect(asked) as client:
-        if isinstance(submission, Submission):
-            submission = replace(
-                submission,
-                priority=submission.priority + client.calls.notice.priority,
-                complete_output=follow and submission.array is None,
-            )
-        waited.accepted = accepted = await acknowledged(asked, client, submission)
-        if follow:
-            output.say(asked, submitted_text(accepted))  # stdout is for the output of the tasks
-        elif not asked.machine:
-            print_accepted(asked, accepted)
-        if accepted.job_id or not follow:  # `follow_task` says why a single task waits
-            await note_problems(asked, client, submitted_tasks(submission, accepted), waits=True)
-        if follow:
-            await _follow(asked, client, waited, timeout_s)
-        elif accepted.job_id:
-            async with showing_job(asked, client, accepted.job_id):
-                waited.job = await client.wait_job(accepted.job_id, timeout_s=timeout_s)
-        else:
-            async with showing_tasks(asked, client, [accepted.task_id]):
-                [waited.task] = await client.wait([accepted.task_id], timeout_s=timeout_s)
-        if follow:
-            output.say(asked, _ending(waited))
-        elif not asked.machine and not asked.quiet:
-            output.show(_ending(waited))
-        if waited.job is not None and not asked.machine:
-            await say_failures(asked, client, waited.job)
+async def emit_tasks(asked: Invocation, client: AsyncClient, ended: Sequence[Task | Job]) -> None:
+    """Print the tasks that `wait_for` has returned, and the tasks of the jobs, if ``-o`` asks for data."""
+    if not asked.machine:
+        return
+    tasks: dict[str, Task] = {}
+    for one in ended:
+        found = [one] if isinstance(one, Task) else [task async for task in client.tasks(job_id=one.job_id)]
+        tasks |= {task.task_id: task for task in found}
+    output.emit(
+        asked, output.one_or_all([views.data.task(task) for task in tasks.values()]), tasks, lambda: ""
+    )
 
 
-async def _follow(asked: Invocation, client: AsyncClient, waited: _Waited, timeout_s: float | None) -> None:
-    """Print the output of the task, or of each task of the job, until all have ended."""
-    from raftctl.commands.waiting.following import follow_task, transcript_of, watching
-    from raftctl.commands.waiting.printing import follow_job
-
-    ident = waited.ident
-    try:
-        async with asyncio.timeout(timeout_s):
-            if waited.accepted is not None and waited.accepted.job_id:
-                waited.job, waited.incomplete = await follow_job(
-                    asked, client, ident, waited.accepted.task_ids
-                )
-            else:
-                with transcript_of(asked, ident) as transcript:
-                    async with watching(asked, client, ident) as watch:
-                        waited.task = await follow_task(asked, client, watch, transcript=transcript)
-                    transcript.check_end(waited.task)
-    except TimeoutError:
-        raise timed_out(ident, timeout_s) from None
-
-
-def _ending(waited: _Waited) -> str:
-    from raftctl.views.tasks import ending
-
-    if waited.task is None:
-        job = waited.job
-        assert job is not None
-        counts = [(word, getattr(job, word)) for word in ("succeeded", "failed", "cancelled")]
-        return f"{job.job_id} ended: " + ", ".join(f"{count} {word}" for word, count in counts if count)
-    return ending(waited.task)
-
-
-def _print_waited(asked: Invocation, waited: _Waited) -> None:
-    from raftctl.views import data
-
-    assert waited.accepted is not None
-    value = data.accepted(waited.accepted)
-    if waited.task is not None:
-        value |= data.task(waited.task)
-    if waited.job is not None:
-        value |= data.job(waited.job)
-    output.emit(asked, value, [waited.ident], lambda: f"submitted {waited.ident}")
+def exit_if_failed(ended: Sequence[Task | Job]) -> None:
+    """End the command with exit code 5, unless all of these tasks and all tasks of these jobs have succeeded."""
+    for one in ended:
+        if not (one.state is TaskState.SUCCEEDED if isinstance(one, Task) else one.succeeded == one.total):
+            raise typer.Exit(ExitCode.TASK_FAILED)

@@ -164,7 +164,7 @@ def test_submit_waits_and_prints_the_outcome(shell: Shell, cluster: FakeCluster)
 def test_a_wait_that_times_out_still_prints_the_id(shell: Shell, cluster: FakeCluster) -> None:
     ran = shell("submit", "noop", "--wait", "--timeout", "2s")
     assert (ran.code, ran.out) == (ExitCode.WAIT_TIMED_OUT, "submitted t1\n")
-    assert ran.err == "error: t1 did not end within 2 s\ntry: raftctl task wait t1\n"
+    assert ran.err == "error: timed out after 2 s; t1 is still in the cluster\ntry: raftctl wait t1\n"
     ran = shell("submit", "noop", "--wait", "--timeout", "2s", "-o", "json")
     assert (ran.code, ran.value["task_id"]) == (ExitCode.WAIT_TIMED_OUT, "t2")
     ran = shell("submit", "noop", "--array", "0-1", "--wait", "--timeout", "2s", "-q")
@@ -637,11 +637,9 @@ def test_waiting_for_an_array_says_why_a_task_failed(shell: Shell, cluster: Fake
     ran = waiting.result()
     why = "1 x no light (8)\n1 x no camera (9)\n"
     again = "to run the failed tasks again: raftctl task retry j1 --failed\n"
-    assert ran.out == "submitted j1: 3 tasks, t1 to t3\nj1 ended: 1 succeeded, 2 failed\n"
-    assert ran.err == why + again
-    waited = shell("job", "wait", "j1")
-    assert "failures   1 x no light (8)" in waited.out
-    assert waited.err == again
+    summary = f"j1 ended: 1 succeeded, 2 failed\n{why}"
+    assert (ran.out, ran.err) == (f"submitted j1: 3 tasks, t1 to t3\n{summary}", again)
+    assert shell("job", "wait", "j1") == shell("wait", "j1") == Ran(ExitCode.TASK_FAILED, summary, again)
     assert shell("job", "retry", "j1", "--failed").err.endswith("try: raftctl task retry j1 --failed\n")
 
 

@@ -1,0 +1,94 @@
+"""Selects tasks and prints a line for each, for ``raftctl task list``."""
+
+from collections.abc import AsyncIterator, Sequence
+from dataclasses import dataclass
+
+from raftctl import views
+from raftctl.base.text import to_json
+from raftctl.cli import output
+from raftctl.cli.options import Invocation, OutputFormat
+from raftctl.client.async_client import AsyncClient
+from raftctl.client.models import Task, TaskState, now_ms
+
+DEFAULT_LIMIT = 100
+
+
+@dataclass(frozen=True, slots=True)
+class Selection:
+    """The tasks that ``task list`` asks for. A field that is empty selects all.
+
+    Attributes:
+        ids: tasks, and jobs that stand for their tasks.
+        stale: whether any node may answer.
+    """
+
+    ids: Sequence[str]
+    states: Sequence[TaskState]
+    name: str
+    stale: bool
+
+    async def tasks(self, client: AsyncClient, limit: int | None) -> AsyncIterator[Task]:
+        """Yield the tasks, the latest at the end. With `limit`, yield only that many of the newest."""
+        if limit is None and len(self.ids) <= 1:  # there can be more of them than fit into the memory
+            async for task in self._of(client, self.ids[0] if self.ids else "", None):
+                yield task
+            return
+        found = {
+            int(task.task_id[1:]): task
+            for ident in self.ids or [""]
+            async for task in self._of(client, ident, limit)
+        }
+        for number in sorted(found)[-(limit or len(found)) :]:
+            yield found[number]
+
+    async def _of(self, client: AsyncClient, ident: str, limit: int | None) -> AsyncIterator[Task]:
+        """Yield the selected tasks among one task, one job, or all tasks if `ident` is empty."""
+        if ident.startswith("t"):
+            task = await client.task(ident, stale=self.stale)
+            if (not self.states or task.state in self.states) and self.name in ("", task.name):
+                yield task
+            return
+        async for task in client.tasks(
+            states=self.states,
+            job_id=ident,
+            name=self.name,
+            limit=limit,
+            newest_first=limit is not None,
+            stale=self.stale,
+        ):
+            yield task
+
+
+async def print_for_programs(asked: Invocation, tasks: AsyncIterator[Task]) -> None:
+    """Print each task when it arrives. The whole output is one JSON array, or one id per line."""
+    if asked.format is not OutputFormat.JSON:
+        async for task in tasks:
+            output.write_data(task.task_id + "\n")
+        return
+    is_first = True
+    async for task in tasks:
+        output.write_data(("[\n" if is_first else ",\n") + to_json(views.data.task(task)))
+        is_first = False
+    output.write_data("[]\n" if is_first else "\n]\n")
+
+
+async def print_for_people(asked: Invocation, client: AsyncClient, selection: Selection, limit: int) -> None:
+    """Print a line for each of the newest tasks, and say if there are older ones."""
+    found = [task async for task in selection.tasks(client, limit + 1)]
+    if not found:
+        stale = " (STALE: this node may not know the latest ones)" if selection.stale else ""
+        output.say(asked, f"no tasks{stale}")
+        return
+    tasks, read = found[-limit:], found[0].read
+    console, width = output.console(), output.width_for_lines()
+    if selection.states in ([TaskState.FAILED], [TaskState.CANCELLED]):
+        if (warning := views.style.staleness(read)) is not None:
+            console.print(warning)
+        lines = list(views.failures.rows(tasks, width))
+    else:
+        console.print(views.tasks.header(read), soft_wrap=True)
+        lines = [views.tasks.line(task, now_ms(read), width) for task in tasks]
+    for line in lines:
+        console.print(line, soft_wrap=True)
+    if len(found) > limit:
+        output.say(asked, f"there are older tasks: use --limit {limit * 10}, or -o json for all")
