@@ -1,106 +1,156 @@
-"""Generates the reference of the SDK from its docstrings, with griffe2md."""
+"""Generates the reference of the SDK from its signatures and docstrings."""
 
+import inspect
 import re
 import sys
-from functools import cache
+import textwrap
+from collections.abc import Iterator
+from enum import Enum
 from pathlib import Path
+from typing import Any
 
-import griffe
-from griffe2md import ConfigDict, prepare_context, prepare_env
+from msgspec import Struct
 
-ROOT = Path(__file__).parent.parent
-OUT = ROOT / "docs" / "reference.md"
+from raftctl import Client, Future, LocalCluster, RaftExecutor
+from raftctl.client import models as m
+from raftctl.client.sync_client import BlockingAdministration
+
+OUT = Path(__file__).parent.parent / "docs" / "reference.md"
+WIDTH = 120
 
 HEAD = """# Reference of the SDK
 
-[sdk.md](sdk.md) explains the SDK with examples. This page has every class and method, made from their docstrings by
-`scripts/gen_reference`. Arguments whose names end with `_s`, `_ms` and `_bytes` are seconds, milliseconds and bytes.
+[sdk.md](sdk.md) explains the SDK with examples. `scripts/gen_reference` makes this page from the docstrings. Names
+that end with `_s`, `_ms` and `_bytes` are seconds, milliseconds and bytes. `AsyncClient` has the methods of `Client`,
+as coroutines and asynchronous generators. See also `raftctl.client.errors` and `raftctl.client.models`.
 """
 
-PARTS = {
-    "Clients": (
-        "raftctl.client.executor.RaftExecutor",
-        "raftctl.client.sync_client.Client",
-        "raftctl.client.async_client.AsyncClient",
-        "raftctl.client.calls.futures.Future",
-        "raftctl.cluster.local_cluster.LocalCluster",
-    ),
-    "What you submit": (
-        "raftctl.client.models.Submission",
-        "raftd.scheduler.model.ArraySpec",
-        "raftd.scheduler.model.Backoff",
-        "raftctl.client.models.Dependency",
-        "raftctl.client.models.Graph",
-        "raftctl.client.models.GraphTask",
-        "raftctl.client.models.GraphEdge",
-    ),
-    "What you get": (
-        "raftctl.client.models.Accepted",
-        "raftctl.client.models.Task",
-        "raftctl.client.models.TaskState",
-        "raftctl.client.models.Attempt",
-        "raftctl.client.models.AttemptOutcome",
-        "raftctl.client.models.Job",
-        "raftctl.client.models.Status",
-        "raftctl.client.models.LogChunk",
-    ),
+CLASSES = {
+    "RaftExecutor": RaftExecutor,
+    "Client": Client,
+    "client.admin": BlockingAdministration,
+    "Future": Future,
+    "LocalCluster": LocalCluster,
+}
+"""Each of these has a heading."""
+
+CREATED_BY_USERS = (RaftExecutor, Client, LocalCluster)
+
+VALUES = {
+    "What you submit": "Submission ArrayRange Backoff Dependency Graph GraphTask GraphEdge",
+    "What you get": "Accepted Task TaskState Attempt AttemptOutcome Job Status LogChunk",
 }
 
-TITLES = {"BlockingCalls": "Further methods of Client", "ArraySpec": "`ArrayRange`"}
+INTERNAL = {"batch", "prepare", "send", "on_end", "bind_to_thread"}
+"""Methods that only other parts of the SDK call."""
 
 
-TEMPLATES = prepare_env()
+def signature(name: str, function: Any) -> str:
+    """Return the name and the signature of a function or class, without ``self`` and the names of modules."""
+    found = inspect.signature(function)
+    parameters = [
+        one.replace(annotation=Plain(one.annotation))
+        for one in found.parameters.values()
+        if one.name != "self"
+    ]
+    returned = found.empty if inspect.isclass(function) else Plain(found.return_annotation)
+    text = str(found.replace(parameters=parameters, return_annotation=returned))
+    text = re.sub(r"<(\w+\.\w+): '\w+'>", r"\1", text)  # a default that is a member of an enum
+    return f"**`{name}`**`{text}`"
 
 
-@cache
-def module(name: str) -> griffe.Module:
-    """Return what griffe finds in one module. Loading whole packages would take several seconds."""
-    path = ROOT / (name.replace(".", "/") + ".py")
-    return griffe.visit(name, path, path.read_text(encoding="utf-8"), docstring_parser="google")
+class Plain:
+    """An annotation that prints itself as users would write it."""
+
+    def __init__(self, annotation: object) -> None:
+        self._text = annotation if isinstance(annotation, str) else inspect.formatannotation(annotation)
+
+    def __repr__(self) -> str:
+        return re.sub(r"\b(?:[a-z_]+\.)+(?=[A-Z])", "", self._text).replace("ArraySpec", "ArrayRange")
 
 
-def definition(name: str) -> griffe.Object:
-    """Return the class with this full name."""
-    parent, _, own = name.rpartition(".")
-    found: griffe.Object = module(parent)[own]
-    return found
-
-
-def text_of(found: griffe.Object) -> str:
-    """Return the documentation of one class in Markdown."""
-    config = ConfigDict(
-        docstring_style="google",
-        heading_level=3,
-        filters=["!^_"],
-        inherited_members=False,
-        show_bases=False,
-        show_docstring_functions=False,
-        show_root_full_path=False,
-        show_root_members_full_path=False,
-        show_object_full_path=False,
-        show_if_no_docstring=False,  # a class describes its attributes in its own docstring
-        show_signature_annotations=True,
-        summary=False,
+def wrapped(text: str, indent: str, bullet: str = "") -> list[str]:
+    """Return the lines of a paragraph or of an item of a list."""
+    return textwrap.wrap(
+        " ".join(text.replace("``", "`").split()),
+        WIDTH,
+        initial_indent=indent + bullet,
+        subsequent_indent=indent + " " * len(bullet),
+        break_long_words=False,
+        break_on_hyphens=False,
     )
-    text = TEMPLATES.get_template("class.md.jinja").render(prepare_context(found, config))
-    text = re.sub(r"\[([^\[\]]+)\]\(#[^)]*\)", r"\1", text)  # links to headings that this page does not have
-    text = re.sub(r"<code>(.*?)</code>", lambda code: f"`{code[1]}`".replace("\\", ""), text)
-    for old, new in TITLES.items():
-        text = text.replace(f"`{old}`", new, 1)
-    return re.sub(r"(?<!`)``(?!`)", "`", text).strip()
 
 
-def reference() -> str:
-    """Return the whole page."""
-    parts = [HEAD.strip()]
-    for title, names in PARTS.items():
-        parts += [f"## {title}", *(text_of(definition(name)) for name in names)]
-    lines = "\n\n".join(parts).splitlines()
-    return re.sub(r"\n{3,}", "\n\n", "\n".join(line.rstrip() for line in lines)) + "\n"
+def described(documented: object, indent: str) -> Iterator[str]:
+    """Yield a docstring in Markdown: its prose and examples, and then a list of its arguments and errors."""
+    prose, items = "", list[str]()
+    for paragraph in (inspect.getdoc(documented) or "").split("\n\n"):
+        title, _, body = paragraph.partition(":\n")
+        if title in ("Args", "Attributes", "Raises"):
+            for item in re.split(r"\n(?=\S)", textwrap.dedent(body)):
+                names, _, text = item.partition(": ")
+                items.append(f"{'Raises ' if title == 'Raises' else ''}`{names}`: {text}")
+        elif title == "Returns":
+            items.append(f"Returns: {body}")
+        elif not paragraph.startswith(" "):
+            prose += f" {paragraph}"
+        elif "\n" not in paragraph:
+            prose += f" For example: `{paragraph.strip()}`."
+        else:
+            yield from wrapped(prose, indent)
+            yield textwrap.indent(f"```python\n{textwrap.dedent(paragraph)}\n```", indent)
+            prose = ""
+    yield from wrapped(prose, indent)
+    for item in items:
+        yield from wrapped(item, indent, "- ")
+
+
+def entry(head: str, documented: object, indent: str = "") -> Iterator[str]:
+    """Yield an item of a list: a signature, and below it the docstring."""
+    yield f"{indent}- {head}<br>"
+    yield from described(documented, f"{indent}  ")
+
+
+def members(cls: type, indent: str = "") -> Iterator[str]:
+    """Yield the entries of the public methods and properties of a class, in the order of their definitions."""
+    for base in reversed(cls.__mro__):
+        for name, member in vars(base).items() if base.__module__.startswith("raft") else ():
+            if name.startswith("_") or name in INTERNAL:
+                continue
+            if isinstance(member, property):
+                yield from wrapped(f"**`{name}`**: {inspect.getdoc(member)}", indent, "- ")
+            elif inspect.isfunction(member) or isinstance(member, classmethod):
+                yield from entry(signature(name, getattr(cls, name)), getattr(cls, name), indent)
+
+
+def value(name: str) -> Iterator[str]:
+    """Yield the entry of a record or an enum, with its members."""
+    cls: type[Struct | Enum] = getattr(m, name)
+    if issubclass(cls, Enum):
+        yield from entry(f"**`{name}`**: {', '.join(f'`{one.name}`' for one in cls)}", cls)
+    else:
+        yield from entry(signature(name, cls), cls)
+    yield from members(cls, "  ")
+
+
+def reference() -> Iterator[str]:
+    """Yield the lines of the whole page."""
+    yield HEAD.strip()
+    for title, cls in CLASSES.items():
+        yield f"\n## `{title}`\n"
+        yield from described(cls, "")
+        yield ""
+        if cls in CREATED_BY_USERS:
+            yield from entry(signature(title, cls), vars(cls)["__init__"])
+        yield from members(cls)
+    for title, names in VALUES.items():
+        yield f"\n## {title}\n"
+        for name in names.split():
+            yield from value(name)
 
 
 if __name__ == "__main__":
-    made = reference()
+    made = "\n".join(reference()) + "\n"
     if "--check" in sys.argv:
         if OUT.read_text(encoding="utf-8") != made:
             sys.exit("docs/reference.md does not match the docstrings; try: scripts/gen_reference")

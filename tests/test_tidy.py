@@ -5,7 +5,6 @@ reason.
 """
 
 import ast
-import inspect
 import os
 import re
 import tomllib
@@ -17,8 +16,6 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-
-from raftctl import Client, RaftExecutor
 
 ROOT = Path(__file__).parent.parent
 PACKAGES = ("raftd", "raftctl")
@@ -446,13 +443,6 @@ def test_every_page_of_decisions_is_in_their_list() -> None:
     directory = ROOT / "docs" / "internals" / "decisions"
     listed = set(re.findall(r"\]\((\w+\.md)\)", (directory / "README.md").read_text()))
     assert listed == {path.name for path in directory.glob("*.md")} - {"README.md"}
-
-
-def test_the_reference_has_the_constructors_that_users_call() -> None:
-    page = (ROOT / "docs" / "reference.md").read_text()
-    for one in (Client, RaftExecutor):
-        (shown,) = re.findall(rf"^{one.__name__}\((.*)\) -> None$", page, re.MULTILINE)
-        assert re.findall(r"(\w+): ", shown) == [*inspect.signature(one).parameters]
 
 
 def test_readme_begins_with_the_commands_for_a_fresh_clone() -> None:

@@ -7,6 +7,8 @@ from __future__ import annotations
 
 import contextlib
 import functools
+import inspect
+import re
 from collections.abc import AsyncGenerator, Callable, Coroutine, Iterable, Iterator
 from typing import Any, Concatenate, Generic, ParamSpec, Self, TypeVar
 
@@ -54,11 +56,19 @@ def _iterating(
     def iterate(self: _Blocking[A], /, *args: P.args, **kwargs: P.kwargs) -> Iterator[T]:
         return self._thread.iterate(method(self._async, *args, **kwargs))
 
+    # Without this, `help` would say that the method returns an asynchronous generator.
+    signature = inspect.signature(method)
+    returned = re.sub(r"AsyncGenerator\[(.*), None\]", r"Iterator[\1]", signature.return_annotation)
+    vars(iterate)["__signature__"] = signature.replace(return_annotation=returned)
     return iterate
 
 
 class BlockingAdministration(_Blocking[Administration]):
-    """The methods for operators. A `Client` has them as ``client.admin``."""
+    """The methods for operators. A `Client` has them as ``client.admin``.
+
+    In all methods, `timeout_s` is how long to try, in seconds; None means the client's own timeout. `node` is the
+    name or the address of a node. All methods raise a `RaftdError` if no node answers in time.
+    """
 
     def __init__(self, admin: Administration, thread: LoopThread) -> None:
         self._async = admin

@@ -197,7 +197,9 @@ def test_it_has_every_method_with_its_arguments_and_docstring(blocking: type, or
     assert found.keys() == expected.keys() - {"from_follower"}
     for name in found.keys() - {"close", "gather"}:  # `Client` has its own versions of these
         assert not inspect.iscoroutinefunction(found[name]), name
-        assert inspect.signature(found[name]) == inspect.signature(expected[name]), name
+        signature = inspect.signature(found[name])
+        assert signature.parameters == inspect.signature(expected[name]).parameters, name
+        assert "Async" not in signature.return_annotation, name
         assert found[name].__doc__ == expected[name].__doc__, name
 
 
