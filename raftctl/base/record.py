@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from dataclasses import make_dataclass
 from functools import cache
 from typing import Any, dataclass_transform
 
@@ -11,8 +12,6 @@ from msgspec import Struct, field
 @cache
 def _dataclass_like(record: type[Struct]) -> Any:
     """Return a dataclass with the same fields."""
-    from dataclasses import make_dataclass
-
     return make_dataclass(record.__name__, record.__struct_fields__)
 
 
@@ -30,8 +29,8 @@ class _OfDataclass:
 class Record(Struct, frozen=True):
     """An immutable value. ``dataclasses.replace`` returns a copy with other values in some fields.
 
-    The functions of ``dataclasses`` work, but records are not made with ``@dataclass``: Python needs 60 times as long
-    to create such a class. For 40 classes, that was a fifth of the time that ``raftctl submit`` takes.
+    Records are structs of msgspec, which are faster to create and to convert than dataclasses. But the documentation
+    promises that ``dataclasses.replace`` and ``dataclasses.asdict`` work, so they have the attributes that these read.
 
     A module of records does not contain ``from __future__ import annotations``. Otherwise, the types of the fields are
     strings, and `raftd.codec.mirror` must compile each of them before it can convert the first record.

@@ -30,13 +30,15 @@ from raftctl.client.reads.history import AttemptHistory, read_history
 from raftctl.client.reads.task_output import TaskOutput
 from raftctl.client.reads.watching import Watcher, WatchFilter
 from raftctl.client.routing.router import Router
-from raftctl.client.sender import Sender
+from raftctl.client.sender import Pick, Sender
 from raftctl.discovery import last
 from raftctl.discovery.endpoints import Endpoints
 from raftctl.discovery.find import find_endpoints
 from raftd.pb import scheduler_pb2 as pb
 
 T = TypeVar("T")
+ListRequest = TypeVar("ListRequest", bound=pb.ListRequest | pb.ListJobsRequest)
+Page = TypeVar("Page", bound=pb.ListResponse | pb.ListJobsResponse)
 
 PAGE_COUNT = 500
 READS_AT_ONCE = 16
@@ -286,9 +288,10 @@ class AsyncClient(Caller, FileTransfers):
     async def _tasks_at(self, job_id: str, task_ids: Sequence[str]) -> tuple[list[m.Task], int]:
         """Return the tasks with these ids, or all tasks of a job, and the log index up to which they are current."""
         if job_id:
-            pages = self._pages([], job_id, None)
-            answers = [(tasks, index) async for tasks, index in pages]
-            return [task for tasks, _ in answers for task in tasks], min(index for _, index in answers)
+            request = pb.ListRequest(job_id=job_id)
+            pages = [page async for page in self._pages(lambda s: s.scheduler.List, request, None)]
+            tasks = [task for page in pages for task in wire.tasks(page)]
+            return tasks, min(page.read.applied_index for page in pages)
         limit = asyncio.Semaphore(READS_AT_ONCE)
 
         async def one(task_id: str) -> tuple[m.Task, int]:
@@ -331,22 +334,13 @@ class AsyncClient(Caller, FileTransfers):
             newest_first: the latest first; otherwise the oldest.
             stale: as in `task`.
         """
-        left, token = limit, ""
-        while left is None or left > 0:
-            request = pb.ListJobsRequest(
-                unfinished=unfinished,
-                newest_first=newest_first,
-                page_size=PAGE_COUNT if left is None else min(left, PAGE_COUNT),
-                page_token=token,
-                options=pb.ReadOptions(stale=stale),
-            )
-            answer = await self._sender.call(lambda s: s.scheduler.ListJobs, request)
-            for message in answer.jobs:
-                yield wire.job(message, answer.read)
-            left = None if left is None else left - len(answer.jobs)
-            token = answer.next_page_token
-            if not token:
-                return
+        request = pb.ListJobsRequest(
+            unfinished=unfinished, newest_first=newest_first, options=pb.ReadOptions(stale=stale)
+        )
+        async with aclosing(self._pages(lambda s: s.scheduler.ListJobs, request, limit)) as pages:
+            async for page in pages:
+                for message in page.jobs:
+                    yield wire.job(message, page.read)
 
     async def explain(self, task_id: str, *, stale: bool = False) -> m.Explanation:
         """Return why a task has not started or where it runs: what it waits for, and which nodes could run it.
@@ -377,42 +371,31 @@ class AsyncClient(Caller, FileTransfers):
             newest_first: the latest first; otherwise the oldest.
             stale: as in `task`.
         """
-        pages = self._pages(states, job_id, limit, name=name, newest_first=newest_first, stale=stale)
-        async with aclosing(pages):
-            async for tasks, _ in pages:
-                for task in tasks:
+        request = pb.ListRequest(
+            states=[wire.state_to_wire(state) for state in states],
+            job_id=job_id,
+            name=name,
+            newest_first=newest_first,
+            options=pb.ReadOptions(stale=stale),
+        )
+        async with aclosing(self._pages(lambda s: s.scheduler.List, request, limit)) as pages:
+            async for page in pages:
+                for task in wire.tasks(page):
                     yield task
 
     async def _pages(
-        self,
-        states: Iterable[m.TaskState],
-        job_id: str,
-        limit: int | None,
-        *,
-        name: str = "",
-        newest_first: bool = False,
-        stale: bool = False,
-    ) -> AsyncGenerator[tuple[list[m.Task], int], None]:
-        left = limit
-        token = ""
-        wanted = [wire.state_to_wire(state) for state in states]
+        self, pick: Pick[ListRequest, Page], request: ListRequest, left: int | None
+    ) -> AsyncGenerator[Page, None]:
+        """Yield the pages of a list, with at most `left` tasks or jobs in all. None means no limit."""
         while left is None or left > 0:
-            request = pb.ListRequest(
-                states=wanted,
-                job_id=job_id,
-                name=name,
-                newest_first=newest_first,
-                page_size=PAGE_COUNT if left is None else min(left, PAGE_COUNT),
-                page_token=token,
-                options=pb.ReadOptions(stale=stale),
-            )
-            answer = await self._sender.call(lambda s: s.scheduler.List, request)
-            read = wire.READ_INFO.from_message(answer.read)
-            yield [wire.task(message, read) for message in answer.tasks], read.applied_index
-            left = None if left is None else left - len(answer.tasks)
-            token = answer.next_page_token
-            if not token:
+            request.page_size = PAGE_COUNT if left is None else min(left, PAGE_COUNT)
+            page = await self._sender.call(pick, request)
+            yield page
+            if not page.next_page_token:
                 return
+            request.page_token = page.next_page_token
+            if left is not None:
+                left -= len(page.tasks if isinstance(page, pb.ListResponse) else page.jobs)
 
     async def status(self, *, stale: bool = False, recent_count: int = RECENT_COUNT) -> m.Status:
         """Return the state of the cluster: nodes, running tasks, queue.

@@ -243,14 +243,6 @@ class TaskResult(Record):
     blob: BlobRef | None
 
 
-class TaskEnd(Record):
-    """How a task ended. It has only the fields that a waiting client needs."""
-
-    task_id: str
-    state: TaskState
-    reason: str
-
-
 class ReadInfo(Record):
     """How fresh an answer is, and which node gave it.
 

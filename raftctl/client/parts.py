@@ -11,6 +11,7 @@ object of a method, or among the arguments.
 
 from __future__ import annotations
 
+import hashlib
 import io
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Any, NamedTuple, TypeAlias
@@ -98,8 +99,6 @@ def pickle_call(
     size_bytes = sum(map(len, pieces))
     if size_bytes <= INLINE_BYTES:
         return PickledCall([b"".join(pieces)], {}, size_bytes, by_name)
-    import hashlib  # not at the top, because every command imports this module and few calls are large
-
     parts: dict[str, Part] = {}
     steps: list[Step] = []
     room_bytes = PAYLOAD_BYTES

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Sequence
+from difflib import get_close_matches
 
 from raftctl.client.errors import InvalidRequest
 from raftd.scheduler.values import PARTS, any_of, placeholders
@@ -57,8 +58,6 @@ def refuse_mistakes(texts: Sequence[str], names: tuple[str, ...]) -> None:
 
 
 def _is_similar(word: str, names: Sequence[str]) -> bool:
-    from difflib import get_close_matches  # slow to import
-
     word, names = word.lower(), [name.lower() for name in names]
     is_reordered = sorted(word) in map(sorted, names)  # {rl} for {lr}
     return is_reordered or (word not in _OF_AWK and bool(get_close_matches(word, names, cutoff=0.75)))

@@ -24,11 +24,10 @@ from collections.abc import Callable, Iterator, Sequence
 from typing import TYPE_CHECKING, Any, TypeVar
 
 from raftctl.base.text import count_of
+from raftctl.client.calls.futures import Future
 
 if TYPE_CHECKING:
     from rich.text import Text
-
-    from raftctl.client.calls.futures import Future
 
 WIDTH = 20
 

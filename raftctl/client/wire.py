@@ -29,7 +29,6 @@ _SUBMISSION = Mirror(
 _ARRAY = Mirror(m.ArrayRange, pb.Array)
 _GRAPH = Mirror(m.Graph, pb.Graph, only_message=["request_age_ms"])
 _TASK = Mirror(m.Task, pb.Task, only_record=["read"])
-_TASK_END = Mirror(m.TaskEnd, pb.TaskEnd, only_message=["request_id", "inline", "blob"])
 _ACCEPTED = Mirror(
     m.Accepted,
     pb.Accepted,
@@ -56,11 +55,6 @@ _RAFT_EVENT = Mirror(
     only_message=["time_us"],
 )
 
-_STATES = {
-    pb.TaskState.Value(f"TASK_STATE_{state.name}"): state
-    for state in m.TaskState
-    if state is not m.TaskState.UNKNOWN
-}
 _UNFIT = (AttributeError, KeyError, TypeError, ValueError)  # raised when a value does not fit into its field
 
 
@@ -156,7 +150,7 @@ def graph_to_wire(graph: m.Graph) -> pb.Graph:
 
 def state_to_wire(state: m.TaskState) -> pb.TaskState.ValueType:
     """Return the number that messages use for a state."""
-    return next(number for number, known in _STATES.items() if known is state)
+    return pb.TaskState.Value(f"TASK_STATE_{state.name}")
 
 
 def accepted(reply: pb.SubmitReply) -> m.Accepted | Exception:
@@ -203,9 +197,10 @@ def task(message: pb.Task, read: m.ReadInfo | None = None) -> m.Task:
     return _TASK.from_message(message, read=read)
 
 
-def task_end(message: pb.TaskEnd) -> m.TaskEnd:
-    """Return how a task ended, without its result."""
-    return _TASK_END.from_message(message)
+def tasks(page: pb.ListResponse) -> list[m.Task]:
+    """Return the tasks of one page of a list."""
+    read = READ_INFO.from_message(page.read)
+    return [task(message, read) for message in page.tasks]
 
 
 def job(message: pb.Job, read: pb.ReadInfo) -> m.Job:

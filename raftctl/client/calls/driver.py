@@ -18,7 +18,7 @@ from functools import partial
 from typing import Any, TypeVar
 
 from raftctl.base.text import count_of
-from raftctl.client import errors, pickling, wire
+from raftctl.client import errors, pickling
 from raftctl.client.blobs.store import BlobStore
 from raftctl.client.calls import core as call_core
 from raftctl.client.calls import futures
@@ -402,7 +402,7 @@ class Calls:
             with contextlib.suppress(Exception):
                 self._completer.succeed(future, pickling.load_plain(data))
                 return
-        self._completer.run(partial(futures.end, future, wire.task_end(end), data))
+        self._completer.run(partial(futures.end, future, end, data))
 
     async def _fetch(self, call: Call, end: pb.TaskEnd) -> None:
         get = partial(self._store.blob_get, end.blob.digest, size_bytes=end.blob.size_bytes)

@@ -18,7 +18,7 @@ from functools import partial
 from typing import Any, NoReturn, Protocol, TypeVar
 
 from raftctl.client import errors, pickling
-from raftctl.client.models import TaskEnd, TaskState
+from raftd.pb import scheduler_pb2 as pb
 
 T = TypeVar("T")
 
@@ -50,7 +50,6 @@ class Future(concurrent.futures.Future[T]):
     def __init__(self, owner: Owner | None = None) -> None:
         super().__init__()
         self.task_id: str | None = None
-        self.request_id = ""  # the request id of the call's task; empty until the call is sent
         self.cancel_was_notified = False  # whether `concurrent.futures.wait` was told about the cancellation
         self._owner = owner
         self._loop_thread = 0
@@ -320,7 +319,7 @@ def notify_cancelled(future: Future[Any]) -> None:
         future.set_running_or_notify_cancel()
 
 
-def end(future: Future[Any], task: TaskEnd, data: bytes) -> None:
+def end(future: Future[Any], task: pb.TaskEnd, data: bytes) -> None:
     """Complete a future with the result or the error of its task. Do nothing if the future has already ended.
 
     This may execute the user's code: callbacks, and classes whose objects are in `data`.
@@ -328,11 +327,11 @@ def end(future: Future[Any], task: TaskEnd, data: bytes) -> None:
     Args:
         data: the content of the task's result; empty if there is none.
     """
-    if task.state is TaskState.CANCELLED and future.cancel():
+    if task.state == pb.TASK_STATE_CANCELLED and future.cancel():
         return
     with contextlib.suppress(concurrent.futures.InvalidStateError):
         try:
-            if task.state is TaskState.SUCCEEDED:
+            if task.state == pb.TASK_STATE_SUCCEEDED:
                 future.set_result(pickling.load_value(task.task_id, data))
                 return
             error = _error_of(task, data)
@@ -341,9 +340,11 @@ def end(future: Future[Any], task: TaskEnd, data: bytes) -> None:
         future.set_exception(error)
 
 
-def _error_of(task: TaskEnd, data: bytes) -> BaseException:
+def _error_of(task: pb.TaskEnd, data: bytes) -> BaseException:
     because = f": {task.reason}" if task.reason else ""
-    message, try_ = f"{task.task_id} {task.state}{because}", f"raftctl logs {task.task_id}"
-    if task.state is TaskState.CANCELLED:
-        return errors.TaskCancelled(message, try_)
-    return pickling.load_error(task.task_id, data) if data else errors.TaskFailed(message, try_)
+    try_ = f"raftctl logs {task.task_id}"
+    if task.state == pb.TASK_STATE_CANCELLED:
+        return errors.TaskCancelled(f"{task.task_id} cancelled{because}", try_)
+    if data:
+        return pickling.load_error(task.task_id, data)
+    return errors.TaskFailed(f"{task.task_id} failed{because}", try_)

@@ -6,6 +6,7 @@ import os
 import re
 import resource
 from pathlib import Path
+from tempfile import TemporaryDirectory
 from typing import NamedTuple
 
 _LIMITS = {
@@ -31,19 +32,9 @@ class ProcessLimits(NamedTuple):
     limits: dict[str, tuple[int, int]]
 
 
-class _Latest:
-    # What was read last, and the limits made from it. They are one value, because several threads can replace it.
-    found: tuple[object, ProcessLimits] = (None, ProcessLimits(0, {}))
-
-
 def process_limits() -> ProcessLimits:
-    """Return the umask and the limits of this process. If they have not changed, return the same object as before."""
-    seen = _umask(), tuple(map(resource.getrlimit, _LIMITS.values()))
-    before, limits = _Latest.found
-    if seen != before:
-        limits = ProcessLimits(seen[0], dict(zip(_LIMITS, seen[1], strict=True)))
-        _Latest.found = seen, limits
-    return limits
+    """Return the umask and the limits of this process."""
+    return ProcessLimits(_umask(), {name: resource.getrlimit(number) for name, number in _LIMITS.items()})
 
 
 def _umask() -> int:
@@ -64,8 +55,6 @@ def _umask() -> int:
             os.close(status)
         if found is not None:
             return int(found[1], 8)
-    from tempfile import TemporaryDirectory  # slow to import, and needed only on macOS
-
     with TemporaryDirectory(prefix="raftctl-") as directory:
         new = os.open(Path(directory, "file"), os.O_CREAT | os.O_WRONLY, 0o777)
         try:

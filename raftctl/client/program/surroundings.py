@@ -16,7 +16,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from fnmatch import fnmatchcase
 from hashlib import sha256
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from msgspec import field
 from msgspec.structs import replace
@@ -24,16 +24,14 @@ from msgspec.structs import replace
 from raftctl.base.record import Record
 from raftctl.client.errors import InvalidRequest
 from raftctl.client.home_process import program_name
+from raftctl.client.models import Submission
 from raftctl.client.program.main_program import MAIN, ExecutorSetup
 from raftctl.client.program.modules import PROGRAM
 from raftctl.client.program.process_limits import process_limits
+from raftd.pb import scheduler_pb2 as pb
 from raftd.scheduler.file_names import PROJECT, SURROUNDINGS, SURROUNDINGS_VARIABLE
 from raftd.tasks.files import KEPT, inputs_of
 from raftd.tasks.surroundings import SETUP, Surroundings, encrypt
-
-if TYPE_CHECKING:
-    from raftctl.client.models import Submission
-    from raftd.pb import scheduler_pb2 as pb
 
 _CREDENTIALS = ("RAFTCTL_ADDRESS", "RAFTCTL_TOKEN", "RAFTCTL_OWN_NODE")
 """Tasks must not inherit these variables from this program, because the node gives each task its own values."""

@@ -23,7 +23,7 @@ def restored_umask() -> Iterator[None]:
 def test_changes_are_noticed() -> None:
     first = process_limits()
     assert first.umask == 0o022
-    assert process_limits() is first
+    assert process_limits() == first
     os.umask(0o027)
     assert process_limits().umask == 0o027
     soft, hard = resource.getrlimit(resource.RLIMIT_CORE)
