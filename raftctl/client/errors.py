@@ -20,7 +20,7 @@ from __future__ import annotations
 
 from concurrent.futures import BrokenExecutor, CancelledError
 
-from raftd.errors import *  # noqa: F403  # the SDK raises the errors of nodes, too
+from raftd.errors import *  # noqa:F403  # the SDK raises the errors of nodes, too
 from raftd.errors import ExitCode, NoQuorum, RaftdError, Unavailable
 
 
