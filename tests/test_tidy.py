@@ -21,6 +21,8 @@ ROOT = Path(__file__).parent.parent
 PACKAGES = ("raftd", "raftctl")
 MAX_MODULE_LINES = 500  # only lines of code count; split a longer module by subject, not by length
 MAX_FUNCTION_LINES = 75
+MAX_DOCUMENT_LINES = 5000  # README.md, ARCHITECTURE.md and docs/ together, with the generated reference
+MAX_ARCHITECTURE_LINES = 150
 
 # The most lines of code that each package may have; its subpackages count for themselves. You may raise a budget, in a
 # commit that says what the lines buy. Lower it after you have removed code.
@@ -81,7 +83,7 @@ MACHINE_PATH = re.compile(r"(?<![\w.~$}-])/(wo" + "rk|ro" + "ot|ho" + "me|Us" + 
 NOT_RUN = re.compile(r"pytest\.(skip|xfail)|mark\.(skip|xfail)|unittest\.skip|importor" + "skip")
 ELSEWHERE = re.compile(r"\.\./shared|shared" + "/design")
 
-# Names that must not be used, each with the name to use instead (ARCHITECTURE.md, "Names"). A name is an identifier, or
+# Names that must not be used, each with the name to use instead (docs/glossary.md). A name is an identifier, or
 # a part of one between underscores.
 FORBIDDEN_NAMES = {
     "checkquorum": "check_quorum",
@@ -287,7 +289,7 @@ def test_names_are_the_terms_of_the_project() -> None:
                 found.append(
                     f"{name_of(path)}:{line}: {name} ({said[0] if said else 'units are _ms, _bytes, _count'})"
                 )
-    assert_none(found, "one word per concept (ARCHITECTURE.md, Names)")
+    assert_none(found, "one word per concept (docs/glossary.md#names-in-the-code)")
 
 
 def identifiers(path: Path) -> Iterator[tuple[int, str]]:
@@ -416,27 +418,45 @@ def test_scripts_are_plain_bash(script: Path) -> None:
     assert_none(lines_matching(re.compile(r"\t"), [script]), "tabs")
 
 
+def is_there(directory: Path, link: str) -> bool:
+    """Return whether the file of a link exists, and the heading or the anchor after its ``#``."""
+    name, _, anchor = link.partition("#")
+    path = directory / name
+    if not anchor or not path.exists():
+        return path.exists()
+    text = path.read_text(encoding="utf-8")
+    headings = re.findall(r"^#+ (.*)$", text, re.MULTILINE)
+    anchors = [re.sub(r"[^\w -]", "", one.lower()).replace(" ", "-") for one in headings]  # as on GitHub
+    return anchor in anchors or f'<a id="{anchor}">' in text
+
+
 def test_links_in_documents_exist() -> None:
-    link = re.compile(r"\]\((?!https?://|#|mailto:)([^)#\s]+)")
+    link = re.compile(r"\]\((?!https?://|mailto:)([^)\s]+)")
     dead = [
         f"{name_of(path)}: {target}"
         for path in text_files()
         if path.suffix == ".md"
         for target in link.findall(path.read_text(encoding="utf-8"))
-        if not (path.parent / target).exists()
+        if not is_there(path.parent, path.name + target if target.startswith("#") else target)
     ]
     assert_none(dead, "a dead link")
 
 
 def test_documents_that_the_code_names_exist() -> None:
-    mention = re.compile(r"(?<![\w/])docs/[\w./-]+\.\w+")
+    mention = re.compile(r"(?<![\w/])docs/[\w./-]+\.\w+(?:#[\w-]+)?")
     dead = [
         f"{name_of(path)}: {target}"
         for path in text_files()
         for target in mention.findall(path.read_text(encoding="utf-8"))
-        if not (ROOT / target).exists()
+        if not is_there(ROOT, target)
     ]
     assert_none(dead, "a document that is not there")
+
+
+def test_documents_stay_within_their_budgets() -> None:
+    pages = [ROOT / "README.md", ROOT / "ARCHITECTURE.md", *(ROOT / "docs").rglob("*.md")]
+    assert sum(len(lines_of(page)) for page in pages) <= MAX_DOCUMENT_LINES, "say each fact on one page only"
+    assert len(lines_of(ROOT / "ARCHITECTURE.md")) <= MAX_ARCHITECTURE_LINES
 
 
 def test_every_page_of_decisions_is_in_their_list() -> None:

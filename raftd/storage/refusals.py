@@ -158,7 +158,7 @@ class UnconfirmedCopy(StorageError):
 class DamagedLog(StorageError):
     """The disk returns other bytes than were written.
 
-    An interrupted write cannot be the cause (ARCHITECTURE.md, "Damage on disk").
+    An interrupted write cannot be the cause (docs/internals/raft.md#disk-faults).
 
     Attributes:
         file: the damaged file.

@@ -1,6 +1,6 @@
 """Runs the same small programs with ``ProcessPoolExecutor`` and with ``RaftExecutor``, and compares what happens.
 
-``python -m tests.e2e.pools`` prints the table of docs/first-hour.md. It uses the cluster that `raftctl` would use.
+``python -m tests.e2e.pools`` prints rows of the table in docs/sdk.md. It uses the cluster that `raftctl` would use.
 """
 
 from __future__ import annotations

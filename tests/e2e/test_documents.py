@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import re
+import shutil
 import subprocess
 import sys
 from collections.abc import Iterable, Iterator
@@ -69,14 +70,6 @@ def pattern_of(output: str) -> re.Pattern[str]:
     return re.compile(r"(?:.*\n)*".join(map(re.escape, parts)))
 
 
-def first_steps() -> Iterator[File | Command]:
-    """Yield what readers of the README do before they open the other pages: start a cluster, and run a program."""
-    yield File("train.py", "print('trained')\n")
-    _, _, section = (ROOT / "README.md").read_text(encoding="utf-8").partition("\n## Run your own work\n")
-    for line in section.split("```\n")[1].splitlines():
-        yield Command(line, "...\n")
-
-
 def follow(done: Iterable[File | Command], home: Path, directory: Path) -> None:
     """Create the files and type the commands, and check what the commands print."""
     environment = Cluster("default", home).environment
@@ -105,10 +98,49 @@ def follow(done: Iterable[File | Command], home: Path, directory: Path) -> None:
         )
 
 
+@pytest.mark.nightly  # slow, because it installs the project
+@pytest.mark.timeout(900)
+def test_every_command_of_the_readme_can_be_pasted_into_a_fresh_clone(home: Path, tmp_path: Path) -> None:
+    clone = tmp_path / "clone"
+    for name in ("raftd", "raftctl", "docs"):
+        shutil.copytree(ROOT / name, clone / name, ignore=shutil.ignore_patterns("__pycache__"))
+    for name in ("pyproject.toml", "README.md", "LICENSE"):
+        shutil.copy(ROOT / name, clone)
+    checks, *blocks = (
+        text for _, _, text in _BLOCK.findall((ROOT / "README.md").read_text(encoding="utf-8"))
+    )
+    assert checks == "scripts/demo\nscripts/test\n"  # scripts/nightly and .ci/run type these two
+    assert not any("#" in block for block in blocks), "an interactive zsh has no comments"
+
+    environment = Cluster("default", home).environment
+    del environment["PYTHONPATH"]
+    environment["PATH"] = os.pathsep.join((str(Path(sys.executable).resolve().parent), environment["PATH"]))
+    ended = subprocess.run(
+        ["bash", "-exc", "".join(blocks)],
+        stdin=subprocess.DEVNULL,
+        stdout=subprocess.PIPE,
+        stderr=subprocess.STDOUT,
+        text=True,
+        check=False,
+        cwd=clone,
+        env=environment,
+    )
+    assert ended.returncode == 0, ended.stdout
+    for line in (
+        "task 5",
+        "train --lr 0.01 --depth 5",
+        "[0, 1, 4, 9, 16,",
+        "50 succeeded",
+        "deleted default",
+    ):
+        assert line in ended.stdout
+    assert (clone / "spheres.png").exists()
+
+
 @pytest.mark.nightly  # slow; tests/raftctl/commands/test_help.py always checks the commands, without running them
 @pytest.mark.timeout(600)  # the test runs about thirty commands, one after the other
 def test_the_first_hour_is_as_documented(home: Path, tmp_path: Path) -> None:
-    follow((*first_steps(), *steps(ROOT / "docs" / "first-hour.md")), home, tmp_path)
+    follow(steps(ROOT / "docs" / "first-hour.md"), home, tmp_path)
 
 
 @pytest.mark.nightly  # slow, because its elections take seconds; test_help.py always checks the commands

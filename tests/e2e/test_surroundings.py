@@ -20,7 +20,7 @@ from tests.e2e import pools
 from tests.e2e.conftest import ROOT, Cluster, ClusterFactory
 from tests.slot.test_projects import UV
 
-DOCUMENT = ROOT / "docs" / "first-hour.md"
+DOCUMENT = ROOT / "docs" / "sdk.md"
 
 
 @pytest.mark.parametrize("title", [title for title in pools.CASES if title != pools.LARGE])
