@@ -44,7 +44,9 @@ def wait_until(predicate: Callable[[], T], timeout_s: float, what: str) -> T:
         time.sleep(max(POLL_S, 2 * (time.monotonic() - began)))
 
 
-async def eventually(predicate: Callable[[], T | Awaitable[T]], timeout_s: float, what: str) -> T:
+async def eventually(
+    predicate: Callable[[], T | Awaitable[T]], timeout_s: float, what: str, *, poll_s: float = POLL_S
+) -> T:
     """Like `wait_until`, on the event loop; `predicate` may be a coroutine function."""
     deadline = time.monotonic() + timeout_s
     while True:
@@ -55,7 +57,7 @@ async def eventually(predicate: Callable[[], T | Awaitable[T]], timeout_s: float
         if value:
             return value
         _give_up_at(deadline, timeout_s, what)
-        await asyncio.sleep(max(POLL_S, 2 * (time.monotonic() - began)))
+        await asyncio.sleep(max(poll_s, 2 * (time.monotonic() - began)))
 
 
 def _give_up_at(deadline: float, timeout_s: float, what: str) -> None:
@@ -95,7 +97,11 @@ def free_ports(count: int) -> list[int]:
         port = next(own)
         with ExitStack() as stack, suppress(OSError):  # another program uses one of them
             for number in range(port, port + 3):
-                stack.enter_context(socket.socket()).bind(("127.0.0.1", number))
+                probe = stack.enter_context(socket.socket())
+                probe.setsockopt(
+                    socket.SOL_SOCKET, socket.SO_REUSEADDR, 1
+                )  # as servers do: ignore closed connections
+                probe.bind(("127.0.0.1", number))
             found.append(port)
     return found
 

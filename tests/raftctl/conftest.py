@@ -14,12 +14,18 @@ from raftctl.client.routing import leaders, router, survey
 from raftctl.commands import kinds
 from raftctl.commands.waiting import messages
 from tests.raftctl.fake_server import FakeCluster
+from tests.raftctl.harness.cluster import Cluster
+
+
+def _is_converted(request: pytest.FixtureRequest) -> bool:
+    return "FakeCluster" not in vars(request.module)
 
 
 @pytest.fixture
-def cluster() -> Iterator[FakeCluster]:
-    """Return a cluster of three nodes with the leader n1."""
-    with FakeCluster() as made:
+def cluster(request: pytest.FixtureRequest) -> Iterator[Cluster | FakeCluster]:
+    """Return a cluster of one member, n1. For more members or other settings: ``@pytest.mark.cluster(3, slots=1)``."""
+    mark = request.node.get_closest_marker("cluster", pytest.mark.cluster.mark)
+    with Cluster(*mark.args, **mark.kwargs) if _is_converted(request) else FakeCluster() as made:
         yield made
 
 
@@ -74,7 +80,7 @@ def _impatient(monkeypatch: pytest.MonkeyPatch, _hanging: None) -> None:
 
 
 def with_client(
-    cluster: FakeCluster, use: Callable[[AsyncClient], Awaitable[None]], timeout_s: float = 10.0
+    cluster: Cluster | FakeCluster, use: Callable[[AsyncClient], Awaitable[None]], timeout_s: float = 10.0
 ) -> None:
     """Run `use` with a client of the cluster, in a new event loop."""
 

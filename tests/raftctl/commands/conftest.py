@@ -11,6 +11,7 @@ import pytest
 from raftctl.cli.dispatch import run
 from raftctl.discovery import last
 from tests.raftctl.fake_server import FakeCluster
+from tests.raftctl.harness.cluster import Cluster
 
 
 @dataclass(frozen=True, slots=True)
@@ -30,7 +31,7 @@ class Ran:
 class Shell:
     """A shell that adds the address of the fake cluster to every command."""
 
-    def __init__(self, cluster: FakeCluster, capture: pytest.CaptureFixture[str]) -> None:
+    def __init__(self, cluster: Cluster | FakeCluster, capture: pytest.CaptureFixture[str]) -> None:
         self._cluster = cluster
         self._capture = capture
         last.note_leader("")  # the leader of an earlier test may have had a port that this cluster has now
@@ -44,7 +45,7 @@ class Shell:
 
 @pytest.fixture
 def shell(cluster: FakeCluster, capsys: pytest.CaptureFixture[str], joined: str) -> Shell:
-    """Return a shell for a cluster of three with the leader n1."""
+    """Return a shell for the fixture `cluster`."""
     return Shell(cluster, capsys)
 
 

@@ -1,0 +1,449 @@
+"""Real nodes on an event loop in a thread. The test decides which node leads, and when tasks start and end.
+
+Each method returns when all running members have applied its effect. It may be called from any other thread.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import threading
+from collections.abc import Callable, Coroutine, Mapping
+from contextlib import ExitStack, suppress
+from functools import partial
+from pathlib import Path
+from tempfile import TemporaryDirectory
+from typing import Any, Self, TypeVar
+
+import pytest
+from msgspec.structs import replace
+
+from raftctl.discovery.cluster_files import ClusterDirectory, ClusterOptions, ClusterRecord, NodeRecord
+from raftctl.discovery.endpoints import Endpoints
+from raftd.app.credentials import accept_invitation
+from raftd.app.founding import create_founder_dir, create_joining_dir, create_worker_dir
+from raftd.base.config import ALLOW_ALL, Config
+from raftd.codec.api import encode_task
+from raftd.codec.mirror import parse_id
+from raftd.pb import scheduler_pb2 as pb
+from raftd.scheduler import commands
+from raftd.scheduler.file_names import SURROUNDINGS
+from raftd.scheduler.model import Task, TaskSpec
+from raftd.scheduler.replies import Refused
+from raftd.scheduler.state import State
+from raftd.security import join_file
+from raftd.slot.frames import EndReport, RunRequest, add_failure_result, add_result
+from raftd.storage.identity import Identity
+from raftd.tasks import surroundings
+from tests.certificates import TOKEN, member_file, signer_of, write_join_file
+from tests.raftctl.harness.faults import EVERYTHING, Failure
+from tests.raftctl.harness.node import ELECTION_TICKS, Node
+from tests.support import eventually, free_port
+
+T = TypeVar("T")
+
+CLUSTER_ID = 0xC1
+CERTIFICATES = signer_of(CLUSTER_ID).certificate.decode()
+SEGMENT_BYTES = 64 * 1024
+TIMEOUT_S = 60.0
+
+
+class Cluster:
+    """The members n1, n2, ... with the leader n1. Use it as a context manager.
+
+    Tasks stay pending until the test calls `start` or `end`, or lets the leader place them with `hold`.
+
+    Args:
+        settings: fields of the ``Config`` of all nodes. By default, a node has two slots and offers all kinds.
+    """
+
+    token = TOKEN
+
+    def __init__(self, size: int = 1, **settings: Any) -> None:
+        self.nodes: dict[str, Node] = {}
+        self._addresses = {f"n{number}": f"127.0.0.1:{free_port()}" for number in range(1, size + 1)}
+        self._founders = [f"{name}={name[1:]:0>16}@{address}" for name, address in self._addresses.items()]
+        self._settings = {"slots": 2, "allow": (ALLOW_ALL,), **settings}
+        self.is_held = True
+        self._fatal: list[BaseException] = []
+        self._loop = asyncio.new_event_loop()
+        self._loop.set_exception_handler(_log_unless_harmless)
+
+    def __enter__(self) -> Self:
+        with ExitStack() as stack:
+            self.path = Path(stack.enter_context(TemporaryDirectory(prefix="nodes-")))
+            patch = stack.enter_context(pytest.MonkeyPatch.context())
+            for name in (
+                "os.fsync",
+                "os.fdatasync",
+            ):  # they are slow, and a leader with a slow disk steps down
+                patch.setattr(name, lambda _: None, raising=False)
+            closing = asyncio.Event()
+            thread = threading.Thread(target=self._serve, args=(closing,), name="cluster")
+            thread.start()
+            stack.callback(thread.join)
+            stack.callback(self._loop.call_soon_threadsafe, closing.set)
+            self.run(self._found())
+            self._stack = stack.pop_all()
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self._stack.close()
+        assert not self._fatal, "a node has failed"
+
+    def _serve(self, closing: asyncio.Event) -> None:
+        async def main() -> None:
+            await closing.wait()
+            await asyncio.gather(*(node.stop() for node in self.nodes.values()))
+
+        with asyncio.Runner(loop_factory=lambda: self._loop) as runner:
+            runner.run(main())
+
+    def run(self, work: Coroutine[Any, Any, T]) -> T:
+        """Run a coroutine in the event loop of the nodes, and return its result."""
+        return asyncio.run_coroutine_threadsafe(work, self._loop).result(2 * TIMEOUT_S)
+
+    def call(self, function: Callable[[], T]) -> T:
+        """Call a function in the event loop of the nodes, where it can use their parts."""
+
+        async def work() -> T:
+            return function()
+
+        return self.run(work())
+
+    # --- how clients find the cluster -------------------------------------------------------------------------------
+
+    @property
+    def endpoints(self) -> Endpoints:
+        """The addresses of the first members, with the token."""
+        return Endpoints(tuple(self._addresses.items()), self.token, CERTIFICATES, "farm")
+
+    def write_join_file(self, path: Path) -> str:
+        """Write the join file of the member n1. Return its path."""
+        return str(write_join_file(path, CLUSTER_ID, "n1", self._founders, cluster="farm"))
+
+    def register(self, name: str, size: int | None = None) -> ClusterDirectory:
+        """Create the files of a local cluster with the first ``size`` of these nodes; by default with all."""
+        directory = ClusterDirectory(name)
+        nodes = tuple(
+            NodeRecord(node.name, node.store_id, int(node.address.rpartition(":")[2]))
+            for node in self.nodes.values()
+        )[:size]
+        directory.create(
+            ClusterRecord(name, f"{CLUSTER_ID:016x}", "now", ClusterOptions(), nodes, complete=True)
+        )
+        self.write_join_file(directory.join_file(nodes[0]))
+        return directory
+
+    # --- nodes ------------------------------------------------------------------------------------------------------
+
+    @property
+    def leader(self) -> str:
+        """The name of the running node that leads; empty if there is none."""
+        return next((node.name for node in self._members() if node.member.node.leads), "")
+
+    def lead(self, name: str) -> None:
+        """Make a member the leader: by a transfer if another one leads, and otherwise by an election."""
+        self.run(self._lead(self.nodes[name]))
+
+    def no_leader(self) -> None:
+        """Make all running members followers that know no leader, until `lead` is called."""
+        self.run(self._forget_leader())
+
+    def pause(self, name: str) -> None:
+        """Let a node answer no clients. It still accepts connections, and still works with other nodes."""
+        self.nodes[name].hangs.add(EVERYTHING)
+
+    def stop(self, *names: str) -> None:
+        """Stop nodes: their ports refuse connections. If one has led, the others believe that it still does."""
+        if self.leader:
+            self.run(self._catch_up())
+        for name in names:
+            self.run(self.nodes[name].stop())
+
+    def lose(self, name: str) -> None:
+        """Stop a node that does not lead, and let its lease end. Its tasks return to the queue."""
+        self.stop(name)
+        self.propose(commands.NodeLost(name, self.nodes[name].serving.executor.attach.incarnation))
+
+    def start_node(self, name: str) -> Node:
+        """Start a stopped node again. With a new name, start a member that waits to be added to the cluster."""
+        if name not in self.nodes:
+            store_id = len(self.nodes) + 1
+            config = self._config(name, f"127.0.0.1:{free_port()}")
+            write_join_file(config.join_file, CLUSTER_ID, name, self._founders, address=config.listen)
+            create_joining_dir(config.data_dir, Identity(CLUSTER_ID, store_id, name), SEGMENT_BYTES)
+            self.nodes[name] = Node(config, store_id)
+        self.run(self._start_node(self.nodes[name]))
+        return self.nodes[name]
+
+    def start_worker(self, name: str) -> Node:
+        """Start a new worker, and wait until it can run tasks."""
+        config = self._config(name, f"127.0.0.1:{free_port()}")
+        of_member = member_file(CLUSTER_ID, "", self._founders)
+        invitation = replace(of_member, role=join_file.WORKER, signing_key="")
+        join_file.write(config.join_file, invitation, replace=True)
+        store_id = create_worker_dir(config.data_dir, name, CLUSTER_ID)
+        self.run(accept_invitation(str(config.data_dir), invitation))
+        self.nodes[name] = Node(config, store_id, is_worker=True)
+        return self.start_node(name)
+
+    def _config(self, name: str, address: str) -> Config:
+        return Config(
+            self.path / name,
+            name=name,
+            listen=address,
+            join_file=self.path / f"{name}.join",
+            segment_bytes=SEGMENT_BYTES,
+            election_ticks=ELECTION_TICKS,
+            **self._settings,
+        )
+
+    async def _found(self) -> None:
+        for store_id, (name, address) in enumerate(self._addresses.items(), 1):
+            config = self._config(name, address)
+            write_join_file(config.join_file, CLUSTER_ID, name, self._founders)
+            create_founder_dir(config.data_dir, name, f"{CLUSTER_ID:x}", self._founders, SEGMENT_BYTES)
+            self.nodes[name] = Node(config, store_id)
+        # n1 starts last. Otherwise it would find the ports of the others closed, and wait before it tries again.
+        for node in reversed(self.nodes.values()):
+            await node.start(self._fatal.append)
+        await self._elect(self.nodes["n1"])
+
+    async def _start_node(self, node: Node) -> None:
+        await node.start(self._fatal.append)
+        if not node.is_worker:
+            node.leadership.hold(held=self.is_held)
+        if self.leader:
+            await self._settle()
+
+    async def _lead(self, node: Node) -> None:
+        if self.leader:
+            await self._leading.member.membership.transfer(node.name, timeout=TIMEOUT_S)
+            await self._settle()
+            return
+        if any(one.member.node.leader for one in self._members()):
+            await self._forget_leader()  # a follower that knows a leader votes for no other node
+        await self._elect(node)
+
+    async def _forget_leader(self) -> None:
+        if self.leader:
+            await self._catch_up()  # so that each member can win the next election
+        term = 1 + max(node.member.node.status().term for node in self._members())
+        await asyncio.gather(*(node.forget_leader(term) for node in self._members()))
+        await _until(lambda: not self.leader, "the leader steps down")
+
+    async def _elect(self, node: Node) -> None:
+        for _ in range(int(TIMEOUT_S)):  # messages get lost while a connection is being opened
+            if not node.member.node.leader:
+                node.campaign()
+            with suppress(AssertionError):
+                await _until(lambda: node.member.node.leader, "an election", timeout_s=1.0)
+                break
+        await self._settle()
+
+    async def _settle(self) -> None:
+        """Wait until a leader serves, and the executors of all running nodes can start its tasks."""
+        await _until(lambda: self.leader, "a leader")
+        leader = self._leading.member
+        members = {member.name for member in leader.state.members}
+        nodes = [
+            one for one in self.nodes.values() if one.is_running and (one.is_worker or one.name in members)
+        ]
+
+        async def are_ready() -> bool:
+            # Without this call, the first lease would wait for the next heartbeat of Raft.
+            await leader.node.read_barrier(timeout=TIMEOUT_S)
+            attached = leader.leadership.sessions.attached
+            return all(one.name in attached and one.serving.executor.attach.lease_valid for one in nodes)
+
+        await _until(are_ready, "all executors are attached")
+        await self._catch_up()
+
+    async def _catch_up(self) -> None:
+        """Wait until the running members have applied what the leader has applied."""
+        leader = self._leading.member
+        index, members = leader.state.applied_index, {member.name for member in leader.state.members}
+        followers = [node.member for node in self._members() if node.name in members]
+        for follower in followers:
+            leader.node._raw.want_commit(follower.local.store_id, index)
+        leader.node.wake()
+        await _until(lambda: all(one.state.applied_index >= index for one in followers), "the followers")
+
+    def _members(self) -> list[Node]:
+        return [node for node in list(self.nodes.values()) if node.is_running and not node.is_worker]
+
+    @property
+    def _leading(self) -> Node:
+        assert self.leader, "no node leads: call lead() first"
+        return self.nodes[self.leader]
+
+    # --- what clients have asked ------------------------------------------------------------------------------------
+
+    def asked(self, method: str) -> int:
+        """Return how many calls of a method have arrived at all nodes together."""
+        return sum(node.calls[method] for node in self.nodes.values())
+
+    def requests(self, method: str) -> list[Any]:
+        """Return the requests of a method: first those that n1 got, then those of n2, and so on."""
+        return [request for node in self.nodes.values() for request in node.requests[method]]
+
+    def refuse(self, method: str, failure: Failure | None) -> None:
+        """Let all calls of a method fail on all nodes; with None, let them succeed again."""
+        for node in self.nodes.values():
+            if failure is None:
+                node.always.pop(method, None)
+            else:
+                node.always[method] = failure
+
+    def all_watched(self) -> int:
+        """Return the number of open streams on which clients watch changes."""
+        return sum(node.open["Watch"] for node in self.nodes.values() if node.is_running)
+
+    def connected(self) -> int:
+        """Return the number of open streams on which clients submit tasks."""
+        return sum(node.open["Run"] for node in self.nodes.values() if node.is_running)
+
+    # --- the state --------------------------------------------------------------------------------------------------
+
+    @property
+    def _state(self) -> State:
+        states = [node.member.state for node in self.nodes.values() if not node.is_worker]
+        return max(states, key=lambda state: state.applied_index)
+
+    def _task(self, task_id: str) -> Task:
+        return self._state.tasks[parse_id(task_id, "t")]
+
+    @property
+    def tasks(self) -> dict[str, pb.Task]:
+        """A copy of all tasks as clients get them, by id."""
+
+        def encode() -> dict[str, pb.Task]:
+            state = self._state
+            return {f"t{one.id}": encode_task(one, state.dates) for one in state.tasks.values()}
+
+        return self.call(encode)
+
+    def spec(self, task_id: str) -> TaskSpec:
+        """Return what was submitted for a task, also what clients cannot read: its payload and its environment."""
+        return self.call(lambda: self._task(task_id).spec)
+
+    @property
+    def blobs(self) -> dict[str, bytes]:
+        """A copy of all blobs, by digest."""
+        return {one: self.blob_path(one).read_bytes() for one in self.call(lambda: list(self._state.blobs))}
+
+    def blob_path(self, digest: str) -> Path:
+        """Return a file with the content of a blob."""
+        return self.run(self._members()[0].member.blobs.fetch(digest))
+
+    def put_blob(self, data: bytes) -> str:
+        """Store a blob, and return its digest."""
+        digest = self.run(self._leading.member.blobs.put(data, 0)).digest
+        self.run(self._catch_up())
+        return digest
+
+    def surroundings(self, task_id: str) -> surroundings.Surroundings:
+        """Return the directory and the environment that a client has sent for a task."""
+        spec = self.spec(task_id)
+        found = surroundings.read(dict(spec.env), dict(spec.files)[SURROUNDINGS], self.blob_path)
+        assert found is not None
+        return found
+
+    def propose(self, command: commands.Command) -> None:
+        """Append a command to the log. It must not be refused."""
+        self.run(self._propose(command))
+
+    async def _propose(self, command: commands.Command) -> None:
+        (reply,) = await self._leading.member.node.propose((command,), timeout=TIMEOUT_S)
+        assert not isinstance(reply, Refused), reply
+        await self._catch_up()
+
+    # --- tasks ------------------------------------------------------------------------------------------------------
+
+    def submit(self, kind: str = "noop", *args: str) -> None:
+        """Submit a task without a client."""
+        request_id = f"request-{self.call(lambda: self._state.applied_index)}"
+        self.propose(commands.Submit(request_id, bytes(16), 0, TaskSpec(kind, args)))
+
+    def hold(self, *, held: bool = True) -> None:
+        """Choose whether pending tasks stay in the queue. If not, the leader gives them to nodes as usual."""
+        self.is_held = held
+        self.call(lambda: [node.leadership.hold(held=held) for node in self._members()])
+
+    def start(self, task_id: str, on: str = "") -> RunRequest:
+        """Start a task, unless it runs. If the task does not exist yet, wait for it. Return what its process would get.
+
+        Args:
+            on: the name of a node; by default the first running node with a free slot.
+        """
+        return self.run(self._start(parse_id(task_id, "t"), on))[1]
+
+    async def _start(self, number: int, on: str = "") -> tuple[Node, RunRequest]:
+        await _until(lambda: number in self._state.tasks, f"t{number} is submitted")
+        if self._state.tasks[number].current is None:
+            names = [on] if on else [node.name for node in self.nodes.values() if node.is_running]
+            records = [self._state.nodes[name] for name in names if name in self._state.nodes]
+            free = [(one, slot) for one in records for slot, task in enumerate(one.executing) if task is None]
+            assert free, f"no slot is free for t{number}"
+            record, slot = free[0]
+            await self._propose(commands.Occupy(number, record.name, record.incarnation, slot))
+        node = self.nodes[self._state.tasks[number].attempts[-1].node]
+        await _until(lambda: number in node.slots.running, f"t{number} begins")
+        return node, node.slots.request(number)
+
+    def write(self, task_id: str, stdout: bytes = b"", stderr: bytes = b"") -> None:
+        """Start a task, unless it runs, and let it print."""
+        node, request = self.run(self._start(parse_id(task_id, "t")))
+        for stream, data in (("stdout", stdout), ("stderr", stderr)):
+            if data:
+                self.call(partial(node.slots.write, request.task_id, stream, data))
+
+    def end(
+        self,
+        task_id: str,
+        state: pb.TaskState.ValueType = pb.TASK_STATE_SUCCEEDED,
+        inline: bytes | None = b"",
+        blob: bytes | None = None,
+        reason: str = "",
+        *,
+        exit_status: int | None = None,
+        files: Mapping[str, bytes] = {},
+    ) -> None:
+        """Start a task, unless it runs, and let its attempt end.
+
+        Args:
+            state: succeeded or failed.
+            inline: the result. As usual, it becomes a blob if it is large.
+            blob: a result that becomes a blob in any case.
+            files: the files that the task returns, by name.
+        """
+        node, request = self.run(self._start(parse_id(task_id, "t")))
+        report = EndReport(request.token, "succeeded", reason, exit_status=exit_status)
+        if state == pb.TASK_STATE_SUCCEEDED:
+            result, mode = (inline, "auto") if blob is None else (blob, "blob")
+            add_result(report, result, mode, request, self.path)
+        else:
+            assert state == pb.TASK_STATE_FAILED, "to cancel a task, use a client"
+            report.outcome = "failed"
+            add_failure_result(report, blob or inline or b"", request, self.path)
+        report.output_files = {name: (self.put_blob(data), len(data)) for name, data in files.items()}
+        self.run(self._end(node, request.task_id, report))
+
+    async def _end(self, node: Node, number: int, report: EndReport) -> None:
+        def is_recorded() -> bool:
+            task = self._state.tasks.get(number)
+            return task is None or task.current is None or str(task.current.token) != report.token
+
+        node.slots.end(number, report)
+        await _until(is_recorded, f"the end of t{number} is recorded")
+        await self._catch_up()
+
+
+def _log_unless_harmless(loop: asyncio.AbstractEventLoop, context: dict[str, Any]) -> None:
+    """gRPC wakes all event loops for each event. All but one then fail with BlockingIOError."""
+    if not isinstance(context.get("exception"), BlockingIOError):
+        loop.default_exception_handler(context)
+
+
+async def _until(condition: Callable[[], object], what: str, timeout_s: float = TIMEOUT_S) -> None:
+    await eventually(condition, timeout_s, what, poll_s=0.001)

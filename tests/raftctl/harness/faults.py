@@ -1,0 +1,220 @@
+"""Counts the calls of clients to a real node, and makes the node hang, refuse or lie.
+
+A method has its name in ``protos/``, such as ``Cancel``. Those of ``Blobs`` begin with ``Blob``, as in ``BlobGet``.
+Calls between nodes use another port, and are not affected.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections import Counter, defaultdict
+from collections.abc import AsyncIterator, Awaitable, Callable
+from copy import copy
+from dataclasses import dataclass
+from typing import Any, TypeVar
+
+import grpc
+
+from raftd.pb import scheduler_pb2 as pb
+from raftd.services.client_port import ClientInterceptor
+from raftd.services.forwarding import was_forwarded
+from raftd.services.grpc_status import Context
+from raftd.services.handlers import Continuation, MethodHandler, behaviour_of, with_behaviour, write_answers
+from raftd.services.serving_member import ServingMember
+from raftd.services.submissions import Submissions
+from raftd.transport.caller import ERROR_KEY, LEADER_KEY, TRY_KEY, CallFailed
+
+T = TypeVar("T")
+
+EVERYTHING = "*"
+"""An element of `Faults.hangs` that stands for every method."""
+
+
+@dataclass(frozen=True, slots=True)
+class Failure:
+    """The failure of a call: a gRPC status and its trailing metadata.
+
+    Attributes:
+        code: the code of an error of raftd; empty for a failure of gRPC itself.
+        leader: ``NAME=ADDRESS`` of the node that the error names as the leader.
+        after_applying: fail after the node has handled the call. A stream has sent all its messages by then.
+        after_messages: fail after a stream has sent this many messages.
+    """
+
+    code: str
+    message: str = "scripted"
+    status: grpc.StatusCode = grpc.StatusCode.UNAVAILABLE
+    try_: str = ""
+    leader: str = ""
+    after_applying: bool = False
+    after_messages: int = 0
+
+    def error(self) -> CallFailed:
+        """Return this failure as an exception."""
+        pairs = ((ERROR_KEY, self.code), (TRY_KEY, self.try_), (LEADER_KEY, self.leader))
+        return CallFailed(self.status, self.message, tuple(pair for pair in pairs if pair[1]))
+
+
+class Faults:
+    """What one node does wrong, and what it was asked. The key of each attribute is the name of a method.
+
+    Attributes:
+        calls: how many calls have arrived.
+        requests: the messages that clients have sent.
+        open: how many calls have not ended.
+        failures: the next calls fail, each with one element of the list.
+        always: all further calls fail.
+        hangs: new calls never begin, and open ones send nothing more.
+        lies: changes each response before it is sent.
+        delays_s: how long each message of a stream takes, in both directions.
+    """
+
+    def __init__(self) -> None:
+        self.calls: Counter[str] = Counter()
+        self.requests: dict[str, list[Any]] = defaultdict(list)
+        self.open: Counter[str] = Counter()
+        self.failures: dict[str, list[Failure]] = defaultdict(list)
+        self.always: dict[str, Failure] = {}
+        self.hangs: set[str] = set()
+        self.lies: dict[str, Callable[[Any], object]] = {}
+        self.delays_s: dict[str, float] = {}
+
+    def lie(self, method: str, **fields: object) -> None:
+        """Replace these fields in each response of a method."""
+
+        def replace(response: Any) -> None:
+            for name in fields:
+                response.ClearField(name)
+            response.MergeFrom(type(response)(**fields))
+
+        self.lies[method] = replace
+
+    async def answer(self, method: str, handle: Callable[[Call], Awaitable[T]]) -> T:
+        """Let the node handle a call, unless the call must hang or fail. Raises ``CallFailed``."""
+        self.calls[method] += 1
+        failure = self.failures[method].pop(0) if self.failures[method] else self.always.get(method)
+        call = Call(self, method, failure)
+        self.open[method] += 1
+        try:
+            await call.hang_if_wanted()
+            if failure is not None and not failure.after_applying and not failure.after_messages:
+                raise failure.error()
+            response = await handle(call)
+            if failure is not None:
+                raise failure.error()
+            return response
+        finally:
+            self.open[method] -= 1
+
+
+class Call:
+    """The messages of one call."""
+
+    def __init__(self, faults: Faults, method: str, failure: Failure | None) -> None:
+        self._faults = faults
+        self._method = method
+        self._failure = failure
+        self._sent_count = 0
+
+    async def hang_if_wanted(self) -> None:
+        """Never return if the method hangs."""
+        if self._method in self._faults.hangs or EVERYTHING in self._faults.hangs:
+            await asyncio.Event().wait()
+
+    async def received(self, requests: AsyncIterator[Any]) -> AsyncIterator[Any]:
+        """Yield the messages of a client's stream."""
+        async for request in requests:
+            self._faults.requests[self._method].append(copy(request))
+            await self._delay()
+            yield request
+
+    async def to_send(self, response: T) -> T:
+        """Return what the client gets in place of this response."""
+        await self._delay()
+        await self.hang_if_wanted()
+        if (lie := self._faults.lies.get(self._method)) is not None:
+            lie(response)
+        return response
+
+    async def write(self, context: Context, response: Any) -> None:
+        """Send a message of a stream. Raises ``CallFailed`` if the stream must fail after it."""
+        await context.write(await self.to_send(response))
+        self._sent_count += 1
+        if self._failure is not None and self._failure.after_messages == self._sent_count:
+            raise self._failure.error()
+
+    async def _delay(self) -> None:
+        if delay_s := self._faults.delays_s.get(self._method):
+            passed = asyncio.Event()
+            asyncio.get_running_loop().call_later(delay_s, passed.set)
+            await passed.wait()
+
+
+class FaultyInterceptor(ClientInterceptor):
+    """Checks the tokens of clients as usual, and applies faults to all calls."""
+
+    def __init__(self, faults: Faults, *args: Any) -> None:
+        super().__init__(*args)
+        self._faults = faults
+
+    async def intercept_service(
+        self, continuation: Continuation, handler_call_details: grpc.HandlerCallDetails
+    ) -> MethodHandler:
+        handler = await super().intercept_service(continuation, handler_call_details)
+        service, _, name = handler_call_details.method.rpartition("/")
+        method = f"Blob{name}" if service.endswith(".Blobs") else name
+        if method == "Submit" and not handler.request_streaming:
+            return handler  # see FaultySubmissions; the handler that refuses a wrong token is a stream
+
+        async def answer(request: Any, context: Context) -> Any:
+            async def handle(call: Call) -> Any:
+                requests = call.received(request) if handler.request_streaming else request
+                faulty = _FaultyContext(context, call)
+                answers = behaviour_of(handler)(requests, faulty)
+                if handler.response_streaming:
+                    return await write_answers(answers, faulty.write)
+                return await call.to_send(await answers)
+
+            if not handler.request_streaming:
+                self._faults.requests[method].append(copy(request))
+            try:
+                return await self._faults.answer(method, handle)
+            except CallFailed as failed:
+                await context.abort(failed.code, failed.details, failed.trailing)
+
+        return with_behaviour(handler, answer)
+
+
+class _FaultyContext:
+    """The context of a call. Some handlers of streams write their messages to it, and do not yield them."""
+
+    def __init__(self, context: Context, call: Call) -> None:
+        self._context = context
+        self._call = call
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self._context, name)
+
+    async def write(self, response: Any) -> None:
+        await self._call.write(self._context, response)
+
+
+class FaultySubmissions(Submissions):
+    """Treats each batch of submissions as a call of ``Submit``, also if it has arrived on the stream ``Run``."""
+
+    def __init__(self, faults: Faults, member: ServingMember) -> None:
+        super().__init__(member)
+        self._faults = faults
+
+    async def submit(
+        self, request: pb.SubmitRequest, context: Context, call_count: int = 1
+    ) -> pb.SubmitResponse:
+        submit = super().submit
+        if was_forwarded(context):
+            return await submit(request, context, call_count)
+
+        async def handle(call: Call) -> pb.SubmitResponse:
+            return await call.to_send(await submit(request, context, call_count))
+
+        self._faults.requests["Submit"].append(copy(request))
+        return await self._faults.answer("Submit", handle)

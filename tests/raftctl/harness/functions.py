@@ -1,0 +1,88 @@
+"""Runs the tasks of a `Cluster` in threads of the test's process.
+
+As in a real slot, the payload of a task of the kind ``python`` is the pickled call, which can read blobs. The result is
+the pickled value, or ``(exception, traceback)`` if the task failed. Tasks of other kinds succeed at once.
+"""
+
+from __future__ import annotations
+
+import pickle
+import traceback
+from concurrent.futures import Future, ThreadPoolExecutor
+from functools import partial
+from pathlib import Path
+from typing import Self
+
+import cloudpickle
+
+from raftd.scheduler.file_names import STDIN
+from raftd.slot.frames import EndReport, RunRequest, add_failure_result, add_result
+from raftd.tasks.context import TaskContext, set_current_context
+from tests.raftctl.harness.cluster import Cluster
+from tests.raftctl.harness.node import Node
+from tests.tasks.no_link import NoLink
+
+
+class _Link(NoLink):
+    """Also has the blobs of a cluster."""
+
+    def __init__(self, cluster: Cluster) -> None:
+        super().__init__(cluster.path)
+        self._cluster = cluster
+
+    def fetch_blob(self, digest: str) -> Path:
+        return self._cluster.blob_path(digest)
+
+
+class Functions:
+    """Runs each task that the leader places. Use it as a context manager.
+
+    While the cluster holds its tasks (`Cluster.hold`), none is run: a task that the test starts is left to the test.
+
+    Attributes:
+        ran: the ids of the tasks that have begun.
+    """
+
+    def __init__(self, cluster: Cluster) -> None:
+        self._cluster = cluster
+        self._threads = ThreadPoolExecutor(16, "slot")
+        self._runs: list[Future[None]] = []
+        self.ran: list[str] = []
+
+    def __enter__(self) -> Self:
+        # All slots share this context, because there is one for each process.
+        set_current_context(TaskContext(_Link(self._cluster), task_id="t1", attempt=1, fencing_token="1.1"))
+        for node in self._cluster.nodes.values():
+            node.slots.on_begin = partial(self._begin, node)
+        self._cluster.hold(held=False)
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self._cluster.hold()
+        self._threads.shutdown()
+        set_current_context(None)
+        for run in self._runs:
+            run.result()
+
+    def _begin(self, node: Node, request: RunRequest) -> None:
+        if not self._cluster.is_held:
+            self.ran.append(f"t{request.task_id}")
+            self._runs.append(self._threads.submit(self._run, node, request))
+
+    def _run(self, node: Node, request: RunRequest) -> None:
+        report = EndReport(request.token, "succeeded")
+        if request.kind == "python":
+            try:
+                function, args, kwargs = pickle.loads(self._payload(request))
+                result = cloudpickle.dumps(function(*args, **kwargs))
+            except BaseException as error:  # the called function may raise anything
+                report.outcome, report.reason = "failed", f"{type(error).__name__}: {error}"
+                failure = cloudpickle.dumps((error, traceback.format_exc()))
+                add_failure_result(report, failure, request, self._cluster.path)
+            else:
+                add_result(report, result, "auto", request, self._cluster.path)
+        self._cluster.call(partial(node.slots.end, request.task_id, report))
+
+    def _payload(self, request: RunRequest) -> bytes:
+        digest = request.files.get(STDIN)
+        return request.payload if digest is None else self._cluster.blob_path(digest).read_bytes()

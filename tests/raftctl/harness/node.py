@@ -1,0 +1,137 @@
+"""One real member or worker in the process of a test. Only this file knows which parts of a node are replaced.
+
+Nothing happens by itself, however busy the machine is: the election timeout and the leases are longer than any test,
+and no node notices that another one has ended.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Iterator
+from contextlib import contextmanager
+from functools import cache, partial
+
+import pytest
+from msgspec.structs import replace
+
+from raftd.app.member_server import MemberServer
+from raftd.app.parts import Fatal
+from raftd.app.worker_server import WorkerServer
+from raftd.base.config import Config
+from raftd.leader.leadership import Leadership
+from raftd.raft.types import NO_NODE, Event
+from raftd.scheduler.settings import LIMITS
+from raftd.services.serving import ServingNode
+from raftd.services.serving_member import ServingMember
+from raftd.storage.directory import DataDirectory, WorkerDirectory
+from raftd.tasks import registry
+from tests.raftctl.harness.faults import Faults, FaultyInterceptor, FaultySubmissions
+from tests.raftctl.harness.slots import NoSupervisor, PlayedExecutor, PlayedSlots
+
+ELECTION_TICKS = 10_000
+LONG_MS = LIMITS["lease_ms"].most
+
+_registry = cache(registry.load)
+
+
+class HeldLeadership(Leadership):
+    """A leader that gives no task to any node while ``is_held`` is set, so that tasks stay pending."""
+
+    is_held = True
+
+    def hold(self, *, held: bool) -> None:
+        """Stop or begin to give tasks to nodes."""
+        self.is_held = held
+        self._plan_soon()
+        self._member.node.wake()
+
+    def _silent(self) -> frozenset[str]:
+        return frozenset(self._member.state.nodes) if self.is_held else super()._silent()
+
+
+class Node(Faults):
+    """A node and its faults. Call its methods only in the event loop of the cluster.
+
+    Attributes:
+        address: ``host:port`` of its port for clients.
+        store_id: as in a join file.
+    """
+
+    def __init__(self, config: Config, store_id: int, *, is_worker: bool = False) -> None:
+        super().__init__()
+        self.name = config.name
+        self.address = config.listen
+        self.store_id = f"{store_id:016x}"
+        self.config = config
+        self.is_worker = is_worker
+        self.is_running = False
+        self._server: MemberServer | WorkerServer
+
+    @property
+    def member(self) -> ServingMember:
+        """All parts of a member."""
+        assert isinstance(self._server, MemberServer), f"{self.name} is a worker"
+        return self._server.member
+
+    @property
+    def serving(self) -> ServingNode:
+        """The parts that members and workers both have."""
+        return self._server.node if isinstance(self._server, WorkerServer) else self.member
+
+    @property
+    def slots(self) -> PlayedSlots:
+        """Its slots."""
+        assert isinstance(self.serving.executor, PlayedExecutor)
+        return self.serving.executor.played
+
+    @property
+    def leadership(self) -> HeldLeadership:
+        """The duties of a member while it leads."""
+        assert isinstance(self.member.leadership, HeldLeadership)
+        return self.member.leadership
+
+    async def start(self, fatal: Fatal) -> None:
+        """Start the node with its data directory, for the first time or again."""
+        config, path = self.config, str(self.config.data_dir)
+        with self._replaced_parts():
+            if self.is_worker:
+                self._server = WorkerServer(config, WorkerDirectory.open(path), fatal)
+            else:
+                directory = DataDirectory.open(path, segment_bytes=config.segment_bytes)
+                self._server = MemberServer(config, directory, fatal)
+                self.member.network.on_ended = lambda _: None
+                # A command in the log would change the leases only for the second leader.
+                state = self.member.state
+                state.change_settings(replace(state.settings, lease_ms=LONG_MS, client_timeout_ms=LONG_MS))
+        await self._server.start()
+        self.is_running = True
+
+    @contextmanager
+    def _replaced_parts(self) -> Iterator[None]:
+        with pytest.MonkeyPatch.context() as patch:
+            patch.setattr("raftd.services.server.ClientInterceptor", partial(FaultyInterceptor, self))
+            patch.setattr("raftd.services.task_calls.Submissions", partial(FaultySubmissions, self))
+            patch.setattr("raftd.app.member_server.Leadership", HeldLeadership)
+            patch.setattr("raftd.app.parts.Executor", PlayedExecutor)
+            patch.setattr("raftd.executor.executor.SlotPool", PlayedSlots)
+            patch.setattr("raftd.executor.executor.SupervisorClient", NoSupervisor)
+            patch.setattr(registry, "load", _registry)  # it reads the metadata of all installed packages
+            yield
+
+    async def stop(self) -> None:
+        """End all calls at once, and stop the node. Idempotent."""
+        if self.is_running:
+            self.is_running = False
+            await self._server._host.stop(0)
+            await self._server.stop(hand_over=False)
+
+    def campaign(self) -> None:
+        """Act as if the election timeout had passed."""
+        self.member.node._raw.campaign()
+        self.member.node.wake()
+
+    async def forget_leader(self, term: int) -> None:
+        """Act as if an election for this term had failed."""
+        self.member.node._raw.state.become_follower(term, NO_NODE, Event.HEARD_LATER_TERM)
+        self.member.node.wake()
+        await asyncio.sleep(0)
