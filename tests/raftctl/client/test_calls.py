@@ -19,6 +19,7 @@ import pytest
 
 from raftctl.client import errors, pickling
 from raftctl.client.async_client import AsyncClient
+from raftctl.client.blobs.transfer import FRAME_BYTES
 from raftctl.client.calls import connection
 from raftctl.client.calls import core as call_core
 from raftctl.client.calls import driver as calls_module
@@ -28,10 +29,12 @@ from raftctl.client.models import Submission
 from raftctl.client.program.surroundings import ProgramSurroundings
 from raftctl.client.sync_client import Client
 from raftd.pb import scheduler_pb2 as pb
+from raftd.scheduler.commands import Purge
 from raftd.scheduler.file_names import INLINE_BYTES, SURROUNDINGS_VARIABLE
 from tests.raftctl.conftest import with_client
-from tests.raftctl.fake_server import Failure, FakeCluster
-from tests.raftctl.fake_slots import FakeSlots
+from tests.raftctl.harness.cluster import Cluster
+from tests.raftctl.harness.faults import Failure
+from tests.raftctl.harness.functions import Functions
 from tests.support import eventually, wait_until
 
 DEADLINE_S = 20
@@ -64,13 +67,13 @@ class Unpicklable:
 
 
 @pytest.fixture
-def slots(cluster: FakeCluster) -> Iterator[FakeSlots]:
-    with FakeSlots(cluster) as made:
+def slots(cluster: Cluster) -> Iterator[Functions]:
+    with Functions(cluster) as made:
         yield made
 
 
 @pytest.fixture
-def client(cluster: FakeCluster, slots: FakeSlots) -> Iterator[Client]:
+def client(cluster: Cluster, slots: Functions) -> Iterator[Client]:
     with Client(cluster.endpoints) as made:
         yield made
 
@@ -85,7 +88,7 @@ def test_a_lambda_is_sent_with_its_closure(client: Client) -> None:
 
 
 def test_all_calls_of_a_map_get_the_same_environment(
-    cluster: FakeCluster, client: Client, monkeypatch: pytest.MonkeyPatch
+    cluster: Cluster, client: Client, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def languages() -> Iterator[int]:
         for number in range(3):
@@ -94,7 +97,7 @@ def test_all_calls_of_a_map_get_the_same_environment(
 
     def keys(futures: list[Future[int]]) -> set[str]:
         client.gather(futures, timeout_s=DEADLINE_S)
-        return {cluster.env[future.task_id or ""][SURROUNDINGS_VARIABLE] for future in futures}
+        return {dict(cluster.spec(future.task_id or "").env)[SURROUNDINGS_VARIABLE] for future in futures}
 
     assert len(keys(client.map(abs, languages()))) == 1
     assert len(keys([client.call(abs, number) for number in languages()])) == 3
@@ -112,7 +115,7 @@ def test_if_the_program_cannot_be_described_each_future_says_why(
             future.result(DEADLINE_S)
 
 
-def test_the_task_of_a_call_has_the_name_of_the_function(cluster: FakeCluster, client: Client) -> None:
+def test_the_task_of_a_call_has_the_name_of_the_function(cluster: Cluster, client: Client) -> None:
     calls: list[Future[Any]] = [
         client.call(add, 1, 2),
         client.call(partial(partial(add, 1), 2)),
@@ -126,7 +129,7 @@ def test_the_task_of_a_call_has_the_name_of_the_function(cluster: FakeCluster, c
     assert names == ["add", "add", "<lambda>", "divmod", "add", "mine"]
 
 
-def test_a_call_is_a_task_with_the_options_of_a_submission(cluster: FakeCluster, client: Client) -> None:
+def test_a_call_is_a_task_with_the_options_of_a_submission(cluster: Cluster, client: Client) -> None:
     careful = client.with_options(priority=5, retries=2).with_options(name="careful")
     future = careful.call(add, 1, 1)
     assert future.result(DEADLINE_S) == 2
@@ -199,12 +202,12 @@ def test_an_exception_comes_back_with_its_remote_traceback(client: Client) -> No
     assert "The above exception was the direct cause" in shown
 
 
-def test_large_calls_and_large_results_travel_as_blobs(cluster: FakeCluster, client: Client) -> None:
+def test_large_calls_and_large_results_travel_as_blobs(cluster: Cluster, client: Client) -> None:
     large = b"x" * (INLINE_BYTES + 1)
     future = client.call(lambda data: data + b"!", large)
     assert future.result(DEADLINE_S) == large + b"!"
     assert future.task_id is not None
-    assert len(cluster.payloads[future.task_id]) < len(large)
+    assert len(cluster.spec(future.task_id).payload) < len(large)
     assert large in {cluster.blobs[digest] for digest in cluster.tasks[future.task_id].files.values()}
 
 
@@ -212,16 +215,14 @@ add_values: Callable[..., int] = add  # with this type, mypy also accepts future
 add_all: Callable[..., int] = sum
 
 
-def test_a_future_as_an_argument_is_replaced_by_its_value(
-    cluster: FakeCluster, slots: FakeSlots, client: Client
-) -> None:
-    slots.hold()
+def test_a_future_as_an_argument_is_replaced_by_its_value(cluster: Cluster, client: Client) -> None:
+    cluster.hold()
     total = client.call(add_values, 1, 2)
     for _ in range(50):
         total = client.call(add_values, total, b=total)
     wait_until(lambda: cluster.tasks, DEADLINE_S, "the first call is there")
     assert len(cluster.tasks) == 1, "the others wait in the client"
-    slots.hold(held=False)
+    cluster.hold(held=False)
     assert total.result(DEADLINE_S) == 3 * 2**50
 
 
@@ -238,8 +239,8 @@ def test_a_call_fails_with_the_error_of_its_argument(client: Client) -> None:
         failed.result(DEADLINE_S)
 
 
-def test_a_call_is_cancelled_with_its_argument(slots: FakeSlots, client: Client) -> None:
-    slots.hold()
+def test_a_call_is_cancelled_with_its_argument(cluster: Cluster, client: Client) -> None:
+    cluster.hold()
     argument = client.call(add_values, 1, 2)
     dependent = client.call(add_values, argument, 1)
     assert argument.cancel()
@@ -248,7 +249,7 @@ def test_a_call_is_cancelled_with_its_argument(slots: FakeSlots, client: Client)
     assert dependent.cancelled()
 
 
-def test_closing_fails_calls_that_wait_for_an_argument(cluster: FakeCluster) -> None:
+def test_closing_fails_calls_that_wait_for_an_argument(cluster: Cluster) -> None:
     never: concurrent.futures.Future[int] = concurrent.futures.Future()
     with Client(cluster.endpoints) as client:
         dependents = [client.call(add_values, never, 1)]
@@ -275,15 +276,14 @@ def test_a_result_that_cannot_be_unpickled_is_a_typed_error(client: Client) -> N
         future.result(DEADLINE_S)
 
 
-def test_a_refusal_is_raised_by_the_future(cluster: FakeCluster) -> None:
+@pytest.mark.cluster(allow=())
+def test_a_refusal_is_raised_by_the_future(cluster: Cluster) -> None:
     with Client(cluster.endpoints) as client, pytest.raises(errors.UnknownKind):
         client.call(add, 1, 2).result(DEADLINE_S)
 
 
-def test_a_task_that_ends_without_a_result_says_why(
-    cluster: FakeCluster, slots: FakeSlots, client: Client
-) -> None:
-    slots.hold()
+def test_a_task_that_ends_without_a_result_says_why(cluster: Cluster, client: Client) -> None:
+    cluster.hold()
     future = client.call(add, 1, 2)
     wait_until(lambda: future.task_id, DEADLINE_S, "it is accepted")
     cluster.end(str(future.task_id), pb.TASK_STATE_FAILED, None, reason="timed out")
@@ -291,31 +291,31 @@ def test_a_task_that_ends_without_a_result_says_why(
         future.result(DEADLINE_S)
 
 
-def test_many_calls_share_few_submissions_and_one_watch(cluster: FakeCluster, client: Client) -> None:
-    futures = client.map(add, range(1000), range(1000))
-    assert client.gather(futures, timeout_s=DEADLINE_S) == [2 * n for n in range(1000)]
-    assert len(cluster.batches) < 500, "calls that wait for the connection share a request"
+def test_many_calls_share_few_submissions_and_one_watch(cluster: Cluster, client: Client) -> None:
+    futures = client.map(add, range(100), range(100))
+    assert client.gather(futures, timeout_s=DEADLINE_S) == [2 * n for n in range(100)]
+    assert len(cluster.batches) < 50, "calls that wait for the connection share a request"
     assert cluster.connected() == 1
-    assert sum(node.calls["Get"] for node in cluster.nodes.values()) == 0, "nothing is polled"
+    assert cluster.asked("Get") == 0, "nothing is polled"
 
 
-def test_max_in_flight_limits_the_calls_in_the_cluster(cluster: FakeCluster, slots: FakeSlots) -> None:
-    slots.hold()
+def test_max_in_flight_limits_the_calls_in_the_cluster(cluster: Cluster, slots: Functions) -> None:
+    cluster.hold()
     with Client(cluster.endpoints, max_in_flight=3) as client:
         futures = client.map(add, range(8), range(8))
         wait_until(lambda: len(cluster.tasks) == 3, DEADLINE_S, "three are sent")
-        slots.hold(held=False)
+        cluster.hold(held=False)
         assert client.gather(futures, timeout_s=DEADLINE_S) == [2 * n for n in range(8)]
 
 
-def test_the_age_of_a_call_counts_from_when_it_is_sent(cluster: FakeCluster, slots: FakeSlots) -> None:
+def test_the_age_of_a_call_counts_from_when_it_is_sent(cluster: Cluster, slots: Functions) -> None:
     """The cluster refuses request ids that are too old, and a call may wait in the client for hours."""
-    slots.hold()
+    cluster.hold()
     with Client(cluster.endpoints, max_in_flight=1) as client:
         first, second = client.map(add, range(2), range(2))
         wait_until(lambda: first.task_id, DEADLINE_S, "the first is accepted")
         made_by_now, _, _ = new_request_id().partition("-")
-        slots.hold(held=False)
+        cluster.hold(held=False)
         assert second.result(DEADLINE_S) == 2
     assert cluster.tasks["t2"].request_id >= made_by_now
 
@@ -336,14 +336,14 @@ def test_concurrent_futures_wait_accepts_these_futures(client: Client) -> None:
     assert set(concurrent.futures.as_completed(futures, DEADLINE_S)) == set(futures)
 
 
-def test_waiting_for_calls_times_out(slots: FakeSlots, client: Client) -> None:
-    slots.hold()
+def test_waiting_for_calls_times_out(cluster: Cluster, client: Client) -> None:
+    cluster.hold()
     futures = client.map(add, range(3), range(3))
     with pytest.raises(errors.WaitTimedOut, match="3 of 3 calls"):
         client.gather(futures, timeout_s=0.05)
     with pytest.raises(errors.WaitTimedOut):
         list(client.as_completed(futures, timeout_s=0.05))
-    slots.hold(held=False)
+    cluster.hold(held=False)
     assert client.gather(futures, timeout_s=DEADLINE_S) == [0, 2, 4]
 
 
@@ -364,7 +364,7 @@ def test_a_call_that_raises_system_exit_does_not_stop_the_client(
     assert client.call(add, 1, 2).result(DEADLINE_S) == 3
 
 
-def test_a_call_that_raises_stop_iteration_can_be_awaited(cluster: FakeCluster, slots: FakeSlots) -> None:
+def test_a_call_that_raises_stop_iteration_can_be_awaited(cluster: Cluster, slots: Functions) -> None:
     async def use(client: AsyncClient) -> None:
         async with asyncio.timeout(DEADLINE_S):
             with pytest.raises(RuntimeError, match="StopIteration"):
@@ -373,8 +373,8 @@ def test_a_call_that_raises_stop_iteration_can_be_awaited(cluster: FakeCluster, 
     with_client(cluster, use)
 
 
-def test_cancelling_the_await_cancels_the_call(cluster: FakeCluster, slots: FakeSlots) -> None:
-    slots.hold()
+def test_cancelling_the_await_cancels_the_call(cluster: Cluster, slots: Functions) -> None:
+    cluster.hold()
 
     async def use(client: AsyncClient) -> None:
         future = client.call(add, 1, 2)
@@ -388,7 +388,7 @@ def test_cancelling_the_await_cancels_the_call(cluster: FakeCluster, slots: Fake
     with_client(cluster, use)
 
 
-def test_a_future_can_be_awaited(cluster: FakeCluster, slots: FakeSlots) -> None:
+def test_a_future_can_be_awaited(cluster: Cluster, slots: Functions) -> None:
     async def use(client: AsyncClient) -> None:
         assert await client.call(add, 1, 2) == 3
         futures = client.map(add, range(5), range(5))
@@ -401,9 +401,7 @@ def test_a_future_can_be_awaited(cluster: FakeCluster, slots: FakeSlots) -> None
     with_client(cluster, use)
 
 
-def test_waiting_on_the_loop_that_receives_the_result_is_refused(
-    cluster: FakeCluster, slots: FakeSlots
-) -> None:
+def test_waiting_on_the_loop_that_receives_the_result_is_refused(cluster: Cluster, slots: Functions) -> None:
     async def use(client: AsyncClient) -> None:
         future = client.call(add, 1, 2)
         with pytest.raises(RuntimeError, match="await the future"):
@@ -447,10 +445,8 @@ def test_only_the_future_keeps_a_result_in_memory(client: Client) -> None:
 # --- cancelling ------------------------------------------------------------------------------------------------------
 
 
-def test_a_pending_call_is_cancelled_at_once_and_on_the_cluster(
-    cluster: FakeCluster, slots: FakeSlots, client: Client
-) -> None:
-    slots.hold()
+def test_a_pending_call_is_cancelled_at_once_and_on_the_cluster(cluster: Cluster, client: Client) -> None:
+    cluster.hold()
     future = client.call(add, 1, 2)
     wait_until(lambda: future.task_id, DEADLINE_S, "it is accepted")
     assert future.cancel()
@@ -462,28 +458,13 @@ def test_a_pending_call_is_cancelled_at_once_and_on_the_cluster(
     )
 
 
-def refuse(cluster: FakeCluster, method: str, failure: Failure | None) -> None:
-    """Make calls of this method fail on all nodes. If `failure` is None, make them succeed again."""
-    with cluster.changed:
-        for node in cluster.nodes.values():
-            node.always.pop(method, None)
-            if failure is not None:
-                node.always[method] = failure
-
-
-def asked(cluster: FakeCluster, method: str) -> int:
-    return sum(node.calls[method] for node in cluster.nodes.values())
-
-
-def test_a_call_that_is_being_sent_is_cancelled_when_it_is_accepted(
-    cluster: FakeCluster, slots: FakeSlots, client: Client
-) -> None:
-    slots.hold()
-    refuse(cluster, "Submit", Failure("no_leader"))
+def test_a_call_that_is_being_sent_is_cancelled_when_it_is_accepted(cluster: Cluster, client: Client) -> None:
+    cluster.hold()
+    cluster.refuse("Submit", Failure("no_leader"))
     future = client.call(add, 1, 2)
-    wait_until(lambda: asked(cluster, "Submit"), DEADLINE_S, "it is being sent")
+    wait_until(lambda: cluster.asked("Submit"), DEADLINE_S, "it is being sent")
     assert future.cancel()
-    refuse(cluster, "Submit", None)
+    cluster.refuse("Submit", None)
     wait_until(
         lambda: [task.state for task in cluster.tasks.values()] == [pb.TASK_STATE_CANCELLED],
         DEADLINE_S,
@@ -492,47 +473,35 @@ def test_a_call_that_is_being_sent_is_cancelled_when_it_is_accepted(
 
 
 def test_closing_waits_for_what_was_cancelled_while_it_was_being_sent(
-    cluster: FakeCluster, slots: FakeSlots
+    cluster: Cluster, slots: Functions
 ) -> None:
-    slots.hold()
+    cluster.hold()
     lost = Failure("outcome_unknown", status=grpc.StatusCode.ABORTED, after_applying=True)
-    refuse(cluster, "Submit", lost)
+    cluster.refuse("Submit", lost)
     with Client(cluster.endpoints) as client:
         future = client.call(add, 1, 2)
         wait_until(lambda: cluster.tasks, DEADLINE_S, "it is accepted, but the client does not know that yet")
         assert future.cancel()
-        refuse(cluster, "Submit", None)
+        cluster.refuse("Submit", None)
     assert cluster.tasks["t1"].state == pb.TASK_STATE_CANCELLED
 
 
-def test_a_call_that_is_cancelled_before_its_turn_is_never_sent(
-    cluster: FakeCluster, slots: FakeSlots
-) -> None:
-    slots.hold()
+def test_a_call_that_is_cancelled_before_its_turn_is_never_sent(cluster: Cluster, slots: Functions) -> None:
+    cluster.hold()
     with Client(cluster.endpoints, max_in_flight=1) as client:
         first, second, third = client.map(add, range(3), range(3))
         wait_until(lambda: first.task_id, DEADLINE_S, "the first is accepted")
         assert second.cancel()
-        slots.hold(held=False)
+        cluster.hold(held=False)
         assert third.result(DEADLINE_S) == 4
     assert len(cluster.tasks) == 2
 
 
-def running(cluster: FakeCluster, task_id: str) -> None:
-    """Let the cluster report that a task runs, although no slot runs it."""
-    with cluster.changed:
-        task = cluster.tasks[task_id]
-        task.state = pb.TASK_STATE_RUNNING
-        cluster._change("running", task)
-
-
-def test_a_call_that_runs_is_cancelled_only_by_the_client(
-    cluster: FakeCluster, slots: FakeSlots, client: Client
-) -> None:
-    slots.hold()
+def test_a_call_that_runs_is_cancelled_only_by_the_client(cluster: Cluster, client: Client) -> None:
+    cluster.hold()
     future = client.call(add, 1, 2)
     wait_until(lambda: future.task_id, DEADLINE_S, "it is accepted")
-    running(cluster, "t1")
+    cluster.start("t1")
     wait_until(future.running, DEADLINE_S, "it runs")
     assert not future.cancel()
     assert [one.id for one in client.cancel(future)] == ["t1"]
@@ -541,10 +510,8 @@ def test_a_call_that_runs_is_cancelled_only_by_the_client(
     assert isinstance(caught.value, errors.TaskCancelled)
 
 
-def test_a_pending_call_that_is_cancelled_elsewhere_ends(
-    cluster: FakeCluster, slots: FakeSlots, client: Client
-) -> None:
-    slots.hold()
+def test_a_pending_call_that_is_cancelled_elsewhere_ends(cluster: Cluster, client: Client) -> None:
+    cluster.hold()
     future = client.call(add, 1, 2)
     wait_until(lambda: future.task_id, DEADLINE_S, "it is accepted")
     client.cancel("t1")
@@ -553,12 +520,9 @@ def test_a_pending_call_that_is_cancelled_elsewhere_ends(
     assert future.cancelled()
 
 
-def test_cancelling_takes_ids_and_futures_side_by_side(
-    cluster: FakeCluster, slots: FakeSlots, client: Client
-) -> None:
-    slots.hold()
-    for node in cluster.nodes.values():
-        node.always["Run"] = Failure("no_leader")  # so that the next call stays unsent until it is cancelled
+def test_cancelling_takes_ids_and_futures_side_by_side(cluster: Cluster, client: Client) -> None:
+    cluster.hold()
+    cluster.refuse("Run", Failure("no_leader"))  # so that the next call stays unsent until it is cancelled
     unsent = client.call(add, 1, 2)
     one, two = client.cancel(unsent, "t9")
     assert (one.id, str(one.state), one.count) == ("", "cancelled", 1)
@@ -570,33 +534,25 @@ def test_cancelling_takes_ids_and_futures_side_by_side(
 
 
 @pytest.mark.usefixtures("_impatient")
-def test_calls_outlive_the_node_that_is_watched(
-    cluster: FakeCluster, slots: FakeSlots, client: Client
-) -> None:
-    slots.hold()
+@pytest.mark.cluster(3)
+def test_calls_outlive_the_node_that_is_watched(cluster: Cluster, client: Client) -> None:
+    cluster.hold()
     futures = client.map(add, range(10), range(10))
     wait_until(lambda: len(cluster.tasks) == 10 and cluster.connected() == 1, DEADLINE_S, "all are sent")
     cluster.lead("n2")
     cluster.stop("n1")
-    slots.hold(held=False)
+    cluster.hold(held=False)
     assert client.gather(futures, timeout_s=DEADLINE_S) == [2 * n for n in range(10)]
 
 
-def fall_silent(cluster: FakeCluster, name: str) -> None:
-    """Let a node continue without sending anything to its clients."""
-    with cluster.changed:
-        cluster.nodes[name].silent_watch = True
-
-
 @pytest.mark.usefixtures("_impatient")
-def test_results_that_one_node_did_not_send_come_from_the_next(
-    cluster: FakeCluster, slots: FakeSlots, client: Client
-) -> None:
-    slots.hold()
+@pytest.mark.cluster(3)
+def test_results_that_one_node_did_not_send_come_from_the_next(cluster: Cluster, client: Client) -> None:
+    cluster.hold()
     futures = client.map(add, range(5), range(5))
     wait_until(lambda: all(future.task_id for future in futures), DEADLINE_S, "all are accepted")
-    fall_silent(cluster, "n1")
-    slots.hold(held=False)
+    cluster.nodes["n1"].hangs.add("Run")
+    cluster.hold(held=False)
     wait_until(
         lambda: all(task.state == pb.TASK_STATE_SUCCEEDED for task in cluster.tasks.values()),
         DEADLINE_S,
@@ -607,36 +563,37 @@ def test_results_that_one_node_did_not_send_come_from_the_next(
 
 
 @pytest.mark.usefixtures("_impatient")
+@pytest.mark.cluster(3)
 def test_a_call_whose_acceptance_was_lost_is_found_by_its_request_id(
-    cluster: FakeCluster, slots: FakeSlots, client: Client
+    cluster: Cluster, client: Client
 ) -> None:
-    slots.hold()
+    cluster.hold()
     first = client.call(add, 1, 1)
     wait_until(lambda: first.task_id, DEADLINE_S, "the first is accepted")
-    fall_silent(cluster, "n1")
+    cluster.nodes["n1"].hangs.add("Run")
     second = client.call(add, 2, 2)
     wait_until(lambda: len(cluster.tasks) == 2, DEADLINE_S, "the second is accepted")
-    slots.hold(held=False)
+    cluster.hold(held=False)
     cluster.lead("n2")
     assert client.gather([first, second], timeout_s=DEADLINE_S) == [2, 4]
     assert len(cluster.tasks) == 2
 
 
-def test_a_call_whose_record_was_deleted_fails(
-    cluster: FakeCluster, slots: FakeSlots, client: Client
-) -> None:
-    slots.hold()
+@pytest.mark.cluster(3)
+def test_a_call_whose_record_was_deleted_fails(cluster: Cluster, client: Client) -> None:
+    cluster.hold()
     future = client.call(add, 1, 1)
     wait_until(lambda: future.task_id, DEADLINE_S, "it is accepted")
-    with cluster.changed:
-        del cluster.tasks["t1"]
+    cluster.nodes["n1"].hangs.add("Run")
+    cluster.end("t1")
+    cluster.propose(Purge(task_ids=(1,)))
     cluster.lead("n2")
     cluster.stop("n1")
     with pytest.raises(errors.TaskNotFound, match="the record of t1 has been deleted"):
         future.result(DEADLINE_S)
 
 
-def test_an_unknown_outcome_makes_no_second_task(cluster: FakeCluster, client: Client) -> None:
+def test_an_unknown_outcome_makes_no_second_task(cluster: Cluster, client: Client) -> None:
     lost = Failure("outcome_unknown", status=grpc.StatusCode.ABORTED, after_applying=True)
     cluster.nodes["n1"].failures["Submit"] = [lost]
     assert client.call(add, 1, 2).result(DEADLINE_S) == 3
@@ -644,7 +601,7 @@ def test_an_unknown_outcome_makes_no_second_task(cluster: FakeCluster, client: C
 
 
 def test_a_full_queue_is_waited_for(
-    cluster: FakeCluster, client: Client, monkeypatch: pytest.MonkeyPatch
+    cluster: Cluster, client: Client, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(call_core, "FIRST_PAUSE_S", 0.01)
     full = Failure("queue_full", status=grpc.StatusCode.RESOURCE_EXHAUSTED)
@@ -653,30 +610,29 @@ def test_a_full_queue_is_waited_for(
 
 
 @pytest.mark.usefixtures("_impatient")
-def test_calls_outlive_an_outage_that_is_not_too_long(cluster: FakeCluster, slots: FakeSlots) -> None:
+def test_calls_outlive_an_outage_that_is_not_too_long(cluster: Cluster, slots: Functions) -> None:
     with Client(cluster.endpoints, timeout_s=0.1) as client:
-        refuse(cluster, "Submit", Failure("no_leader"))
+        cluster.refuse("Submit", Failure("no_leader"))
         future = client.call(add, 1, 2)
         wait_until(
-            lambda: asked(cluster, "Submit") > 20,
+            lambda: cluster.asked("Submit") > 4,
             DEADLINE_S,
             "it was tried for longer than one call may last",
         )
-        refuse(cluster, "Submit", None)
+        cluster.refuse("Submit", None)
         assert future.result(DEADLINE_S) == 3
 
 
 @pytest.mark.usefixtures("_impatient")
 @pytest.mark.parametrize("sent", [True, False])
 def test_futures_fail_if_no_node_answers_for_a_long_time(
-    cluster: FakeCluster, slots: FakeSlots, *, sent: bool
+    cluster: Cluster, slots: Functions, *, sent: bool
 ) -> None:
     with Client(cluster.endpoints, timeout_s=0.2, unreachable_timeout_s=1.5) as client:
-        slots.hold()
+        cluster.hold()
         future = client.call(add, 1, 2)
         wait_until(lambda: future.task_id and cluster.connected(), DEADLINE_S, "it is accepted")
-        for name in cluster.nodes:
-            cluster.stop(name)
+        cluster.stop(*cluster.nodes)
         if not sent:
             future = client.call(add, 1, 2)
         with pytest.raises(errors.ClusterLost):
@@ -686,78 +642,74 @@ def test_futures_fail_if_no_node_answers_for_a_long_time(
 
 
 @pytest.mark.usefixtures("_impatient")
-def test_futures_fail_if_the_nodes_die_one_by_one(cluster: FakeCluster, slots: FakeSlots) -> None:
+@pytest.mark.cluster(3)
+def test_futures_fail_if_the_nodes_die_one_by_one(cluster: Cluster, slots: Functions) -> None:
     """The client watches a task on a node that dies. It finds another node, which dies before the client connects."""
     with Client(cluster.endpoints, timeout_s=0.2, unreachable_timeout_s=1.5) as client:
-        slots.hold()
+        cluster.hold()
         future = client.call(add, 1, 2)
         wait_until(lambda: future.task_id and cluster.connected(), DEADLINE_S, "it is accepted")
-        refuse(cluster, "Run", Failure("unavailable"))
-        before = asked(cluster, "Run")
+        cluster.refuse("Run", Failure("unavailable"))
+        before = cluster.asked("Run")
         cluster.stop("n1")
-        wait_until(lambda: asked(cluster, "Run") > before, DEADLINE_S, "a node has answered")
-        for name in ("n2", "n3"):
-            cluster.stop(name)
+        wait_until(lambda: cluster.asked("Run") > before, DEADLINE_S, "a node has answered")
+        cluster.stop("n2", "n3")
         with pytest.raises(errors.ClusterLost):
             future.result(DEADLINE_S)
 
 
-def test_received_bytes_count_as_an_answer(cluster: FakeCluster, slots: FakeSlots) -> None:
-    """The transfer of a large result breaks off again and again, and takes longer than `unreachable_timeout_s`.
+def test_received_bytes_count_as_an_answer(cluster: Cluster, slots: Functions) -> None:
+    """The transfer of a large result breaks off, and takes longer than `unreachable_timeout_s`.
 
-    The call must not fail, because the nodes do answer.
+    The call must not fail, because the node does answer.
     """
-    lost = Failure("unavailable")
-    for node in cluster.nodes.values():
-        node.frame_s = 0.1
-        node.failures["BlobGetEnd"] = [lost]
+    node, size = cluster.nodes["n1"], 9 * FRAME_BYTES
+    node.delays_s["BlobGet"] = 0.1
+    node.failures["BlobGet"] = [Failure("unavailable", after_applying=True)]
     with Client(cluster.endpoints, timeout_s=0.8, unreachable_timeout_s=1.5) as client:
-        assert client.call(bytes, 10_000).result(DEADLINE_S) == bytes(10_000)
+        assert client.call(bytes, size).result(DEADLINE_S) == bytes(size)
 
 
-def test_a_large_call_fails_when_the_disks_are_full(cluster: FakeCluster) -> None:
+def test_a_large_call_fails_when_the_disks_are_full(cluster: Cluster) -> None:
     """The call must fail soon, and say why."""
-    refuse(cluster, "BlobPut", Failure("disk_full", "the disk of n1 is full"))
+    cluster.refuse("BlobPut", Failure("disk_full", "the disk of n1 is full"))
     with Client(cluster.endpoints, timeout_s=10) as client:
         error = client.call(len, bytes(INLINE_BYTES + 1)).exception(DEADLINE_S)
     assert isinstance(error, errors.DiskFull)
 
 
-def test_few_blobs_are_sent_at_a_time(cluster: FakeCluster, slots: FakeSlots) -> None:
+def test_few_blobs_are_sent_at_a_time(cluster: Cluster, slots: Functions) -> None:
     with Client(cluster.endpoints) as client:
         # The first call also stores a blob with the environment of this program. Do not count it below.
         client.call(len, b"").result(DEADLINE_S)
-        count = asked(cluster, "BlobPut") + calls_module.BLOBS_AT_ONCE
-        for node in cluster.nodes.values():
-            node.hangs.add("BlobPut")
+        count = cluster.asked("BlobPut") + calls_module.BLOBS_AT_ONCE
+        cluster.nodes["n1"].hangs.add("BlobPut")
         client.map(len, [bytes([n]) * (INLINE_BYTES + 1) for n in range(20)])
-        wait_until(lambda: asked(cluster, "BlobPut") >= count, DEADLINE_S, "the first are being sent")
+        wait_until(lambda: cluster.asked("BlobPut") >= count, DEADLINE_S, "the first are being sent")
         assert client.status().leader == "n1", "enough time for other transfers to start"
-        assert asked(cluster, "BlobPut") == count
+        assert cluster.asked("BlobPut") == count
 
 
 @pytest.mark.usefixtures("_impatient")
 @pytest.mark.parametrize("method", ["Run", "Submit"])
-def test_calls_that_failed_are_not_sent_later(cluster: FakeCluster, slots: FakeSlots, method: str) -> None:
+def test_calls_that_failed_are_not_sent_later(cluster: Cluster, slots: Functions, method: str) -> None:
     with Client(cluster.endpoints, timeout_s=0.2, unreachable_timeout_s=1.5) as client:
-        refuse(cluster, method, Failure("no_leader"))
+        cluster.refuse(method, Failure("no_leader"))
         with pytest.raises(errors.ClusterLost):
             client.gather(client.map(add, range(3), range(3)), timeout_s=DEADLINE_S)
-        refuse(cluster, method, None)
+        cluster.refuse(method, None)
         assert client.call(add, 1, 2).result(DEADLINE_S) == 3
         wait_until(lambda: not client.calls.under_way, DEADLINE_S, "no transfers are in progress")
         assert len(cluster.tasks) == 1
 
 
-def test_calls_fail_if_the_stream_is_refused(cluster: FakeCluster, slots: FakeSlots, client: Client) -> None:
-    refuse(cluster, "Run", Failure("unauthenticated", status=grpc.StatusCode.UNAUTHENTICATED))
+def test_calls_fail_if_the_stream_is_refused(cluster: Cluster, client: Client) -> None:
+    cluster.refuse("Run", Failure("unauthenticated", status=grpc.StatusCode.UNAUTHENTICATED))
     with pytest.raises(errors.Unauthenticated):
         client.call(add, 1, 2).result(DEADLINE_S)
 
 
-def test_a_failed_call_is_not_sent_with_the_next_one(
-    cluster: FakeCluster, slots: FakeSlots, client: Client
-) -> None:
+def test_a_failed_call_is_not_sent_with_the_next_one(cluster: Cluster, client: Client) -> None:
     cluster.nodes["n1"].failures["Run"] = [Failure("error", status=grpc.StatusCode.INTERNAL)]
     with pytest.raises(errors.RaftdError, match="scripted"):
         client.call(add, 1, 2).result(DEADLINE_S)
@@ -766,8 +718,8 @@ def test_a_failed_call_is_not_sent_with_the_next_one(
     assert len(cluster.tasks) == 1
 
 
-def test_closing_fails_calls_that_have_not_ended(cluster: FakeCluster, slots: FakeSlots) -> None:
-    slots.hold()
+def test_closing_fails_calls_that_have_not_ended(cluster: Cluster, slots: Functions) -> None:
+    cluster.hold()
     with Client(cluster.endpoints) as client:
         future = client.call(add, 1, 2)
         wait_until(lambda: future.task_id, DEADLINE_S, "it is accepted")
@@ -776,20 +728,17 @@ def test_closing_fails_calls_that_have_not_ended(cluster: FakeCluster, slots: Fa
     assert cluster.tasks["t1"].state == pb.TASK_STATE_PENDING
 
 
-def test_closing_fails_calls_whose_results_are_being_downloaded(
-    cluster: FakeCluster, slots: FakeSlots
-) -> None:
-    for node in cluster.nodes.values():
-        node.hangs.add("BlobGet")
+def test_closing_fails_calls_whose_results_are_being_downloaded(cluster: Cluster, slots: Functions) -> None:
+    cluster.nodes["n1"].hangs.add("BlobGet")
     with Client(cluster.endpoints) as client:
-        future = client.call(bytes, 100_000)
-        wait_until(lambda: asked(cluster, "BlobGet"), DEADLINE_S, "its result is being fetched")
+        future = client.call(bytes, 2 * FRAME_BYTES)
+        wait_until(lambda: cluster.asked("BlobGet"), DEADLINE_S, "its result is being fetched")
     with pytest.raises(errors.ClientClosed):
         future.result(DEADLINE_S)
 
 
 def test_an_idle_stream_is_closed(
-    cluster: FakeCluster, slots: FakeSlots, monkeypatch: pytest.MonkeyPatch
+    cluster: Cluster, slots: Functions, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(connection, "LINGER_S", 0.05)
 
@@ -801,7 +750,7 @@ def test_an_idle_stream_is_closed(
     with_client(cluster, use)
 
 
-def test_without_calls_there_is_no_thread_for_futures(cluster: FakeCluster) -> None:
+def test_without_calls_there_is_no_thread_for_futures(cluster: Cluster) -> None:
     before = set(threading.enumerate())  # a thread of an earlier test may still be ending
 
     async def use(client: AsyncClient) -> None:

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import hashlib
 import inspect
 import io
 import os
@@ -23,9 +22,11 @@ from raftctl.client.routing import diagnosis, leaders, router
 from raftctl.client.routing.router import LONGEST_TRY_S, RoundTimes, more_useful
 from raftctl.discovery.endpoints import NO_FILES, Endpoints
 from raftd.errors import HANDLER_FAILED, ExitCode
+from raftd.pb.admin_pb2 import Cut
 from raftd.security import encryption
 from tests.raftctl.conftest import with_client
-from tests.raftctl.fake_server import CERTIFICATES, Failure, FakeCluster
+from tests.raftctl.harness.cluster import CERTIFICATES, Cluster
+from tests.raftctl.harness.faults import Failure
 from tests.support import eventually, free_port
 
 NOOP = Submission("noop")
@@ -36,14 +37,19 @@ async def request(client: AsyncClient) -> None:
     await client.cancel("t1")
 
 
-def asked(cluster: FakeCluster, method: str) -> dict[str, int]:
+def not_leader(cluster: Cluster) -> Failure:
+    return Failure("not_leader", leader=f"{cluster.leader}={cluster.nodes[cluster.leader].address}")
+
+
+def asked(cluster: Cluster, method: str) -> dict[str, int]:
     return {name: node.calls[method] for name, node in cluster.nodes.items()}
 
 
-def test_a_hint_leads_to_the_leader_and_is_remembered(cluster: FakeCluster) -> None:
+@pytest.mark.cluster(3)
+def test_a_hint_leads_to_the_leader_and_is_remembered(cluster: Cluster) -> None:
     cluster.lead("n3")
     for name in ("n1", "n2"):
-        cluster.nodes[name].always["Cancel"] = Failure("not_leader")
+        cluster.nodes[name].always["Cancel"] = not_leader(cluster)
 
     async def use(client: AsyncClient) -> None:
         await request(client)
@@ -54,7 +60,7 @@ def test_a_hint_leads_to_the_leader_and_is_remembered(cluster: FakeCluster) -> N
     with_client(cluster, use)
 
 
-def test_a_slow_connection_succeeds_at_the_first_try(cluster: FakeCluster) -> None:
+def test_a_slow_connection_succeeds_at_the_first_try(cluster: Cluster) -> None:
     host, _, port = cluster.nodes["n1"].address.rpartition(":")
 
     async def carry(reader: asyncio.StreamReader, writer: asyncio.StreamWriter, hold_s: float) -> None:
@@ -81,12 +87,13 @@ def test_a_slow_connection_succeeds_at_the_first_try(cluster: FakeCluster) -> No
     asyncio.run(use())
 
 
-def test_an_unknown_leader_is_asked_for_the_members(cluster: FakeCluster) -> None:
+@pytest.mark.cluster(5)
+def test_an_unknown_leader_is_asked_for_the_members(cluster: Cluster) -> None:
     """If a node names a leader that the client does not know, the cluster has new members.
 
     The client must ask for the list of all members, because the nodes that it knows may be removed soon.
     """
-    cluster.nodes["n2"].failures["Cancel"] = [Failure("not_leader")]
+    cluster.nodes["n2"].failures["Cancel"] = [not_leader(cluster)]
     first = Endpoints((("n2", cluster.nodes["n2"].address),), cluster.token, CERTIFICATES)
 
     async def use() -> None:
@@ -96,14 +103,13 @@ def test_an_unknown_leader_is_asked_for_the_members(cluster: FakeCluster) -> Non
             cluster.stop("n2")
             cluster.lead("n3")
             await request(client)
-            assert sum(node.calls["Members"] for node in cluster.nodes.values()) == 1
+            assert cluster.asked("Members") == 1
 
     asyncio.run(use())
 
 
-def test_a_long_lived_client_learns_new_members(
-    cluster: FakeCluster, monkeypatch: pytest.MonkeyPatch
-) -> None:
+@pytest.mark.cluster(3)
+def test_a_long_lived_client_learns_new_members(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
     """The client knows only the first node of the cluster, which leads until it is removed."""
     first = Endpoints((("n1", cluster.nodes["n1"].address),), cluster.token, CERTIFICATES)
 
@@ -125,7 +131,8 @@ def test_a_long_lived_client_learns_new_members(
     asyncio.run(use())
 
 
-def test_a_node_is_found_at_its_new_address(cluster: FakeCluster) -> None:
+@pytest.mark.cluster(2)
+def test_a_node_is_found_at_its_new_address(cluster: Cluster) -> None:
     """A local node gets another port if a program has taken its own while it was stopped."""
     known = Endpoints(
         (("n1", f"127.0.0.1:{free_port()}"), ("n2", cluster.nodes["n2"].address)), cluster.token, CERTIFICATES
@@ -141,11 +148,11 @@ def test_a_node_is_found_at_its_new_address(cluster: FakeCluster) -> None:
     asyncio.run(use())
 
 
+@pytest.mark.cluster(3)
 def test_a_client_that_only_makes_calls_learns_new_members(
-    cluster: FakeCluster, monkeypatch: pytest.MonkeyPatch
+    cluster: Cluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """All calls use one stream to one node. The client must learn the members before that node is removed."""
-    cluster.kinds.add("python")
     monkeypatch.setattr(leaders, "ASK_OTHER_S", 0.0)
     first = Endpoints((("n1", cluster.nodes["n1"].address),), cluster.token, CERTIFICATES)
 
@@ -163,36 +170,37 @@ def test_a_client_that_only_makes_calls_learns_new_members(
     asyncio.run(use())
 
 
-def test_a_removed_node_does_not_hide_that_a_blob_is_missing(cluster: FakeCluster) -> None:
+@pytest.mark.cluster(3)
+def test_a_removed_node_does_not_hide_that_a_blob_is_missing(cluster: Cluster) -> None:
     async def use(client: AsyncClient) -> None:
         with pytest.raises(errors.BlobNotFound):
             await client.blob_get("0" * 64, timeout_s=5.0)
-        await asyncio.to_thread(cluster.stop, "n3")
+        cluster.stop("n3")
         with pytest.raises(errors.NodeUnreachable):
             await client.blob_get("0" * 64, timeout_s=0.5)  # n3 may have it, but is down
-        cluster.membership.remove("n3")
+        cluster.remove("n3")
         with pytest.raises(errors.BlobNotFound):
             await client.blob_get("0" * 64, timeout_s=5.0)
 
     with_client(cluster, use)
 
 
-def test_a_removed_node_is_forgotten(cluster: FakeCluster, monkeypatch: pytest.MonkeyPatch) -> None:
+@pytest.mark.cluster(3)
+def test_a_removed_node_is_forgotten(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(router, "REFRESH_EVERY_S", 0.0)
 
     async def use(client: AsyncClient) -> None:
-        await asyncio.to_thread(cluster.stop, "n3")
+        cluster.stop("n3")
         assert (await client.cluster_view()).silent == ("n3",)
         assert (await client.cluster_view()).silent == ("n3",), "it is a member, but down"
-        cluster.membership.remove("n3")
-        del cluster.nodes["n3"]
+        cluster.remove("n3")
         await client.status()
         assert not (await client.cluster_view()).degraded
 
     with_client(cluster, use)
 
 
-def test_an_unknown_outcome_is_asked_again_under_the_same_id(cluster: FakeCluster) -> None:
+def test_an_unknown_outcome_is_asked_again_under_the_same_id(cluster: Cluster) -> None:
     lost = Failure("outcome_unknown", status=grpc.StatusCode.ABORTED, after_applying=True)
     cluster.nodes["n1"].failures["Submit"] = [lost]
 
@@ -204,7 +212,9 @@ def test_an_unknown_outcome_is_asked_again_under_the_same_id(cluster: FakeCluste
     with_client(cluster, use)
 
 
-def test_a_node_that_is_down_is_skipped(cluster: FakeCluster) -> None:
+@pytest.mark.cluster(3)
+def test_a_node_that_is_down_is_skipped(cluster: Cluster) -> None:
+    cluster.lead("n2")
     cluster.stop("n1")
 
     async def use(client: AsyncClient) -> None:
@@ -214,7 +224,8 @@ def test_a_node_that_is_down_is_skipped(cluster: FakeCluster) -> None:
 
 
 @pytest.mark.usefixtures("_impatient")
-def test_a_node_that_hangs_uses_only_part_of_the_timeout(cluster: FakeCluster) -> None:
+@pytest.mark.cluster(3)
+def test_a_node_that_hangs_uses_only_part_of_the_timeout(cluster: Cluster) -> None:
     cluster.nodes["n1"].hangs.add("Cancel")
 
     async def use(client: AsyncClient) -> None:
@@ -227,7 +238,8 @@ def test_a_node_that_hangs_uses_only_part_of_the_timeout(cluster: FakeCluster) -
 
 @pytest.mark.usefixtures("_hanging")
 @pytest.mark.parametrize("was_heard", [False, True])
-def test_a_paused_node_is_not_waited_for(cluster: FakeCluster, was_heard: bool) -> None:
+@pytest.mark.cluster(3)
+def test_a_paused_node_is_not_waited_for(cluster: Cluster, was_heard: bool) -> None:
     """The client must test whether a node answers before it sends a request.
 
     The paused node is the first in the list, and still accepts connections. It would use up the timeout, and could
@@ -260,7 +272,8 @@ def test_nodes_that_all_take_long_are_given_more_time_with_every_round() -> None
 
 
 @pytest.mark.usefixtures("_hanging")
-def test_blobs_are_transferred_while_a_node_is_paused(cluster: FakeCluster) -> None:
+@pytest.mark.cluster(3)
+def test_blobs_are_transferred_while_a_node_is_paused(cluster: Cluster) -> None:
     cluster.lead("n2")
     cluster.pause("n1")
 
@@ -273,36 +286,31 @@ def test_blobs_are_transferred_while_a_node_is_paused(cluster: FakeCluster) -> N
 
     async def logs(client: AsyncClient) -> None:
         await client.submit(NOOP)
-        cluster.logs["t1"] = [(False, b"a line\n")]
-        async for chunk in client.logs("t1"):
-            assert chunk.data == b"a line\n"
+        cluster.write("t1", b"a line\n")
+        assert [chunk.data async for chunk in client.logs("t1")] == [b"a line\n"]
 
     for use in (put, get, logs):  # each with a new client
         with_client(cluster, use)
 
 
-def test_a_blob_that_makes_progress_does_not_time_out(cluster: FakeCluster) -> None:
-    for node in cluster.nodes.values():
-        node.frame_s = 0.1
-    # Both blobs need 25 messages: the client sends `FRAME_BYTES` in each message, and fake nodes send 1,000 bytes.
-    large, small = b"x" * 25 * FRAME_BYTES, b"x" * 25_000
+def test_a_blob_that_makes_progress_does_not_time_out(cluster: Cluster) -> None:
+    cluster.nodes["n1"].delays_s.update(BlobPut=0.1, BlobGet=0.1)
+    data = b"x" * 18 * FRAME_BYTES
 
     async def use(client: AsyncClient) -> None:
-        assert (await client.blob_put(large)).size_bytes == len(large)
-        digest = hashlib.sha256(small).hexdigest()
-        cluster.blobs[digest] = small
-        assert await client.blob_get(digest) == small
+        stored = await client.blob_put(data)
+        assert await client.blob_get(stored.digest) == data
 
     with_client(cluster, use, timeout_s=1.5)
 
 
 @pytest.mark.parametrize("status", [grpc.StatusCode.INTERNAL, grpc.StatusCode.UNKNOWN])
 def test_transfers_are_repeated_after_a_failure_of_grpc_itself(
-    cluster: FakeCluster, status: grpc.StatusCode
+    cluster: Cluster, status: grpc.StatusCode
 ) -> None:
+    broken = Failure("", "Internal error from Core", status)
     for node in cluster.nodes.values():
-        for method in ("BlobPut", "BlobGet", "BlobGetEnd"):
-            node.failures[method] = [Failure("", "Internal error from Core", status)]
+        node.failures.update(BlobPut=[broken], BlobGet=[broken, replace(broken, after_applying=True)])
 
     async def use(client: AsyncClient) -> None:
         stored = await client.blob_put(b"x" * 600_000)
@@ -315,18 +323,20 @@ async def upload(client: AsyncClient) -> None:
     await client.blob_put(b"x" * 600_000)
 
 
-def test_a_bug_in_a_node_does_not_count_as_a_broken_connection(cluster: FakeCluster) -> None:
+def test_a_bug_in_a_node_does_not_count_as_a_broken_connection(cluster: Cluster) -> None:
     cluster.nodes["n1"].failures["BlobPut"] = [Failure("", HANDLER_FAILED, grpc.StatusCode.INTERNAL)]
     with pytest.raises(errors.RaftdError, match=HANDLER_FAILED):
         with_client(cluster, upload)
 
 
+@pytest.mark.cluster(3)
 def test_an_upload_is_repeated_if_its_last_step_fails(
-    cluster: FakeCluster, monkeypatch: pytest.MonkeyPatch
+    cluster: Cluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     # A test cannot break the connection at exactly this moment, so it raises the error that gRPC raises then.
     async def fail_once(_: object) -> None:
         monkeypatch.undo()
+        cluster.lead("n3")
         cluster.stop("n2")
         raise grpc.aio.InternalError("Failed grpc_call_start_batch")
 
@@ -336,7 +346,7 @@ def test_an_upload_is_repeated_if_its_last_step_fails(
     assert list(cluster.blobs.values()) == [b"x" * 600_000]
 
 
-def test_a_late_election_is_waited_for(cluster: FakeCluster) -> None:
+def test_a_late_election_is_waited_for(cluster: Cluster) -> None:
     for node in cluster.nodes.values():
         node.failures["Submit"] = [Failure("no_leader")] * 3
 
@@ -346,7 +356,8 @@ def test_a_late_election_is_waited_for(cluster: FakeCluster) -> None:
     with_client(cluster, use)
 
 
-def test_a_final_error_is_raised_at_once(cluster: FakeCluster) -> None:
+@pytest.mark.cluster(3)
+def test_a_final_error_is_raised_at_once(cluster: Cluster) -> None:
     async def use(client: AsyncClient) -> None:
         with pytest.raises(errors.UnknownKind) as raised:
             await client.submit(Submission("no-such-kind"))
@@ -359,7 +370,8 @@ def test_a_final_error_is_raised_at_once(cluster: FakeCluster) -> None:
     assert sum(asked(cluster, "Get").values()) == 1
 
 
-def test_after_a_wrong_token_no_other_node_is_tried(cluster: FakeCluster) -> None:
+@pytest.mark.cluster(3)
+def test_after_a_wrong_token_no_other_node_is_tried(cluster: Cluster) -> None:
     async def main() -> None:
         stranger = Endpoints(cluster.endpoints.addresses, "not-the-token", CERTIFICATES)
         async with AsyncClient(stranger) as client:
@@ -372,10 +384,10 @@ def test_after_a_wrong_token_no_other_node_is_tried(cluster: FakeCluster) -> Non
 
 
 @pytest.mark.usefixtures("_impatient")
-def test_without_a_quorum_the_error_names_a_node_to_start(five: FakeCluster) -> None:
-    for name in ("n3", "n4", "n5"):
-        five.stop(name)
-    five.no_leader("n1", "n2")
+@pytest.mark.cluster(5)
+def test_without_a_quorum_the_error_names_a_node_to_start(cluster: Cluster) -> None:
+    cluster.stop("n3", "n4", "n5")
+    cluster.no_leader()
 
     async def use(client: AsyncClient) -> None:
         with pytest.raises(errors.NoQuorum) as raised:
@@ -384,10 +396,11 @@ def test_without_a_quorum_the_error_names_a_node_to_start(five: FakeCluster) -> 
         assert raised.value.try_ == "raftctl node start n3"
         assert raised.value.exit_code is ExitCode.UNAVAILABLE
 
-    with_client(five, use, timeout_s=0.5)
+    with_client(cluster, use, timeout_s=0.5)
 
 
-def test_if_all_disks_are_full_a_blob_is_refused_at_once(cluster: FakeCluster) -> None:
+@pytest.mark.cluster(3)
+def test_if_all_disks_are_full_a_blob_is_refused_at_once(cluster: Cluster) -> None:
     for node in cluster.nodes.values():
         node.always["BlobPut"] = Failure("disk_full", "no space", grpc.StatusCode.UNAVAILABLE)
 
@@ -407,12 +420,13 @@ def test_if_all_disks_are_full_a_blob_is_refused_at_once(cluster: FakeCluster) -
         (("n1", "n3"), "the disks of n1, n3 are full: 1 of 3 voters can write"),
     ],
 )
+@pytest.mark.cluster(3)
 def test_if_disks_are_full_the_error_names_the_nodes(
-    cluster: FakeCluster, full: tuple[str, ...], message: str
+    cluster: Cluster, full: tuple[str, ...], message: str
 ) -> None:
     cluster.no_leader()
     for name in full:
-        cluster.nodes[name].disk_full = True
+        cluster.nodes[name].lie("NodeInfo", disk_full=True)
 
     async def use(client: AsyncClient) -> None:
         with pytest.raises(errors.Unavailable) as raised:
@@ -424,22 +438,23 @@ def test_if_disks_are_full_the_error_names_the_nodes(
 
 
 @pytest.mark.usefixtures("_impatient")
-def test_if_faults_prevent_a_leader_the_error_suggests_heal(five: FakeCluster) -> None:
-    five.no_leader()
-    five.nodes["n2"].cuts = [("n1", "n2")]
+@pytest.mark.cluster(3)
+def test_if_faults_prevent_a_leader_the_error_suggests_heal(cluster: Cluster) -> None:
+    cluster.no_leader()
+    cluster.nodes["n2"].lie("NodeInfo", cuts=[Cut(from_node="n1", to_node="n2")])
 
     async def use(client: AsyncClient) -> None:
         with pytest.raises(errors.NoLeader) as raised:
             await client.submit(NOOP)
-        assert "5 of 5 voters are up" in raised.value.message
+        assert "3 of 3 voters are up" in raised.value.message
         assert raised.value.try_ == "raftctl heal"
 
-    with_client(five, use, timeout_s=0.5)
+    with_client(cluster, use, timeout_s=0.5)
 
 
-def test_if_all_nodes_are_down_the_error_suggests_to_start_them(cluster: FakeCluster) -> None:
-    for name in cluster.nodes:
-        cluster.stop(name)
+@pytest.mark.cluster(3)
+def test_if_all_nodes_are_down_the_error_suggests_to_start_them(cluster: Cluster) -> None:
+    cluster.stop(*cluster.nodes)
 
     async def use(client: AsyncClient) -> None:
         with pytest.raises(errors.NodeUnreachable) as raised:
@@ -450,7 +465,7 @@ def test_if_all_nodes_are_down_the_error_suggests_to_start_them(cluster: FakeClu
     with_client(cluster, use, timeout_s=0.3)
 
 
-def test_submissions_that_come_together_travel_together(cluster: FakeCluster) -> None:
+def test_submissions_that_come_together_travel_together(cluster: Cluster) -> None:
     async def use(client: AsyncClient) -> None:
         answers = await asyncio.gather(*(client.submit(NOOP) for _ in range(200)))
         assert len({accepted.task_id for accepted in answers}) == 200
@@ -460,7 +475,7 @@ def test_submissions_that_come_together_travel_together(cluster: FakeCluster) ->
     with_client(cluster, use)
 
 
-def test_callers_that_submit_again_after_each_answer_share_their_requests(cluster: FakeCluster) -> None:
+def test_callers_that_submit_again_after_each_answer_share_their_requests(cluster: Cluster) -> None:
     async def use(client: AsyncClient) -> None:
         async def submit_often() -> None:
             for _ in range(5):
@@ -473,7 +488,7 @@ def test_callers_that_submit_again_after_each_answer_share_their_requests(cluste
     assert cluster.batches == [20] * 5
 
 
-def test_a_refusal_in_a_batch_concerns_only_one_submission(cluster: FakeCluster) -> None:
+def test_a_refusal_in_a_batch_concerns_only_one_submission(cluster: Cluster) -> None:
     async def use(client: AsyncClient) -> None:
         batch = [NOOP, Submission("nonsense"), Submission("noop", priority=1 << 40), NOOP]
         good, bad, unfit, fine = await client.submit_many(batch)
@@ -485,7 +500,7 @@ def test_a_refusal_in_a_batch_concerns_only_one_submission(cluster: FakeCluster)
     with_client(cluster, use)
 
 
-def test_a_priority_is_changed_for_each_id_or_refused(cluster: FakeCluster) -> None:
+def test_a_priority_is_changed_for_each_id_or_refused(cluster: Cluster) -> None:
     async def use(client: AsyncClient) -> None:
         await client.submit_many([NOOP] * 2)
         cluster.end("t2")
@@ -499,7 +514,7 @@ def test_a_priority_is_changed_for_each_id_or_refused(cluster: FakeCluster) -> N
     with_client(cluster, use)
 
 
-def test_lists_come_page_by_page(cluster: FakeCluster, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_lists_come_page_by_page(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("raftctl.client.async_client.PAGE_COUNT", 10)
 
     async def use(client: AsyncClient) -> None:
@@ -547,7 +562,7 @@ def test_the_most_useful_failure_is_reported() -> None:
 
 
 def test_every_try_says_how_old_the_request_id_is_by_then(
-    cluster: FakeCluster, monkeypatch: pytest.MonkeyPatch
+    cluster: Cluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     lost = Failure("outcome_unknown", status=grpc.StatusCode.ABORTED, after_applying=True)
     cluster.nodes["n1"].failures["Submit"] = [lost]
@@ -559,30 +574,32 @@ def test_every_try_says_how_old_the_request_id_is_by_then(
         await client.submit(Submission("noop", request_id="nightly"))
 
     with_client(cluster, use)
-    assert cluster.ages_ms == [60_000, 120_000, None]
+    sent = [request.submissions[0] for request in cluster.requests("Submit")]
+    assert [one.request_age_ms for one in sent[:2]] == [60_000, 120_000]
+    assert [one.HasField("request_age_ms") for one in sent[2:]] == [False]
 
 
 @pytest.mark.usefixtures("_impatient")
-def test_without_a_quorum_no_lost_node_is_suggested(five: FakeCluster) -> None:
-    for name in ("n3", "n4", "n5"):
-        five.pause(name)  # not `stop`: a node of another test could get the port, and answer
-    five.no_leader("n1", "n2")
+@pytest.mark.cluster(5)
+def test_without_a_quorum_no_lost_node_is_suggested(cluster: Cluster) -> None:
+    cluster.stop("n3", "n4", "n5")
+    cluster.no_leader()
 
     async def problem(**absent: str) -> errors.RaftdError:
-        async with AsyncClient(replace(five.endpoints, absent=lambda: absent)) as client:
+        async with AsyncClient(replace(cluster.endpoints, absent=lambda: absent)) as client:
             return await client.admin.why_no_leader()
 
     assert asyncio.run(problem(n3=NO_FILES, n4=NO_FILES, n5="down")).try_ == "raftctl node start n5"
     lost = asyncio.run(problem(n3=NO_FILES, n4=NO_FILES, n5=NO_FILES))
     assert "the files of n3, n4, n5 are lost, and a lost majority cannot be replaced" in lost.message
-    assert "raftctl cluster recover fake --into FILE" in lost.try_
+    assert "raftctl cluster recover farm --into FILE" in lost.try_
 
 
 @pytest.mark.usefixtures("_impatient")
-def test_an_unknown_outcome_also_names_what_is_missing(five: FakeCluster) -> None:
-    for name in ("n3", "n4", "n5"):
-        five.stop(name)
-    five.no_leader("n1", "n2")
+@pytest.mark.cluster(5)
+def test_an_unknown_outcome_also_names_what_is_missing(cluster: Cluster) -> None:
+    cluster.stop("n3", "n4", "n5")
+    cluster.no_leader()
 
     async def use(client: AsyncClient) -> None:
         found = await diagnosis.explain(client._router, errors.OutcomeUnknown("leadership was lost"))
@@ -592,22 +609,24 @@ def test_an_unknown_outcome_also_names_what_is_missing(five: FakeCluster) -> Non
         )
         assert found.try_ == "raftctl node start n3"
 
-    with_client(five, use)
+    with_client(cluster, use)
 
 
-def test_a_task_on_a_worker_stores_and_reads_blobs(cluster: FakeCluster) -> None:
+def test_a_task_on_a_worker_stores_and_reads_blobs(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
     """The task knows only the worker's address, but only members store blobs. So its client must find one."""
-    cluster.lead("n2")
-    cluster.nodes["n1"].role = "worker"
-    worker = Endpoints((("", cluster.nodes["n1"].address),), cluster.token, CERTIFICATES)
+    worker = cluster.start_worker("w1")
+    cluster.submit()
+    for name, value in cluster.start("t1", on="w1").credentials.items():
+        monkeypatch.setenv(name, value)
 
     async def use() -> None:
         for data in (b"small", b"x" * FRAME_BYTES):
-            async with AsyncClient(worker) as client:
+            async with AsyncClient() as client:
                 digest = (await client.blob_put(data)).digest
-            async with AsyncClient(worker) as client:
+            async with AsyncClient() as client:
                 assert await client.blob_get(digest) == data
-        assert asked(cluster, "BlobPut")["n1"] == asked(cluster, "BlobGet")["n1"] == 0
+        assert worker.calls["NodeInfo"]
+        assert worker.calls["BlobPut"] == worker.calls["BlobGet"] == 0
 
     asyncio.run(use())
 
@@ -634,7 +653,7 @@ def test_grpc_prints_nothing_between_the_output_of_programs(monkeypatch: pytest.
 
 
 def test_an_accepted_task_is_returned_even_if_the_client_is_closed_at_that_moment(
-    cluster: FakeCluster,
+    cluster: Cluster,
 ) -> None:
     """After the answer, the client begins to connect for the output. The caller must still learn the id of its task."""
 

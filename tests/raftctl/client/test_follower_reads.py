@@ -9,10 +9,10 @@ import pytest
 from raftctl.client import errors
 from raftctl.client.async_client import AsyncClient
 from tests.raftctl.conftest import with_client
-from tests.raftctl.fake_server import FakeCluster
+from tests.raftctl.harness.cluster import Cluster
 
 
-def test_a_single_node_that_is_down_is_an_error() -> None:
+def test_a_single_node_that_is_down_is_an_error(cluster: Cluster) -> None:
     async def use(client: AsyncClient) -> None:
         reads = client.from_follower()
         assert (await reads.status()).leader == "n1"
@@ -21,5 +21,4 @@ def test_a_single_node_that_is_down_is_an_error() -> None:
             async with asyncio.timeout(30):
                 await reads.status()
 
-    with FakeCluster(1) as cluster:
-        with_client(cluster, use)
+    with_client(cluster, use)

@@ -13,9 +13,8 @@ from raftctl.client.calls.waiting_notice import WaitingNotice
 from raftctl.client.models import ArrayRange, Submission
 from raftctl.client.reads import watching
 from raftctl.client.routing import leaders, router
-from raftd.pb import admin_pb2
 from tests.raftctl.conftest import with_client
-from tests.raftctl.fake_server import FakeCluster
+from tests.raftctl.harness.cluster import Cluster
 from tests.support import eventually
 
 NOOP = Submission("noop")
@@ -40,50 +39,46 @@ async def watch(client: AsyncClient) -> object:
         return await anext(batches)
 
 
-def asked(cluster: FakeCluster, method: str) -> int:
-    return sum(node.calls[method] for node in cluster.nodes.values())
-
-
 @pytest.mark.parametrize("use", [submit, call, read, watch])
+@pytest.mark.cluster(2)
 def test_a_silent_leader_is_left_as_soon_as_another_node_leads(
-    cluster: FakeCluster, monkeypatch: pytest.MonkeyPatch, use: Callable[[AsyncClient], Awaitable[object]]
+    cluster: Cluster, monkeypatch: pytest.MonkeyPatch, use: Callable[[AsyncClient], Awaitable[object]]
 ) -> None:
     # The test would time out if the client waited for the silent leader.
     monkeypatch.setattr(router, "FIRST_TRY_S", 60.0)
-    cluster.kinds.add("python")
 
     async def scenario(client: AsyncClient) -> None:
         await submit(client)
         await call(client)  # so that a stream for further calls is open
         cluster.pause("n1")
-        cluster.nodes["n1"].silent_watch = True
         answer = asyncio.ensure_future(use(client))
-        await eventually(lambda: asked(cluster, "WatchMembers"), 30, "another node is asked")
+        await eventually(lambda: cluster.asked("WatchMembers"), 30, "another node is asked")
         cluster.lead("n2")
         await asyncio.wait_for(answer, 30)
 
     with_client(cluster, scenario, timeout_s=60.0)
 
 
-def test_a_slow_leader_gets_each_request_only_once(
-    cluster: FakeCluster, monkeypatch: pytest.MonkeyPatch
-) -> None:
+@pytest.mark.cluster(2)
+def test_a_slow_leader_gets_each_request_only_once(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(router, "FIRST_TRY_S", 60.0)
     monkeypatch.setattr(leaders, "SILENCE_S", 60.0)
     cluster.nodes["n1"].hangs.add("Get")
 
     async def scenario(client: AsyncClient) -> None:
         reading = asyncio.ensure_future(read(client))
-        await eventually(lambda: asked(cluster, "WatchMembers"), 30, "another node is asked")
-        cluster.membership.add(admin_pb2.AddMemberRequest(name="n4", address="127.0.0.1:1"))
-        await eventually(lambda: len(client._router.addresses) == 4, 30, "its answer has arrived")
-        assert (asked(cluster, "Get"), asked(cluster, "WatchMembers")) == (1, 1)
+        await eventually(lambda: cluster.asked("WatchMembers"), 30, "another node is asked")
+        new = cluster.start_node("n3")
+        await client.admin.add_member("n3", new.store_id, new.address, learner=True)
+        await eventually(lambda: len(client._router.addresses) == 3, 30, "its answer has arrived")
+        assert (cluster.asked("Get"), cluster.asked("WatchMembers")) == (1, 1)
         reading.cancel()
 
     with_client(cluster, scenario, timeout_s=60.0)
 
 
-def test_clients_that_wait_send_nothing(cluster: FakeCluster, monkeypatch: pytest.MonkeyPatch) -> None:
+@pytest.mark.cluster(2)
+def test_clients_that_wait_send_nothing(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(leaders, "SILENCE_S", 60.0)  # on a busy machine, the first answer takes some time
     monkeypatch.setattr(watching, "SILENCE_S", 0.02)
     silent_count = 0
@@ -94,7 +89,6 @@ def test_clients_that_wait_send_nothing(cluster: FakeCluster, monkeypatch: pytes
         silent_count += 1
 
     monkeypatch.setattr(WaitingNotice, "check", check)
-    cluster.kinds.add("python")
 
     async def scenario(client: AsyncClient) -> None:
         await submit(client)
@@ -105,7 +99,7 @@ def test_clients_that_wait_send_nothing(cluster: FakeCluster, monkeypatch: pytes
             for wait in (client.wait(["t1"]), client.wait(["t1", "t2"]), client.wait_job(job.job_id))
         ]
         await eventually(
-            lambda: asked(cluster, "WatchMembers") == 4, 30, "each stream has asked for the leader"
+            lambda: cluster.asked("WatchMembers") == 4, 30, "each stream has asked for the leader"
         )
         before = {name: node.calls.copy() for name, node in cluster.nodes.items()}
         silent_count_before = silent_count

@@ -13,8 +13,10 @@ from raftctl.client.async_client import AsyncClient
 from raftctl.client.nodes import RaftEvent
 from raftctl.client.reads import raft_watching
 from raftctl.client.routing.survey import shift_between
+from raftd.pb import admin_pb2 as pb
 from tests.raftctl.conftest import with_client
-from tests.raftctl.fake_server import FakeCluster
+from tests.raftctl.harness.cluster import Cluster
+from tests.raftctl.harness.faults import Failure
 from tests.support import eventually
 
 
@@ -27,14 +29,16 @@ def test_a_clock_is_moved_only_if_it_differs(shown_ms: float, shift_ms: float) -
     assert shift_between(100, shown_ms, 110) == shift_ms
 
 
-def test_the_events_of_all_nodes_are_sorted_by_time(cluster: FakeCluster) -> None:
+@pytest.mark.cluster(3)
+def test_the_events_of_all_nodes_are_sorted_by_time(cluster: Cluster) -> None:
     """The clock of n2 is an hour ahead. n3 is down."""
     now_us = time.time_ns() // 1000
-    cluster.nodes["n2"].clock_ahead_us = 3_600_000_000
-    cluster.nodes["n2"].raft_since_us = now_us + 3_600_000_000
-    cluster.raft_event("n1", "first", now_us - 60_000_000)
-    cluster.raft_event("n1", "third", now_us)
-    cluster.raft_event("n2", "second", now_us - 30_000_000)
+    ahead_us = now_us + 3_600_000_000
+    first = pb.RaftEvent(number=1, time_us=now_us - 60_000_000, message="first")
+    second = pb.RaftEvent(number=1, time_us=ahead_us - 30_000_000, message="second")
+    third = pb.RaftEvent(number=2, time_us=now_us, message="third")
+    cluster.nodes["n1"].lie("WatchRaft", events=[first, third])
+    cluster.nodes["n2"].lie("WatchRaft", events=[second], now_us=ahead_us, since_us=ahead_us)
     cluster.stop("n3")
 
     async def use(client: AsyncClient) -> None:
@@ -51,13 +55,17 @@ def test_the_events_of_all_nodes_are_sorted_by_time(cluster: FakeCluster) -> Non
     with_client(cluster, use)
 
 
+@pytest.mark.cluster(3)
 def test_each_event_arrives_once_although_a_connection_begins_with_old_ones(
-    cluster: FakeCluster, monkeypatch: pytest.MonkeyPatch
+    cluster: Cluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(raft_watching, "RECONNECT_PAUSE_S", 0.02)
     monkeypatch.setattr(raft_watching, "COLLECT_S", 0.01)
     seen: list[RaftEvent] = []
     silent: list[str] = []
+
+    def won() -> list[str]:
+        return [event.node for event in seen if event.event == "leads"]
 
     async def follow(client: AsyncClient) -> None:
         async with aclosing(client.admin.watch_raft()) as updates:
@@ -66,25 +74,24 @@ def test_each_event_arrives_once_although_a_connection_begins_with_old_ones(
                 silent.extend(update.silent)
 
     async def use(client: AsyncClient) -> None:
-        cluster.raft_event("n1", "old", 1)
+        cluster.nodes["n1"].failures["WatchRaft"] = [Failure("unavailable", after_messages=1)]
         following = asyncio.create_task(follow(client))
-        await eventually(lambda: len(seen) == 1, 20, "the old event")
-        cluster.raft_event("n1", "new", 2)
-        await eventually(lambda: len(seen) == 2, 20, "the new event")
-        await asyncio.to_thread(cluster.stop, "n2")
-        await eventually(lambda: silent == ["n2"], 20, "n2 is reported as silent")
-        cluster.raft_event("n3", "last", 3)
-        await eventually(lambda: len(seen) == 3, 20, "the last event")
+        await eventually(lambda: cluster.nodes["n1"].calls["WatchRaft"] == 2, 20, "n1 is asked again")
+        cluster.stop("n2")
+        await eventually(lambda: "n2" in silent, 20, "n2 is reported as silent")
+        cluster.lead("n3")
+        await eventually(lambda: len(won()) == 2, 20, "both elections")
         following.cancel()
-        assert [event.message for event in seen] == ["old", "new", "last"]
-        assert silent == ["n2"], "it is reported once, although the client tries again and again"
+        assert won() == ["n1", "n3"]
+        assert len(set(seen)) == len(seen)
+        assert silent.count("n2") == 1, "it is reported once, although the client tries again and again"
 
     with_client(cluster, use)
 
 
-def test_without_any_answer_the_reason_is_raised(cluster: FakeCluster) -> None:
-    for name in cluster.nodes:
-        cluster.stop(name)
+@pytest.mark.cluster(2)
+def test_without_any_answer_the_reason_is_raised(cluster: Cluster) -> None:
+    cluster.stop(*cluster.nodes)
 
     async def use(client: AsyncClient) -> None:
         with pytest.raises(errors.NodeUnreachable, match="no node answers"):

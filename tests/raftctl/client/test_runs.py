@@ -7,7 +7,7 @@ from raftctl.client.calls.connection import NodeSearch, Runs
 from raftctl.client.errors import Unavailable
 from raftctl.client.routing.router import FIRST_PAUSE_S, Router
 from raftctl.discovery.endpoints import Endpoints
-from tests.raftctl.fake_server import CERTIFICATES
+from tests.raftctl.harness.cluster import CERTIFICATES
 from tests.support import eventually
 
 ALL = ["n1", "n2", "n3"]

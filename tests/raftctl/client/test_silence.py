@@ -8,16 +8,16 @@ import pytest
 
 from raftctl.client.async_client import AsyncClient
 from raftctl.discovery.endpoints import Endpoints
-from tests.raftctl.fake_server import CERTIFICATES, FakeCluster
+from tests.raftctl.harness.cluster import CERTIFICATES, Cluster
 from tests.transport.streams import Detour
 
 
 @pytest.mark.nightly
-def test_output_is_followed_on_a_new_connection_after_silence(cluster: FakeCluster) -> None:
+def test_output_is_followed_on_a_new_connection_after_silence(cluster: Cluster) -> None:
     """Takes 13 s: gRPC sends a ping after 10 s, and closes the connection if there is no answer for 3 s."""
     node = cluster.nodes["n1"]
-    node.hangs.add("Logs")  # the method sends one line, and then hangs
-    cluster.logs["t1"] = [(False, b"one\n"), (False, b"two\n")]
+    cluster.submit()
+    cluster.write("t1", b"one\n")
 
     async def use() -> None:
         detour = Detour()
@@ -28,7 +28,7 @@ def test_output_is_followed_on_a_new_connection_after_silence(cluster: FakeClust
                 lines = client.logs("t1", follow=True)
                 assert (await anext(lines)).data == b"one\n"
                 detour.fall_silent()
-                node.hangs.clear()
+                cluster.write("t1", b"two\n")
                 assert (await anext(lines)).data == b"two\n"
         finally:
             await detour.stop()

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import signal
 from contextlib import aclosing
 
 import pytest
@@ -15,7 +16,8 @@ from raftctl.client.sync_client import Client
 from raftd.errors import ExitCode
 from raftd.pb import scheduler_pb2 as pb
 from tests.raftctl.conftest import with_client
-from tests.raftctl.fake_server import Failure, FakeCluster
+from tests.raftctl.harness.cluster import Cluster
+from tests.raftctl.harness.faults import Failure
 from tests.support import eventually, wait_until
 
 NOOP = Submission("noop")
@@ -31,7 +33,8 @@ def titles(batches: list[WatchBatch]) -> list[str]:
 
 
 @pytest.mark.usefixtures("_impatient")
-def test_a_watch_continues_on_another_node(cluster: FakeCluster, monkeypatch: pytest.MonkeyPatch) -> None:
+@pytest.mark.cluster(3)
+def test_a_watch_continues_on_another_node(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
     # The client must notice that the connection is broken, before the timeout for silent connections has passed.
     monkeypatch.setattr(watching, "SILENCE_S", 60.0)
 
@@ -49,47 +52,55 @@ def test_a_watch_continues_on_another_node(cluster: FakeCluster, monkeypatch: py
         await client.submit(NOOP)
         await eventually(lambda: titles(seen) == ["submitted t1"], 30, "the first change")
         cluster.lead("n2")
-        await asyncio.to_thread(cluster.stop, "n1")
+        cluster.stop("n1")
         await client.submit(NOOP)
-        await asyncio.to_thread(cluster.end, "t1")
-        await eventually(lambda: len(titles(seen)) >= 3, 30, "the later changes")
+        cluster.end("t1")
+        await eventually(lambda: len(titles(seen)) >= 4, 30, "the later changes")
         following.cancel()
-        assert titles(seen) == ["submitted t1", "submitted t2", "succeeded t1"], "each change once"
+        assert titles(seen) == ["submitted t1", "submitted t2", "running t1", "succeeded t1"], "each once"
         assert len([batch for batch in seen if batch.interruption is not None]) == 1
 
     with_client(cluster, use)
 
 
 @pytest.mark.usefixtures("_impatient")
-def test_a_watch_leaves_a_silent_node(cluster: FakeCluster) -> None:
-    cluster.nodes["n1"].silent_watch = True
+@pytest.mark.cluster(2)
+def test_a_watch_leaves_a_silent_node(cluster: Cluster) -> None:
+    cluster.nodes["n1"].hangs.add("Watch")
 
     async def use(client: AsyncClient) -> None:
-        async with aclosing(client.watch()) as batches:
-            first = asyncio.ensure_future(anext(batches))
-            await eventually(lambda: cluster.nodes["n1"].watches == 1, 30, "the watch is open at n1")
+        async with aclosing(client.watch(from_index=cluster.index + 1)) as batches:
+            first = asyncio.ensure_future(anext(batch async for batch in batches if titles([batch])))
+            await eventually(lambda: cluster.nodes["n1"].open["Watch"] == 1, 30, "the watch is open at n1")
             cluster.lead("n2")
             await client.submit(NOOP)
             assert titles([await first]) == ["submitted t1"]
-            assert cluster.nodes["n2"].watches == 1
+            assert cluster.nodes["n2"].open["Watch"] == 1
 
     with_client(cluster, use)
 
 
-def test_a_gap_is_reported(cluster: FakeCluster) -> None:
+def forget_changes(cluster: Cluster) -> None:
+    """Let n1 forget all changes so far, as it does when it has too many."""
+    member = cluster.nodes["n1"].member
+    cluster.call(lambda: member.history.restart(member.state.applied_index))
+
+
+def test_a_gap_is_reported(cluster: Cluster) -> None:
     async def use(client: AsyncClient) -> None:
-        await client.submit_many([NOOP] * 5)
-        cluster.forgotten_before = 5
+        await client.submit(NOOP)
+        forget_changes(cluster)
+        await client.submit(NOOP)
         async with aclosing(client.watch(from_index=2)) as batches:
-            first = await anext(batches)
-            assert first.gap
-            assert titles([await anext(batches)])[0] == "submitted t4"
+            gap = await anext(batch async for batch in batches if batch.gap)
+            assert titles([gap]) == ["submitted t2"]
 
     with_client(cluster, use)
 
 
 @pytest.mark.usefixtures("_impatient")
-def test_a_wait_continues_after_the_leader_dies(cluster: FakeCluster) -> None:
+@pytest.mark.cluster(3)
+def test_a_wait_continues_after_the_leader_dies(cluster: Cluster) -> None:
     async def use(client: AsyncClient) -> None:
         await client.submit_many([NOOP] * 3)
         cluster.end("t2")
@@ -101,7 +112,7 @@ def test_a_wait_continues_after_the_leader_dies(cluster: FakeCluster) -> None:
         cluster.end("t1")
         await eventually(lambda: ended == ["t2", "t1"], 30, "two have ended")
         cluster.lead("n3")
-        await asyncio.to_thread(cluster.stop, "n1")
+        cluster.stop("n1")
         cluster.end("t3", pb.TASK_STATE_FAILED, reason="boom")
         tasks = await waiting
         assert [(task.task_id, str(task.state)) for task in tasks] == [
@@ -113,28 +124,24 @@ def test_a_wait_continues_after_the_leader_dies(cluster: FakeCluster) -> None:
     with_client(cluster, use)
 
 
-def test_a_wait_reads_again_after_a_gap(cluster: FakeCluster) -> None:
+def test_a_wait_reads_again_after_a_gap(cluster: Cluster) -> None:
     """The change that ended t1 is missing: only reading the task again shows its end."""
 
     async def use(client: AsyncClient) -> None:
         await client.submit(NOOP)
-        for node in cluster.nodes.values():
-            node.always["Watch"] = Failure("unavailable")
+        cluster.refuse("Watch", Failure("unavailable"))
         waiting = asyncio.create_task(client.wait(["t1"]))
         await eventually(lambda: cluster.nodes["n1"].calls["Watch"] > 0, 30, "the first stream was refused")
-        with cluster.changed:
-            cluster.end("t1")
-            cluster.changes.clear()
-            cluster.forgotten_before = cluster.index + 1
-            for node in cluster.nodes.values():
-                del node.always["Watch"]
+        cluster.end("t1")
+        forget_changes(cluster)
+        cluster.refuse("Watch", None)
         [task] = await waiting
         assert task.state == "succeeded"
 
     with_client(cluster, use)
 
 
-def test_a_wait_that_takes_too_long_leaves_the_task_alone(cluster: FakeCluster) -> None:
+def test_a_wait_that_takes_too_long_leaves_the_task_alone(cluster: Cluster) -> None:
     async def use(client: AsyncClient) -> None:
         await client.submit(NOOP)
         with pytest.raises(errors.WaitTimedOut) as raised:
@@ -147,9 +154,9 @@ def test_a_wait_that_takes_too_long_leaves_the_task_alone(cluster: FakeCluster) 
     with_client(cluster, use)
 
 
-def test_a_job_is_waited_for(cluster: FakeCluster) -> None:
+def test_a_job_is_waited_for(cluster: Cluster) -> None:
     async def use(client: AsyncClient) -> None:
-        accepted = await client.submit(Submission("noop", args=("{}",), array=ArrayRange(0, 3)))
+        accepted = await client.submit(Submission("sleep", args=("{}",), array=ArrayRange(0, 3)))
         assert accepted.task_ids == ("t1", "t2", "t3", "t4")
         waiting = asyncio.create_task(client.wait_job(accepted.job_id))
         await eventually(lambda: cluster.all_watched() == 1, 30, "a watch is open")
@@ -162,7 +169,7 @@ def test_a_job_is_waited_for(cluster: FakeCluster) -> None:
     with_client(cluster, use)
 
 
-def test_an_id_may_be_a_bare_number(cluster: FakeCluster) -> None:
+def test_an_id_may_be_a_bare_number(cluster: Cluster) -> None:
     async def use(client: AsyncClient) -> None:
         await client.submit(Submission("noop", array=ArrayRange(0, 1)))
         tasks = asyncio.create_task(client.wait(["1", "t02"], timeout_s=5))
@@ -177,7 +184,8 @@ def test_an_id_may_be_a_bare_number(cluster: FakeCluster) -> None:
     with_client(cluster, use)
 
 
-def test_results_are_inline_or_checked_blobs(cluster: FakeCluster) -> None:
+@pytest.mark.cluster(2)
+def test_results_are_inline_or_checked_blobs(cluster: Cluster) -> None:
     picture = bytes(range(256)) * 20
 
     async def use(client: AsyncClient) -> None:
@@ -186,9 +194,9 @@ def test_results_are_inline_or_checked_blobs(cluster: FakeCluster) -> None:
         cluster.end("t2", blob=picture)
         cluster.end("t3", pb.TASK_STATE_FAILED, reason="boom")
         assert await client.result("t1") == b"hello"
-        digest = cluster.tasks["t2"].result.blob.digest
-        cluster.nodes["n1"].damaged.add(digest)
-        assert await client.result("t2") == picture, "n1 sends other changes, n2 does not"
+        cluster.nodes["n1"].lie("BlobGet", data=picture[:-1] + b"?")
+        assert await client.result("t2") == picture, "n1 sends wrong bytes, n2 does not"
+        assert cluster.nodes["n1"].calls["BlobGet"] == 1
         with pytest.raises(errors.TaskFailed, match="boom"):
             await client.result("t3")
         with pytest.raises(errors.BlobNotFound):
@@ -200,67 +208,74 @@ def test_results_are_inline_or_checked_blobs(cluster: FakeCluster) -> None:
     with_client(cluster, use)
 
 
-def test_logs_continue_after_a_reconnect_without_repetition(cluster: FakeCluster) -> None:
-    cluster.logs["t1"] = [(False, b"one\n"), (True, b"oops\n"), (False, 9), (False, b"two\n")]
-    cluster.nodes["n1"].failures["Logs"] = [Failure("unavailable")]
+@pytest.mark.cluster(output_limit_bytes=1024)
+def test_logs_continue_after_a_reconnect_without_repetition(cluster: Cluster) -> None:
+    long = bytes(range(250)) * 20
+    cluster.submit()
+    cluster.write("t1", long, b"oops\n")
+    cluster.end("t1")
+    cluster.nodes["n1"].failures["Logs"] = [Failure("unavailable", after_messages=3)]
 
     async def use(client: AsyncClient) -> None:
-        await client.submit(NOOP)
         chunks: list[LogChunk] = [chunk async for chunk in client.logs("t1", follow=True)]
         text = {
             stream: b"".join(chunk.data for chunk in chunks if chunk.stream is stream)
             for stream in OutputStream
         }
-        assert text == {OutputStream.STDOUT: b"one\ntwo\n", OutputStream.STDERR: b"oops\n"}
-        assert [(chunk.offset, chunk.left_out_bytes) for chunk in chunks if chunk.left_out_bytes] == [(4, 9)]
+        [gap] = [chunk for chunk in chunks if chunk.left_out_bytes]
+        kept = long[: gap.offset] + long[gap.offset + gap.left_out_bytes :]
+        assert text == {OutputStream.STDOUT: kept, OutputStream.STDERR: b"oops\n"}
 
     with_client(cluster, use)
-    assert sum(node.calls["LogsStart"] for node in cluster.nodes.values()) == 2
+    assert cluster.asked("Logs") == 2
 
 
 def test_a_program_confirms_complete_output_when_it_has_dealt_with_it(
-    cluster: FakeCluster, monkeypatch: pytest.MonkeyPatch
+    cluster: Cluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(task_output, "CONFIRM_BYTES", 4)
-    cluster.logs["t1"] = [(False, b"one\n"), (True, b"oops\n"), (False, b"a"), (False, b"b")]
     cluster.nodes["n1"].failures["ConfirmOutput"] = [Failure("unavailable")]
 
     async def use(client: AsyncClient) -> None:
-        await client.submit(NOOP)
+        await client.submit(Submission("shell", ("true",), complete_output=True))
+        cluster.write("t1", b"one\n", b"oops\n")
         chunks = client.logs("t1", attempt=1, follow=True, consume=True)
         data = [(await anext(chunks)).data]
-        assert cluster.confirmed == [], "the program may still need the first piece"
-        data += [chunk.data async for chunk in chunks]
-        assert data == [b"one\n", b"oops\n", b"a", b"b"], "nothing is lost or repeated after a failure"
-        assert cluster.confirmed[0][1:] != (0, 0)
-        assert cluster.confirmed[-1] == ("t1", 6, 5)
+        assert not cluster.asked("ConfirmOutput"), "the program may still need the first piece"
         await client.signal("t1", "INT")
-        assert cluster.signals == [("t1", "INT")]
+        assert cluster.nodes["n1"].slots.signals == [(1, signal.SIGINT)]
+        cluster.write("t1", b"ab")
+        cluster.end("t1")
+        data += [chunk.data async for chunk in chunks]
+        assert sorted(data) == [b"ab", b"one\n", b"oops\n"], "nothing is lost or repeated after a failure"
+        confirmed = [(one.stdout_bytes, one.stderr_bytes) for one in cluster.requests("ConfirmOutput")]
+        assert confirmed[0] != (0, 0)
+        assert confirmed[-1] == (6, 5)
 
     with_client(cluster, use)
 
 
-def test_complete_output_is_read_although_the_last_confirmation_fails(cluster: FakeCluster) -> None:
-    cluster.logs["t1"] = [(False, b"one\n")]
-    for node in cluster.nodes.values():
-        node.failures["ConfirmOutput"] = [Failure("unavailable")] * 1000
+def test_complete_output_is_read_although_the_last_confirmation_fails(cluster: Cluster) -> None:
+    cluster.submit()
+    cluster.write("t1", b"one\n")
+    cluster.end("t1")
+    cluster.refuse("ConfirmOutput", Failure("unavailable"))
 
     async def use(client: AsyncClient) -> None:
-        await client.submit(NOOP)
         async with asyncio.timeout(20):
             assert [chunk.data async for chunk in client.logs("t1", follow=True, consume=True)] == [b"one\n"]
 
     with_client(cluster, use)
 
 
-def test_the_blocking_client_has_the_same_methods(cluster: FakeCluster) -> None:
+def test_the_blocking_client_has_the_same_methods(cluster: Cluster) -> None:
     with Client(cluster.endpoints) as client:
         accepted = client.submit(NOOP)
         cluster.end(accepted.task_id, inline=b"done")
         assert client.result(accepted.task_id) == b"done"
         assert [task.task_id for task in client.tasks()] == ["t1"]
         watching = client.watch(from_index=1)
-        assert next(watching).changes[0].change == "submitted"
+        assert next(filter(None, (titles([batch]) for batch in watching)))[0] == "submitted t1"
         watching.close()  # type: ignore[attr-defined]  # it is a generator
         with pytest.raises(errors.TaskNotFound):
             client.task("t9")
@@ -270,39 +285,38 @@ def test_the_blocking_client_has_the_same_methods(cluster: FakeCluster) -> None:
 
 @pytest.mark.parametrize("ends_first", [True, False])
 def test_a_wait_for_a_job_ends_although_some_tasks_never_had_a_record(
-    cluster: FakeCluster, ends_first: bool
+    cluster: Cluster, ends_first: bool
 ) -> None:
     """This happens when a large array is cancelled."""
 
     async def use(client: AsyncClient) -> None:
+        await client.admin.set_settings({"max_array": 2})
         accepted = await client.submit(Submission("noop", array=ArrayRange(0, 2)))
-        cluster.jobs["j1"].remove("t3")
-        del cluster.tasks["t3"]
         if ends_first:
-            await asyncio.to_thread(cluster.end, "t1")
-            await asyncio.to_thread(cluster.end, "t2")
+            await client.cancel("j1")
         waiting = asyncio.create_task(client.wait(accepted.task_ids, job_id="j1", timeout_s=20))
         if not ends_first:
             await eventually(lambda: cluster.all_watched() == 1, 30, "a watch is open")
-            await asyncio.to_thread(cluster.end, "t1")
-            await asyncio.to_thread(cluster.end, "t2")
+            await client.cancel("j1")
         assert [task.task_id for task in await waiting] == ["t1", "t2"]
 
     with_client(cluster, use)
 
 
+@pytest.mark.cluster(3)
 def test_output_comes_from_another_node_if_the_first_one_is_cut_off(
-    cluster: FakeCluster, monkeypatch: pytest.MonkeyPatch
+    cluster: Cluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """A node that is cut off still answers the client, but cannot reach the node that has the output."""
     monkeypatch.setattr(task_output, "LONGEST_PAUSE_S", 0.0)
-    cluster.logs["t1"] = [(False, b"one\n")]
-    cluster.nodes["n1"].always["LogsStart"] = Failure("peer_unreachable")
+    cluster.submit()
+    cluster.write("t1", b"one\n")
+    cluster.nodes["n1"].always["Logs"] = Failure("peer_unreachable")
     cluster.stop("n2")
 
     async def use(client: AsyncClient) -> None:
         assert [chunk.data async for chunk in client.logs("t1")] == [b"one\n"]
-        cluster.nodes["n3"].always["LogsStart"] = Failure("peer_unreachable")
+        cluster.nodes["n3"].always["Logs"] = Failure("peer_unreachable")
         with pytest.raises(errors.PeerUnreachable):
             await anext(client.logs("t1"))
 

@@ -165,6 +165,11 @@ class Cluster:
         self.stop(name)
         self.propose(commands.NodeLost(name, self.nodes[name].serving.executor.attach.incarnation))
 
+    def remove(self, name: str) -> None:
+        """Remove a member that does not lead from the cluster."""
+        self.run(self._leading.member.membership.remove(name, force=True, timeout=TIMEOUT_S))
+        self.run(self._catch_up())
+
     def start_node(self, name: str) -> Node:
         """Start a stopped node again. With a new name, start a member that waits to be added to the cluster."""
         if name not in self.nodes:
@@ -179,7 +184,7 @@ class Cluster:
     def start_worker(self, name: str) -> Node:
         """Start a new worker, and wait until it can run tasks."""
         config = self._config(name, f"127.0.0.1:{free_port()}")
-        of_member = member_file(CLUSTER_ID, "", self._founders)
+        of_member = member_file(CLUSTER_ID, "workers", self._founders)
         invitation = replace(of_member, role=join_file.WORKER, signing_key="")
         join_file.write(config.join_file, invitation, replace=True)
         store_id = create_worker_dir(config.data_dir, name, CLUSTER_ID)
@@ -287,6 +292,11 @@ class Cluster:
         """Return the requests of a method: first those that n1 got, then those of n2, and so on."""
         return [request for node in self.nodes.values() for request in node.requests[method]]
 
+    @property
+    def batches(self) -> list[int]:
+        """The number of submissions in each request of ``Submit``."""
+        return [len(request.submissions) for request in self.requests("Submit")]
+
     def refuse(self, method: str, failure: Failure | None) -> None:
         """Let all calls of a method fail on all nodes; with None, let them succeed again."""
         for node in self.nodes.values():
@@ -310,6 +320,11 @@ class Cluster:
         states = [node.member.state for node in self.nodes.values() if not node.is_worker]
         return max(states, key=lambda state: state.applied_index)
 
+    @property
+    def index(self) -> int:
+        """The index of the last applied entry."""
+        return self._state.applied_index
+
     def _task(self, task_id: str) -> Task:
         return self._state.tasks[parse_id(task_id, "t")]
 
@@ -330,7 +345,8 @@ class Cluster:
     @property
     def blobs(self) -> dict[str, bytes]:
         """A copy of all blobs, by digest."""
-        return {one: self.blob_path(one).read_bytes() for one in self.call(lambda: list(self._state.blobs))}
+        digests = self.call(lambda: [one.ref.digest for one in self._state.blobs.values()])
+        return {digest: self.blob_path(digest).read_bytes() for digest in digests}
 
     def blob_path(self, digest: str) -> Path:
         """Return a file with the content of a blob."""
@@ -338,9 +354,9 @@ class Cluster:
 
     def put_blob(self, data: bytes) -> str:
         """Store a blob, and return its digest."""
-        digest = self.run(self._leading.member.blobs.put(data, 0)).digest
-        self.run(self._catch_up())
-        return digest
+        (ref,), holders = self.run(self._leading.member.blobs.store([data]))
+        self.propose(commands.RecordBlob(ref, holders))
+        return ref.digest
 
     def surroundings(self, task_id: str) -> surroundings.Surroundings:
         """Return the directory and the environment that a client has sent for a task."""
@@ -362,8 +378,7 @@ class Cluster:
 
     def submit(self, kind: str = "noop", *args: str) -> None:
         """Submit a task without a client."""
-        request_id = f"request-{self.call(lambda: self._state.applied_index)}"
-        self.propose(commands.Submit(request_id, bytes(16), 0, TaskSpec(kind, args)))
+        self.propose(commands.Submit(f"request-{self.index}", bytes(16), 0, TaskSpec(kind, args)))
 
     def hold(self, *, held: bool = True) -> None:
         """Choose whether pending tasks stay in the queue. If not, the leader gives them to nodes as usual."""

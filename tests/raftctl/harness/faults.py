@@ -177,12 +177,21 @@ class FaultyInterceptor(ClientInterceptor):
 
             if not handler.request_streaming:
                 self._faults.requests[method].append(copy(request))
+            elif not handler.response_streaming:
+                # Read the first message of an upload, as its handler does. Otherwise gRPC hides the status.
+                request = _prepended(await anext(request), request)
             try:
                 return await self._faults.answer(method, handle)
             except CallFailed as failed:
                 await context.abort(failed.code, failed.details, failed.trailing)
 
         return with_behaviour(handler, answer)
+
+
+async def _prepended(first: Any, rest: AsyncIterator[Any]) -> AsyncIterator[Any]:
+    yield first
+    async for request in rest:
+        yield request
 
 
 class _FaultyContext:
