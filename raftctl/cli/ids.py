@@ -12,8 +12,6 @@ import re
 from collections.abc import Iterable
 from enum import Enum, auto
 
-from raftctl.cli.options import Invocation
-from raftctl.cli.running import connect, run
 from raftctl.client.async_client import AsyncClient
 from raftctl.client.errors import TaskNotFound
 from raftctl.client.models import Task
@@ -182,19 +180,3 @@ async def _noted_task(client: AsyncClient, *, stale: bool) -> Task | None:
         return None
     # Another cluster with this name or address can have a task with the same id, but not with the same request id.
     return task if task.request_id == request_id else None
-
-
-def with_ids(asked: Invocation, after: list[str]) -> list[str]:
-    """Replace ``last`` and ranges by ids: ``t3-t4:any`` becomes ``t3:any`` and ``t4:any``."""
-    if all(LAST not in text and "-" not in text for text in after):
-        return after
-
-    async def find() -> list[str]:
-        async with connect(asked) as client:
-            return [
-                ident + colon + condition
-                for word, colon, condition in (text.partition(":") for text in after)
-                for ident in await named(client, [word])
-            ]
-
-    return run(find())

@@ -17,9 +17,14 @@ def is_assignment(word: str) -> bool:
     return _ASSIGNMENT.match(word) is not None
 
 
+def has_several_words(word: str) -> bool:
+    """Return whether one argument contains blanks, and is not the name of a file."""
+    return any(map(str.isspace, word)) and not os.path.exists(word)
+
+
 def is_command_line(word: str) -> bool:
     """Return whether a word is a program with its arguments, because the user has put all of it into quotes."""
-    return any(map(str.isspace, word)) and not os.path.exists(word) and bool(as_program([word]))
+    return has_several_words(word) and bool(as_program([word]))
 
 
 def is_script(kind: str, *args: str) -> bool:

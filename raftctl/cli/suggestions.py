@@ -15,7 +15,7 @@ from typing import Any
 from raftctl.cli import root
 from raftctl.cli.other_tools import example_for
 from raftctl.cli.parsing import command_line
-from raftctl.cli.programs import as_program, is_assignment
+from raftctl.cli.programs import as_program, has_several_words, is_assignment
 from raftctl.discovery.cluster_files import cluster_names
 
 NOUNS = ("task", "job", "node", "cluster", "blob")
@@ -90,13 +90,21 @@ def as_run(words: Sequence[str]) -> str:
     if name == "submit":
         rest = with_separator(rest, options_of(command))
     options, program = _split_options(rest, command)
+    modes: list[list[str]] = [[]]
     if name == "submit":
-        program = program[2:] if program[0] == "shell" else [program[0], *program[2:]]  # without the --
+        kind, _, *arguments = program  # the second word is --
+        program = arguments if kind == "shell" else [kind, *arguments]
         own = [word for word in options if word not in ("--wait", "--follow")]
-        options = ["-d", *own] if own and own == options else own
+        if own == options:  # like this `submit`, `run -d` does not wait
+            # But a user who types only `submit echo hello` wants to see the output.
+            modes = [["-d"]] if own or kind == "shell" or has_several_words(kind) else [[], ["-d"]]
+        options = own
     while program and is_assignment(program[0]):
         options += ["--env", program.pop(0)]
-    return command_line([*before, "run", *options, *(as_program(program) or program)]) if program else ""
+    lines = (
+        command_line([*before, "run", *mode, *options, *(as_program(program) or program)]) for mode in modes
+    )
+    return next(filter(None, lines), "") if program else ""
 
 
 def options_of(command: Any) -> dict[str, bool]:

@@ -128,7 +128,7 @@ def _unfit(submission: m.Submission, error: Exception) -> InvalidRequest:
             if isinstance(found, UnicodeError):
                 return InvalidRequest(
                     f"{field.name} contains text that is not UTF-8: {text}",
-                    "rename the file, or let a shell expand a pattern: raftctl submit shell -- sh -c 'cat *.txt'",
+                    "rename the file, or let a shell expand a pattern: raftctl run -d 'cat *.txt'",
                 )
             return InvalidRequest(f"{field.name} cannot be {text}: {found}")
     return InvalidRequest(f"this submission cannot be sent: {error}")

@@ -58,7 +58,7 @@ def _check_sleep(args: Sequence[str]) -> None:
 
 def _check_shell(args: Sequence[str]) -> None:
     if not args or not args[0]:
-        raise InvalidArguments("shell needs a program to run", try_="raftctl submit shell -- echo hello")
+        raise InvalidArguments("shell needs a program to run", try_="raftctl run -d echo hello")
     if args[0] == "cd":
         raise InvalidArguments(
             "cd is a command of a shell, not a program; a task has an option for its directory",
@@ -68,7 +68,7 @@ def _check_shell(args: Sequence[str]) -> None:
         line = shlex.quote(" ".join(args))
         raise InvalidArguments(
             f"shell: {args[0][:80]!r} is not the name of a program, but a command line for a shell",
-            try_=f"raftctl submit shell -- sh -c {line}",
+            try_=f"raftctl run -d {line}",
         )
     if len(args[0]) > MAX_PROGRAM_NAME:
         raise InvalidArguments(f"shell: the name of the program has more than {MAX_PROGRAM_NAME} characters")
@@ -128,13 +128,13 @@ def _argv(args: Args) -> Sequence[str]:
 def shell(ctx: TaskContext, args: Args) -> None:
     """Run a program.
 
-    Arguments: PROGRAM ARGS... They are passed on unchanged. For pipes,
-    variables and wildcards, run a shell: sh -c '...'. The result of the task
-    is the end of its standard output.
+    Arguments: PROGRAM ARGS... They are passed on unchanged. The result of the
+    task is the end of its standard output. `raftctl run` submits this kind; it
+    passes a command line in quotes to a shell.
 
     Examples:
-      raftctl submit shell -- python train.py --epochs 3
-      raftctl submit shell -- sh -c 'cat *.csv > all.csv'
+      raftctl run -d python train.py --epochs 3
+      raftctl run -d 'cat *.csv > all.csv'
     """
     raise InvalidArguments("a shell task must run as a separate program, not inside a slot")
 
@@ -188,7 +188,7 @@ def _check_python(args: Sequence[str]) -> None:
     if args and args[0].endswith(".py"):
         raise InvalidArguments(
             "tasks of the kind python call functions of a program; scripts run with the kind shell",
-            try_=f"raftctl submit shell -- python {shlex.join(args)}",
+            try_=f"raftctl run -d python {shlex.join(args)}",
         )
     if len(args) != 1 or not _VERSION.fullmatch(args[0]):
         raise InvalidArguments(
@@ -207,7 +207,7 @@ def python(ctx: TaskContext, args: Args) -> bytes:
     """Call a Python function.
 
     Programs submit such tasks with the SDK, which pickles the function and
-    unpickles its result. To run a script: raftctl submit shell -- python FILE
+    unpickles its result. To run a script: raftctl run python FILE
 
     Examples:
       RaftExecutor().submit(function, argument)

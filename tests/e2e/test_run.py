@@ -30,6 +30,9 @@ run -q no-such-program 2>err; show "$? $(grep -c "no program 'no-such-program'" 
 run --no-such-option true 2>err; show "$? $(head -c 25 err)"
 printf '%s\\0' 'a b' "c'd" $'e\\nf' $'caf\\xe9' | run -q -0 --each-line - --at-once 1 printf '<%s>' {} >named; show $?
 printf "<a b><c'd><e\\nf><caf\\xe9>" | cmp - named; show $?
+echo piped | run -q -d --name later --out copy 'cat | tee copy' >id; show "$? $(grep -c '^t[0-9]*$' id)"
+run -q --after later --in later:copy cat copy; show $?
+"$PYTHON" -m raftctl logs later; show $?
 run yes | head -2; show "${PIPESTATUS[*]}"
 """
 
@@ -44,6 +47,11 @@ quoted
  = 127 1
  = 125 error: no such option: --
  = 0
+ = 0
+ = 0 1
+piped
+ = 0
+piped
  = 0
 y
 y

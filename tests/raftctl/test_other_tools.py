@@ -45,8 +45,9 @@ CORRECTIONS = {
     "run SEED=1 python train.py": "run --env SEED=1 python train.py",
     "submit SEED=1 python train.py": "run --env SEED=1 python train.py",
     "submit python train.py --wait --retries 2": "run --retries 2 python train.py",
-    "submit 'python train.py'": "run python train.py",
-    "submit 'sort words | head'": "run 'sort words | head'",
+    "submit 'python train.py'": "run -d python train.py",
+    "submit 'sort words | head'": "run -d 'sort words | head'",
+    "-o json submit python train.py": "-o json run -d python train.py",
 }
 """The correction does exactly what was meant."""
 

@@ -216,9 +216,9 @@ def test_the_error_for_a_kind_that_no_node_offers_names_the_next_step(
 @pytest.mark.parametrize(
     ("kind", "args", "try_"),
     [
-        ("shell", ("echo a | wc -c",), "raftctl submit shell -- sh -c 'echo a | wc -c'"),
-        ("shell", ("sort a.csv", "b.csv"), "raftctl submit shell -- sh -c 'sort a.csv b.csv'"),
-        ("python", ("train.py", "--epochs", "3"), "raftctl submit shell -- python train.py --epochs 3"),
+        ("shell", ("echo a | wc -c",), "raftctl run -d 'echo a | wc -c'"),
+        ("shell", ("sort a.csv", "b.csv"), "raftctl run -d 'sort a.csv b.csv'"),
+        ("python", ("train.py", "--epochs", "3"), "raftctl run -d python train.py --epochs 3"),
     ],
 )
 def test_what_belongs_to_a_shell_is_refused_with_the_right_command(

@@ -1,7 +1,5 @@
 """Reads the options that make an array of tasks: ``--array``, ``--each``, ``--each-line``, ``--at-once``."""
 
-from __future__ import annotations
-
 import csv
 import os
 import re

@@ -1,4 +1,4 @@
-"""``raftctl submit``: submit a task, an array or a graph."""
+"""``raftctl submit``: submit a task of some kind, an array or a graph."""
 
 import re
 from difflib import get_close_matches
@@ -8,23 +8,29 @@ import typer
 import typer.core
 from msgspec.structs import replace
 
+from raftctl.cli.commands import Commands
 from raftctl.cli.options import Invocation, invocation
+from raftctl.cli.output import say
 from raftctl.cli.parsing import command_line
-from raftctl.cli.programs import as_program
-from raftctl.cli.running import only_timeout_s, run
-from raftctl.cli.suggestions import with_separator
-from raftctl.commands.submit.misunderstood import note_misunderstood, note_values
-from raftctl.commands.submit.sending import submit_many, submit_one
-from raftctl.commands.submit.task_options import TaskOptions, new_submission, with_task_options
-from raftctl.commands.waiting.messages import say_continues
+from raftctl.cli.running import only_timeout_s
+from raftctl.cli.suggestions import as_run, options_of, with_separator
+from raftctl.client.async_client import AsyncClient
+from raftctl.client.calls.requests import new_request_id
+from raftctl.client.models import Graph
+from raftctl.commands.submit.earlier_work import EarlierWork
+from raftctl.commands.submit.misunderstood import note_not_waiting
+from raftctl.commands.submit.sending import Work, submit_and_return, submit_and_wait
+from raftctl.commands.submit.submission import new_submission
+from raftctl.commands.submit.submission_file import from_file
+from raftctl.commands.submit.task_options import TaskOptions, with_task_options
+from raftctl.discovery.cluster_files import cluster_names
 from raftctl.errors import UsageError
-from raftd.errors import RaftdError
 
-app = typer.Typer(add_completion=False)
+app = Commands()
 
 Kind = Annotated[
     str,
-    typer.Argument(metavar="KIND", help="shell, sleep, ...: see `raftctl kinds`.", show_default=False),
+    typer.Argument(metavar="KIND", help="sleep, render-tile, ...: see `raftctl kinds`.", show_default=False),
 ]
 Args = Annotated[
     list[str] | None,
@@ -45,7 +51,7 @@ class SubmitCommand(typer.core.TyperCommand):
     """
 
     def parse_args(self, ctx: Any, args: list[str]) -> list[str]:
-        words = list(args)  # the parser empties `args`
+        words, options = list(args), options_of(self)  # the parser empties `args`
         if words[1:] in (["--help"], ["-h"]) and not words[0].startswith("-"):
             from raftctl.commands.kinds import print_kind
 
@@ -55,137 +61,112 @@ class SubmitCommand(typer.core.TyperCommand):
             left = super().parse_args(ctx, args)
         except Exception as error:
             # Only NoSuchOption has this attribute. Typer does not export the class.
-            if not hasattr(error, "possibilities"):
-                raise
-            unknown = getattr(error, "option_name", "")
-            message = f"no such option: {unknown}"
-            if close := get_close_matches(unknown, self._options(), n=1, cutoff=0.8):
-                before = invocation(ctx).words[: -len(words)]
-                meant = [re.sub(rf"^{re.escape(unknown)}(?==|$)", close[0], word) for word in words]
-                raise UsageError(message, command_line([*before, *meant])) from None
-            self._refuse(ctx, words, message, self._options())
+            if hasattr(error, "possibilities"):
+                unknown = getattr(error, "option_name", "")
+                meant = with_separator(words, options)
+                if close := get_close_matches(unknown, options, n=1, cutoff=0.8):
+                    meant = [re.sub(rf"^{re.escape(unknown)}(?==|$)", close[0], word) for word in words]
+                _refuse(invocation(ctx), f"no such option: {unknown}", words, meant)
             raise
-        # ``-c`` is also the short form of ``--cluster``. So in `submit shell sh -c 'echo hi'`, the parser takes
-        # 'echo hi' for the name of a cluster.
+        # In `submit shell sh -c 'echo hi'`, the parser takes -c for --cluster, and 'echo hi' for the name of a cluster.
         asked = invocation(ctx)
-        cluster = asked.cluster
-        if cluster is not None and "shell" in words and "-c" in words[words.index("shell") :]:
-            from raftctl.discovery.cluster_files import cluster_names
-
-            if cluster not in cluster_names():
-                asked.cluster = None
-                options = {name: takes for name, takes in self._options().items() if name != "-c"}
-                self._refuse(ctx, words, f"-c names a cluster, and there is no cluster {cluster!r}", options)
+        if (
+            "shell" in words
+            and "-c" in words[words.index("shell") :]
+            and asked.cluster not in (None, *cluster_names())
+        ):
+            message = f"-c names a cluster, and there is no cluster {asked.cluster!r}"
+            del options["-c"]
+            asked.cluster = None  # otherwise, `-c` would be added to the suggestion
+            _refuse(asked, message, words, with_separator(words, options))
+        if ctx.params["file"] is not None:
+            self._refuse_beside_file(ctx)
         return left
 
-    def _options(self) -> dict[str, bool]:
-        """Return every option, and whether it takes a value."""
-        return {
-            name: not getattr(parameter, "is_flag", False)
-            for parameter in self.params
-            for name in (*parameter.opts, *parameter.secondary_opts)
-            if name.startswith("-")
-        }
+    def _refuse_beside_file(self, ctx: Any) -> None:
+        """Raise UsageError for an option that ``--file`` would ignore: the file describes the tasks completely."""
+        for parameter in self.params:
+            name = parameter.name or ""
+            is_used = name not in ctx.params or name in ("file", "wait", "request_id")
+            if not is_used and ctx.get_parameter_source(name).name == "COMMANDLINE":
+                typed = name.upper() if name in ("kind", "args") else parameter.opts[0]
+                raise UsageError(f"{typed} has no effect with --file", "write it into the file")
 
-    def _refuse(self, ctx: Any, words: list[str], message: str, options: dict[str, bool]) -> None:
-        """Raise UsageError with the corrected command, if a ``--`` is missing. Otherwise, do nothing."""
-        meant = with_separator(words, options)
-        if meant != words:
-            before = invocation(ctx).words[: -len(words)]
-            start = meant.index("--")
-            # The user has typed a program instead of a kind of task.
-            if meant[start - 1].endswith(".py") or "/" in meant[start - 1]:
-                program = [meant[start - 1], *meant[start + 1 :]]
-                meant[start - 1 :] = ["shell", "--", *(as_program(program) or program)]
-            raise UsageError(message, command_line([*before, *meant])) from None
+
+def _refuse(asked: Invocation, message: str, typed: list[str], meant: list[str]) -> None:
+    """Raise UsageError with the corrected command, if the words after ``submit`` differ from what was meant."""
+    if meant != typed:
+        words = [*asked.words[: -len(typed)], *meant]
+        kind = meant[meant.index("--") - 1] if "--" in meant else ""
+        is_program = kind == "shell" or kind.endswith(".py") or "/" in kind
+        raise UsageError(message, as_run(words) if is_program else command_line(words)) from None
 
 
 @app.command(cls=SubmitCommand)
 @with_task_options
-def submit(
-    ctx: typer.Context,
+async def submit(
+    asked: Invocation,
+    client: AsyncClient,
     kind: Kind = "",
     args: Args = None,
     *,
-    options: TaskOptions,
-    file: File = None,
     wait: Wait = False,
     follow: Follow = False,
+    file: File = None,
+    options: TaskOptions,
 ) -> None:
-    """Submit a task, an array of tasks or a graph.
+    """Submit a task of some kind, an array of tasks or a graph.
 
-    Prints the id of the task or job. Put -- before arguments that begin with a dash.
+    Prints the id of the task or job. Put -- before arguments that begin with a dash. For a program, use `raftctl run
+    -d`.
 
     Examples:
-      raftctl submit sleep 2 --wait
-      raftctl submit sleep {} --array 1-10 --retries 3
-      raftctl submit --in train.py --out model.bin shell -- python train.py
+      raftctl submit render-tile 42
+      raftctl submit sleep {} --array 1-10 --wait
+      raftctl submit --file graph.json
     """
-    asked = invocation(ctx)
+    if follow and asked.machine:
+        raise UsageError(
+            f"--follow prints the task's output and cannot be combined with -o {asked.format}", "--wait"
+        )
     if file is not None:
-        from raftctl.client.calls.requests import new_request_id
-
-        _refuse_beside_file(ctx)
-        _submit_file(asked, file, options.request_id or new_request_id(), wait=wait)
+        await _submit_file(asked, client, file, options.request_id or new_request_id(), wait=wait)
         return
     if not kind:
         raise UsageError("the kind of task is missing", "raftctl submit sleep 2")
-    submission = new_submission(asked, options, kind, args or ())
+    submission = await new_submission(asked, client, options, kind, args or ())
     if wait or follow:
-        from raftctl.commands.submit.and_wait import submit_and_wait
-
-        run(submit_and_wait(asked, submission, follow=follow))
-    else:
-        run(submit_one(asked, submission))
-        note_misunderstood(asked, kind, args or ())
-        if kind == "shell" and submission.array is None:
-            note_values(asked, submission.args)
-
-
-def _refuse_beside_file(ctx: typer.Context) -> None:
-    """Raise UsageError for an option that ``--file`` would ignore: the file contains everything about a submission."""
-    for parameter in ctx.command.params:
-        name = parameter.name or ""
-        source = ctx.get_parameter_source(name)
-        if name not in ctx.params or name in ("file", "wait", "request_id"):
-            continue
-        if source is not None and source.name == "COMMANDLINE":
-            typed = name.upper() if name in ("kind", "args") else parameter.opts[0]
-            raise UsageError(f"{typed} has no effect with --file", "write it into the file")
+        await submit_and_wait(asked, client, submission, follow=follow)
+        return
+    [ident] = await submit_and_return(asked, client, submission)
+    if kind == "shell":
+        if args and args[-1] in ("--wait", "--follow"):
+            say(
+                asked,
+                f"note: {args[-1]} is an argument of the program here; write it before the word shell to wait",
+            )
+        note_not_waiting(asked, submission, ident)
 
 
-def _submit_file(asked: Invocation, path: str, request_id: str, *, wait: bool) -> None:
+async def _submit_file(
+    asked: Invocation, client: AsyncClient, path: str, request_id: str, *, wait: bool
+) -> None:
     """Submit the tasks or the graph in a file.
 
     `request_id` is for submissions that contain no request id. If there are several, ``-0``, ``-1``, ... is appended.
     If the user repeats the command with this ``--request-id``, no task is submitted twice.
     """
-    from raftctl.client.models import Graph
-    from raftctl.commands.submit.and_wait import submit_and_wait, wait_for_submitted
-    from raftctl.commands.submit.submission_file import from_file
-
-    found = from_file(path, only_timeout_s(asked))
+    found = await from_file(path, EarlierWork(client), only_timeout_s(asked))
+    work: Work
     if isinstance(found, Graph):
-        graph = replace(found, request_id=found.request_id or request_id)
-        if wait:
-            run(submit_and_wait(asked, graph))
-        else:
-            run(submit_one(asked, graph))
-        return
-    names = [request_id] if len(found) == 1 else [f"{request_id}-{number}" for number in range(len(found))]
-    submissions = [
-        one if one.request_id else replace(one, request_id=name)
-        for one, name in zip(found, names, strict=True)
-    ]
-    if wait and len(submissions) == 1:
-        run(submit_and_wait(asked, submissions[0]))
-        return
-    # Machine-readable output is one document. With --wait, it has the ended tasks.
-    ids = run(submit_many(asked, submissions, request_id, prints_ids=not (wait and asked.machine)))
-    if not wait:
-        return
-    try:
-        run(wait_for_submitted(asked, ids))
-    except RaftdError:
-        say_continues(asked, tuple(ids))
-        raise
+        work = replace(found, request_id=found.request_id or request_id)
+    else:
+        names = (
+            [request_id] if len(found) == 1 else [f"{request_id}-{number}" for number in range(len(found))]
+        )
+        work = [
+            replace(one, request_id=one.request_id or name) for one, name in zip(found, names, strict=True)
+        ]
+        if wait and len(work) == 1:
+            [work] = work
+    await (submit_and_wait if wait else submit_and_return)(asked, client, work, request_id)

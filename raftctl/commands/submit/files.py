@@ -1,7 +1,6 @@
 """Stores the input files of a task in the cluster."""
 
-from __future__ import annotations
-
+import glob
 import os
 import re
 import shlex
@@ -10,154 +9,134 @@ import stat
 import sys
 import tempfile
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
-from contextlib import ExitStack, contextmanager, nullcontext
+from contextlib import ExitStack, contextmanager
 from fnmatch import fnmatchcase
 from itertools import chain, islice
 from pathlib import Path
 from threading import Timer
-from typing import IO, TYPE_CHECKING
+from typing import IO
 
 from msgspec.structs import replace
 
 from raftctl.base.text import printable
-from raftctl.cli import output
-from raftctl.cli.ids import with_ids
+from raftctl.cli import interrupts, output
+from raftctl.cli.ids import UnknownName
 from raftctl.cli.input_files import FREE_BYTES, MAX_STREAM_BYTES, beginning, pieces
 from raftctl.cli.options import Invocation
-from raftctl.cli.running import only_timeout_s, run
-from raftctl.client.blobs.files import (
-    INLINE_BYTES,
-    PROJECT,
-    STDIN,
-    check_pattern,
-    input_names,
-    special_below,
-)
+from raftctl.cli.running import only_timeout_s
+from raftctl.client.async_client import AsyncClient
+from raftctl.client.blobs.files import INLINE_BYTES, PROJECT, STDIN, check_pattern, input_names, special_below
+from raftctl.client.models import Submission
+from raftctl.commands.submit.earlier_work import EarlierWork
+from raftctl.commands.submit.task_options import TaskOptions
 from raftctl.errors import UsageError, naming_file
 
-if TYPE_CHECKING:
-    from raftctl.client.models import ArrayRange, Submission
+_PATH = re.compile(r"[^:]*[/*?\[{].*|[\d,-]+", re.DOTALL)
+"""Values of ``--in`` that are paths even if they do not exist: ``data/a``, ``*.csv``, ``{}.png`` and ``2024-01``."""
 
-_RETURNED = r"(?as)(last|[tj]\d+|t\d+-t?\d+)(:.+)?"
 _READING_S = 2.0
 _SHOWN = 5
 
 
-def with_files(
-    asked: Invocation,
-    submission: Submission,
-    inputs: Sequence[str],
-    stdin: str | None,
-    project: str | None,
+async def with_files(
+    asked: Invocation, client: AsyncClient, earlier: EarlierWork, submission: Submission, options: TaskOptions
 ) -> Submission:
-    """Store the input files of a task in the cluster, and return the submission with their digests.
-
-    Args:
-        inputs: files, directories and patterns, and files of earlier tasks such as ``t17:model.bin``.
-        stdin: the file with the standard input of the task; ``-`` reads the standard input of this command.
-        project: the directory of a Python project.
+    """Store the files of ``--in``, ``--stdin`` and ``--project``, and return the submission with their digests.
 
     Raises:
         UsageError: a file does not exist, or the task runs a local program that is not among its input files.
         InvalidRequest: the task cannot run in the directory that the user has chosen.
     """
-    if inputs and os.path.exists(submission.kind) and "shell" in submission.args:
+    _refuse_mistakes(submission, options)
+    local, returned = await _split_inputs(earlier, options.inputs or ())
+    submission = replace(submission, inputs=tuple(returned))
+    names = input_names(local, submission.array)
+    if submission.kind == "shell":
+        sent = dict.fromkeys(names if options.project is None else [*names, PROJECT], "")
+        if not client.surroundings.directory_of(replace(submission, files=sent)) and options.project is None:
+            patterns = [text.partition(":")[2] or "*" for text in returned]
+            _check_program(asked, submission.args, [*names, *patterns])
+    _name_unsent(asked, names)
+    files = {}
+    if options.stdin is not None:
+        with _standard_input(asked, options.stdin) as stdin:
+            if isinstance(stdin, Path):
+                files[STDIN] = (await client.blob_put_file(stdin)).digest
+            else:
+                submission = replace(submission, payload=stdin)
+    if options.project is not None:
+        files |= await client.upload_project(options.project)
+    if local:
+        files |= await client.upload_files(*local, array=submission.array)
+    return replace(submission, files=files)
+
+
+def _refuse_mistakes(submission: Submission, options: TaskOptions) -> None:
+    if options.inputs and os.path.exists(submission.kind) and "shell" in submission.args:
         raise UsageError(
             f"{submission.kind} is a file, not a kind of task; --in takes one file, or a pattern in quotes",
             "--in '*.csv', with quotes",
         )
     for pattern in submission.outputs:
         check_pattern(pattern)
-    if project is not None and submission.kind != "shell":
+    if options.project is not None and submission.kind != "shell":
         raise UsageError(f"--project is for programs, not for {submission.kind} tasks", "leave out --project")
-    inputs, returned = split_inputs(inputs)
-    submission = replace(submission, inputs=tuple(with_ids(asked, returned)))
-    names = input_names(inputs, submission.array)
-    if submission.kind == "shell":
-        patterns = [text.partition(":")[2] or "*" for text in returned]
-        _check_directory(asked, submission, [*names, *patterns], project)
-    _name_unsent(asked, names)
-    with _standard_input(asked, stdin) as (payload, file):
-        submission = replace(submission, payload=payload)
-        if inputs or file is not None or project is not None:
-            files = run(_upload(asked, inputs, submission.array, file, project))
-            submission = replace(submission, files=files)
-    return submission
 
 
-def split_inputs(inputs: Iterable[str]) -> tuple[list[str], list[str]]:
-    """Separate local files from files of earlier tasks, such as ``t17:model.bin`` and ``last:*.csv``.
+def _is_local(text: str) -> bool:
+    """Return whether a value of ``--in`` names local files. A file takes precedence over a task with the same name."""
+    return bool(os.path.lexists(text) or _PATH.fullmatch(text) or glob.glob(text))
 
-    If there is a local file with this name, it is a local file.
-    """
+
+async def _split_inputs(earlier: EarlierWork, inputs: Iterable[str]) -> tuple[list[str], list[str]]:
+    """Separate local files from files of earlier tasks, such as ``t17:model.bin`` and ``map:*.csv``."""
     local: list[str] = []
     returned: list[str] = []
     for text in inputs:
-        is_local = os.path.lexists(text) or not re.fullmatch(_RETURNED, text)
-        (local if is_local else returned).append(text)
+        if _is_local(text):
+            local.append(text)
+            continue
+        try:
+            returned += await earlier.files(text)
+        except UnknownName:
+            if ":" in text and "{" not in text:
+                raise
+            local.append(text)  # a missing file, or one for each task of an array
     return local, returned
 
 
-async def _upload(
-    asked: Invocation,
-    inputs: Sequence[str],
-    array: ArrayRange | None,
-    stdin: Path | None,
-    project: str | None,
-) -> dict[str, str]:
-    from raftctl.cli.running import connect
-
-    async with connect(asked) as client:
-        files = {}
-        if stdin is not None:
-            files[STDIN] = (await client.blob_put_file(stdin)).digest
-        if project is not None:
-            files |= await client.upload_project(project)
-        return files | await client.upload_files(*inputs, array=array)
-
-
 @contextmanager
-def _standard_input(asked: Invocation, name: str | None) -> Iterator[tuple[bytes, Path | None]]:
-    """Yield the standard input of a task: as bytes, or as a file if it is larger than `INLINE_BYTES`."""
-    if name is None:
-        yield b"", None
-        return
+def _standard_input(asked: Invocation, name: str) -> Iterator[bytes | Path]:
+    """Yield the standard input of a task: as bytes, or as a file if it is larger than `INLINE_BYTES`.
+
+    Args:
+        name: a file or a pipe; ``-`` is the standard input of this command.
+    """
     path = Path(name)
-    if name != "-" and path.is_file():
-        with naming_file(path):
-            is_small = path.stat().st_size <= INLINE_BYTES
-            payload = path.read_bytes() if is_small else b""
-        yield payload, None if is_small else path
+    if name != "-" and path.is_file() and path.stat().st_size > INLINE_BYTES:
+        yield path
         return
-    with ExitStack() as cleanup:
-        opened = nullcontext(sys.stdin.buffer) if name == "-" else path.open("rb")
-        with naming_file(path), opened as stream, _saying_what_is_read(asked, name):
-            source = pieces(stream, only_timeout_s(asked))
-            payload, copy = beginning(source, INLINE_BYTES), None
-            if len(payload) > INLINE_BYTES:
-                kept = cleanup.enter_context(tempfile.NamedTemporaryFile(prefix="raftctl-"))
-                is_device = stat.S_ISCHR(os.fstat(stream.fileno()).st_mode)
-                _copy(chain([payload], source), kept, name, is_device=is_device)
-                kept.flush()
-                payload, copy = b"", Path(kept.name)
-        yield payload, copy
-
-
-@contextmanager
-def _saying_what_is_read(asked: Invocation, name: str) -> Iterator[None]:
-    """If a stream has not ended after a while, say what raftctl waits for: the program may not even read it."""
     what = "standard input" if name == "-" else printable(name)
+    # If the stream does not end soon, say what raftctl waits for: the program may not even read it.
     text = f"waiting for the end of {what}; if the program needs none: </dev/null"
-    timer = Timer(_READING_S, output.say, (asked, text))
-    timer.daemon = True
-    timer.start()
-    try:
-        yield
-    finally:
-        timer.cancel()
+    notice = Timer(_READING_S, output.say, (asked, text))
+    with ExitStack() as cleanup:
+        try:
+            notice.start()
+            with interrupts.raising(), naming_file(path):
+                stream = sys.stdin.buffer if name == "-" else cleanup.enter_context(path.open("rb"))
+                source = pieces(stream, only_timeout_s(asked))
+                payload, copy = beginning(source, INLINE_BYTES), None
+                if len(payload) > INLINE_BYTES:
+                    copy = cleanup.enter_context(tempfile.NamedTemporaryFile(prefix="raftctl-"))
+                    is_device = stat.S_ISCHR(os.fstat(stream.fileno()).st_mode)
+                    _copy(chain([payload], source), copy, what, is_device=is_device)
+        finally:
+            notice.cancel()
+        yield payload if copy is None else Path(copy.name)
 
 
-def _copy(source: Iterable[bytes], target: IO[bytes], name: str, *, is_device: bool) -> None:
+def _copy(source: Iterable[bytes], target: IO[bytes], what: str, *, is_device: bool) -> None:
     """Copy a stream. One without an end, such as ``/dev/zero`` or the output of ``yes``, must not fill the disk.
 
     Raises:
@@ -166,32 +145,13 @@ def _copy(source: Iterable[bytes], target: IO[bytes], name: str, *, is_device: b
     for data in source:
         target.write(data)
         if is_device and target.tell() > MAX_STREAM_BYTES:
-            raise UsageError(f"{name} has more than {MAX_STREAM_BYTES >> 20} MiB", "write it to a file first")
+            raise UsageError(f"{what} has more than {MAX_STREAM_BYTES >> 20} MiB", "write it to a file first")
         if shutil.disk_usage(target.name).free < FREE_BYTES:
-            what = "standard input" if name == "-" else printable(name)
             raise UsageError(
                 f"the disk is nearly full after {target.tell() >> 20} MiB of {what}",
                 "set TMPDIR to a directory on a larger disk",
             )
-
-
-def _check_directory(
-    asked: Invocation, submission: Submission, inputs: Collection[str], project: str | None
-) -> None:
-    """Check that a program will find its files in the directory in which it will run. Raises like `with_files`.
-
-    Args:
-        inputs: the names of the input files, and patterns for those of earlier tasks.
-    """
-    from raftctl.client.program.surroundings import ProgramSurroundings
-    from raftctl.discovery.find import find_endpoints
-
-    endpoints = find_endpoints(asked.cluster, asked.address)
-    surroundings = ProgramSurroundings(endpoints.state, endpoints.cluster)
-    names = inputs if project is None else [*inputs, PROJECT]
-    directory = surroundings.directory_of(replace(submission, files=dict.fromkeys(names, "")))
-    if not directory and project is None:
-        _check_program(asked, submission.args, inputs)
+    target.flush()
 
 
 def _name_unsent(asked: Invocation, inputs: Mapping[str, Path]) -> None:

@@ -1,7 +1,5 @@
 """Command lines that ``submit`` and ``run`` could execute, but that probably mean something else."""
 
-from __future__ import annotations
-
 import os
 import re
 import stat
@@ -12,13 +10,12 @@ from typing import TextIO
 from raftctl.cli.options import Invocation
 from raftctl.cli.other_tools import example_for
 from raftctl.cli.output import say
-from raftctl.cli.parsing import command_line
 from raftctl.cli.programs import is_assignment, is_command_line, is_script
 from raftctl.cli.suggestions import as_run
+from raftctl.client.models import Submission
 from raftctl.discovery.cluster_files import cluster_names
 from raftctl.errors import UsageError
 
-_WAITING = ("--wait", "--follow")
 _VALUES = ("{}", ":::")
 """Arguments with which GNU parallel runs a program for several values."""
 
@@ -57,23 +54,12 @@ def refuse_misunderstood(asked: Invocation, kind: str, args: Sequence[str]) -> N
             )
 
 
-def not_a_kind(asked: Invocation, program: str) -> UsageError:
-    """Return the error for ``submit PROGRAM``. It suggests the whole command line, with its options and values."""
-    return UsageError(f"{program} is a program, and not a kind of task", as_run(asked.words))
-
-
-def note_misunderstood(asked: Invocation, kind: str, args: Sequence[str]) -> None:
-    """Print notes about a task that is submitted, if the user may expect something else."""
-    if kind == "shell" and args and args[-1] in _WAITING:
-        say(
-            asked,
-            f"note: {args[-1]} is an argument of the program here; write it before the word shell to wait",
-        )
-    if kind == "shell" and not asked.machine and _is_file(sys.stdout):
-        say(
-            asked,
-            f"note: the file gets only the id of the task; for its output: {command_line(['run', *args])}",
-        )
+def note_not_waiting(asked: Invocation, submission: Submission, ident: str) -> None:
+    """Print notes about a program that was submitted to run in the background, if the user may expect more."""
+    if not asked.machine and _is_file(sys.stdout):
+        say(asked, f"note: the file gets only the id of the task; for its output: raftctl logs -f {ident}")
+    if submission.array is None:
+        note_values(asked, submission.args)
 
 
 def note_values(asked: Invocation, program: Sequence[str]) -> None:

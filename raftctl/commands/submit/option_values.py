@@ -1,6 +1,4 @@
-"""Reads the values of options that submit tasks, such as ``--array 0-99%4`` and ``--after t17:any``."""
-
-from __future__ import annotations
+"""Reads the values of options that submit tasks, such as ``--array 0-99%4`` and ``--backoff exp:1s..60s``."""
 
 import itertools
 import re
@@ -8,14 +6,13 @@ from pathlib import Path
 
 from raftctl.base.durations import parse_duration_ms
 from raftctl.cli.input_files import read_file, read_stdin
-from raftctl.client.models import ArrayRange, Backoff, Condition, Dependency
+from raftctl.client.models import ArrayRange, Backoff
 from raftctl.errors import UsageError
 
 _INDEXES = r"(?a)(\d{1,18})(?:-(\d{1,18})(?::(\d{1,18}))?)?"
 _MAX_INDEXES = 1_000_000
 """How many array indexes raftctl accepts, to limit its own memory. The limit of the cluster is lower."""
 _BACKOFF = r"exp:([^.]+)\.\.(.+)"
-ID = r"(?a)[tj]\d+"
 
 
 def pair(option: str, text: str) -> tuple[str, str]:
@@ -89,19 +86,6 @@ def backoff(text: str | None) -> Backoff | None:
     return Backoff(first_ms, max_ms)
 
 
-def dependency(text: str) -> Dependency:
-    """Read ``t17``, ``j3`` or ``t17:any``."""
-    ident, condition = split_condition(text)
-    if not re.fullmatch(ID, ident):
-        raise UsageError(f"--after {text} is not the id of a task or a job", "--after t17, --after j3:any")
-    return Dependency(ident, condition)
-
-
-def split_condition(text: str) -> tuple[str, Condition]:
-    ident, _, word = text.partition(":")
-    try:
-        return ident, Condition(word or "ok")
-    except ValueError:
-        raise UsageError(
-            f"{text}: the condition of a dependency is ok or any, not {word!r}", "--after t17:any"
-        ) from None
+def duration_ms(text: str) -> int:
+    """Read ``5m``. An empty text is 0, which means no limit or no delay."""
+    return parse_duration_ms(text) if text else 0

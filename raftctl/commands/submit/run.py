@@ -1,6 +1,5 @@
-"""``raftctl run``: run a program on the cluster as if it had been started in this shell."""
+"""``raftctl run``: run a program on the cluster as if it had been started in this shell, or in the background."""
 
-import os
 import sys
 from typing import Annotated, Any
 
@@ -8,104 +7,129 @@ import typer
 import typer.core
 from msgspec.structs import replace
 
-from raftctl.cli.options import Invocation, invocation
-from raftctl.cli.parsing import command_line
-from raftctl.cli.programs import as_program
-from raftctl.cli.running import run as run_coroutine
-from raftctl.commands.submit.task_options import TaskOptions, new_submission, with_task_options
+from raftctl.cli.commands import Commands
+from raftctl.cli.options import Invocation
+from raftctl.cli.output import say
+from raftctl.cli.programs import as_program, has_several_words
+from raftctl.cli.suggestions import as_run
+from raftctl.client.async_client import AsyncClient
+from raftctl.client.blobs.files import STDIN
+from raftctl.client.models import Submission
+from raftctl.commands.submit.misunderstood import note_not_waiting, note_terminal, note_values
+from raftctl.commands.submit.run_program import AttachedProgram
+from raftctl.commands.submit.sending import submit_and_return, submit_and_wait
+from raftctl.commands.submit.shell_values import shell_words, user_shell
+from raftctl.commands.submit.submission import new_submission
+from raftctl.commands.submit.task_options import TaskOptions, with_task_options
 from raftctl.errors import UsageError
 from raftd.errors import ExitCode
 from raftd.scheduler.file_names import SHELL_VARIABLE
 
-app = typer.Typer(add_completion=False)
+app = Commands()
 
 Program = Annotated[
-    str, typer.Argument(metavar="PROGRAM", help="A program that the nodes have.", show_default=False)
+    str,
+    typer.Argument(
+        metavar="PROGRAM", help="A program, or a line for your shell in quotes.", show_default=False
+    ),
 ]
 Args = Annotated[
     list[str] | None,
-    typer.Argument(
-        metavar="ARGS...", help="Everything after PROGRAM belongs to the program, also -o and --help."
-    ),
+    typer.Argument(metavar="ARGS...", help="They all belong to the program, also -d, -o and --help."),
 ]
-
-
+Detach = Annotated[bool, typer.Option("--detach", "-d", help="Print the id of the task and return at once.")]
 Wait = Annotated[bool, typer.Option("--wait", "--follow", hidden=True)]
-"""Accepted because `submit` has these options. `run` always does what they ask for."""
+"""Accepted because `submit` has these options. Without -d, `run` always does what they ask for."""
 
 
 class RunCommand(typer.core.TyperCommand):
-    """The run command. Its own failures have an exit code that programs rarely use, as with ``env`` and ``docker``."""
+    """The run command. Its own failures have an exit code that programs rarely use, as with ``env`` and ``docker``.
+
+    With -d there is no exit status of a program, so each failure has its usual exit code.
+    """
 
     allow_interspersed_args = False  # options after the program belong to the program
 
     def parse_args(self, ctx: Any, args: list[str]) -> list[str]:
-        asked = ctx.find_root().obj
-        assert isinstance(asked, Invocation)
+        # The exit code also applies to a wrong option, so look for -d with a parser that raises no errors.
+        tolerant = typer.Context(self, resilient_parsing=True, **self.context_settings)
+        given, _, _ = self.make_parser(tolerant).parse_args(list(args))
+        if given.get("detach"):
+            return super().parse_args(ctx, args)
+        asked: Invocation = ctx.find_root().obj
         asked.failure_code = ExitCode.NOT_RUN
-        return super().parse_args(ctx, args)
+        left = super().parse_args(ctx, args)
+        if asked.has_format:
+            raise UsageError(
+                f"-o {asked.format} has no effect on the output of a program", "leave it out, or add -d"
+            )
+        return left
 
 
 @app.command(cls=RunCommand)
 @with_task_options
-def run(
-    ctx: typer.Context,
+async def run(
+    asked: Invocation,
+    client: AsyncClient,
     program: Program = "",
     args: Args = None,
     *,
-    options: TaskOptions,
+    detach: Detach = False,
     wait: Wait = False,
+    options: TaskOptions,
 ) -> None:
     """Run a program on the cluster, as if it ran in this shell.
 
-    Options of raftctl stand before PROGRAM. The program gets the standard input, which is read to its end first; in a
-    loop with `while read`, add </dev/null. It runs again if its node is lost.
+    You see its output, Ctrl-C interrupts it, and you get its exit status (125 if raftctl fails). It runs again if its
+    node is lost, and goes on if this terminal is closed.
 
-    The exit status is the program's own, 126 or 127 if it cannot be started, and 125 if raftctl fails. Ctrl-C
-    interrupts the program. It goes on if this terminal is closed: see `raftctl logs -f last`.
+    With -d it runs in the background. Give its id, its name or `last` to `raftctl logs -f`, `wait` or `cancel`. Its
+    node keeps 1 MiB of output, so let it write large results to files.
+
+    The program gets the standard input, which is read to its end first. In a loop with `while read`, add </dev/null.
 
     Examples:
       raftctl run python train.py --epochs 3
-      raftctl run --slots 4 make -j 4
-      cat words | raftctl run sort | head -3
+      raftctl run -d --name build --slots 4 'make -j 4 && make test'
+      raftctl run --each lr=0.1,0.01 python train.py --lr {lr}
     """
-    from raftctl.commands.submit.misunderstood import note_terminal, note_values
-    from raftctl.commands.submit.run_program import run_program
-
-    asked = invocation(ctx)
-    if asked.has_format:
-        raise UsageError(f"-o {asked.format} has no effect on the output of a program", "leave it out")
+    if detach and wait:
+        raise UsageError(
+            "-d cannot be combined with --wait or --follow", "leave out -d to wait for the program"
+        )
     if not program:
         raise UsageError("the program is missing", "raftctl run python train.py")
     # A terminal counts as empty input.
-    if options.stdin is None and options.each_line != "-" and not sys.stdin.isatty():
-        options = replace(options, stdin="-")
-    in_shell = _is_command_line(program, args or [])
-    submission = new_submission(
-        asked, options, "shell", ["sh", "-c", program] if in_shell else [program, *(args or ())]
-    )
-    if in_shell:
-        from raftctl.commands.submit.shell_values import shell_words, user_shell
-
-        env = {SHELL_VARIABLE: user_shell(asked, submission.array), **submission.env}
-        submission = replace(submission, args=shell_words(program, submission.array), env=env)
-    if submission.array is not None:
-        from raftctl.commands.submit.and_wait import submit_and_wait
-
-        run_coroutine(submit_and_wait(asked, submission, follow=True, cancel=True))
-        return
-    note_values(asked, submission.args)
-    if options.stdin is None:
+    takes_stdin = options.stdin is None and options.each_line != "-" and not sys.stdin.isatty()
+    options = replace(options, stdin="-") if takes_stdin else options
+    submission = await _program_submission(asked, client, options, program, args or [])
+    if options.stdin is None and submission.array is None:
         note_terminal(asked, submission.args)
-    if status := run_coroutine(run_program(asked, submission)):
-        raise typer.Exit(status)
+    if detach:
+        [ident] = await submit_and_return(asked, client, submission)
+        note_not_waiting(asked, submission, ident)
+        if takes_stdin and (submission.payload or STDIN in submission.files):
+            # Otherwise, a loop with `while read` would end after its first task without any sign.
+            say(asked, f"note: {ident} has got all of the standard input; if it needs none: </dev/null")
+        if submission.outputs:
+            say(asked, f"to get its files when it has ended: raftctl result {ident} --into DIR")
+    elif submission.array is not None:
+        await submit_and_wait(asked, client, submission, follow=True, cancel=True)
+    else:
+        note_values(asked, submission.args)
+        raise typer.Exit(await AttachedProgram(asked, client).run(submission))
 
 
-def _is_command_line(program: str, args: list[str]) -> bool:
-    """Return whether PROGRAM is a whole command line in quotes. It runs in a shell then, as with ssh."""
-    if not any(map(str.isspace, program)) or os.path.exists(program):
-        return False
+async def _program_submission(
+    asked: Invocation, client: AsyncClient, options: TaskOptions, program: str, args: list[str]
+) -> Submission:
+    """Return the submission for a program. A whole command line in quotes runs in a shell, as with ssh."""
+    if not has_several_words(program):
+        return await new_submission(asked, client, options, "shell", [program, *args])
     if args:
-        meant = command_line(["run", *(as_program([program]) or program.split()), *args])
-        raise UsageError(f"there is no program {program!r}", meant)
-    return True
+        raise UsageError(
+            f"there is no program {program!r}", as_run(asked.words) if as_program([program]) else ""
+        )
+    submission = await new_submission(asked, client, options, "shell", ["sh", "-c", program])
+    env = {SHELL_VARIABLE: user_shell(asked, submission.array), **submission.env}
+    return replace(submission, args=shell_words(program, submission.array), env=env)

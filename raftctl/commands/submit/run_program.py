@@ -1,37 +1,24 @@
-"""Runs the program of `raftctl run`: submits it, prints its output, and passes signals on to it."""
-
-from __future__ import annotations
+"""Runs the program of `raftctl run` without -d: submits it, prints its output, and passes signals on to it."""
 
 import asyncio
 import contextlib
 import errno
 import signal
 import sys
-from typing import TYPE_CHECKING
 
 import typer
-from msgspec.structs import replace
 
+from raftctl import views
 from raftctl.cli import output
 from raftctl.cli.options import Invocation
-from raftctl.cli.running import (
-    caught_signals,
-    connect,
-    only_timeout_s,
-    stop_when_stdout_closes,
-    task_group,
-)
+from raftctl.cli.running import caught_signals, only_timeout_s, stop_when_stdout_closes, task_group
 from raftctl.client import errors
-from raftctl.client.models import AttemptOutcome
-from raftctl.commands.submit.run_core import Reaction, RunCore
-from raftctl.commands.submit.sending import acknowledged
+from raftctl.client.async_client import AsyncClient
+from raftctl.client.models import AttemptOutcome, Submission, Task, TaskState
+from raftctl.commands.submit.sending import for_waiting, send
+from raftctl.commands.waiting.following import TaskWatch, follow_task, transcript_of, watching
 from raftctl.commands.waiting.messages import after_submission, submitted_text, timed_out
 from raftd.errors import ExitCode, RaftdError
-
-if TYPE_CHECKING:
-    from raftctl.client.async_client import AsyncClient
-    from raftctl.client.models import Accepted, Submission
-    from raftctl.commands.waiting.following import TaskWatch
 
 _ACCEPT_S = 1.0
 """After Ctrl-C, wait this long for the answer to the submission. Then the task is known, and can be cancelled."""
@@ -39,126 +26,144 @@ _ACCEPT_S = 1.0
 _CANCEL_S = 2.0
 """How long to wait for the answer to a cancellation if stdout has been closed."""
 
+_FIRST_SPECIAL_STATUS = 126
+"""From this exit status on, a program could not be started, or a signal has ended it. Shells print a message then."""
 
-async def run_program(asked: Invocation, submission: Submission) -> int:
-    """Run a program on the cluster, and print its output. Return the exit status for this command.
 
-    Raises:
-        CliError: the output cannot be printed completely.
+class AttachedProgram:
+    """One program on the cluster that behaves like a child of the user's shell.
+
+    The first Ctrl-C sends SIGINT to the program, the second cancels its task, and the third ends this command at once.
+    After SIGTERM and SIGHUP, the program goes on without this command.
     """
-    is_terminal = sys.stdout.isatty()  # ask now: a terminal that was closed is none
-    async with connect(asked) as client:
-        submission = replace(
-            submission, complete_output=True, priority=submission.priority + client.calls.notice.priority
-        )
+
+    def __init__(self, asked: Invocation, client: AsyncClient) -> None:
+        self._asked = asked
+        self._client = client
+        self._interrupts = 0
+
+    async def run(self, submission: Submission) -> int:
+        """Run the program, and print its output. Return the exit status for this command.
+
+        Raises:
+            CliError: the output cannot be printed completely.
+        """
+        is_terminal = sys.stdout.isatty()  # ask now: a terminal that was closed is none
+        timeout_s = only_timeout_s(self._asked)
         with caught_signals() as signals:
-            accepted = await _submit(asked, client, submission, signals)
-            task_id, timeout_s = accepted.task_id, only_timeout_s(asked)
-            if asked.verbose:
-                output.say(asked, submitted_text(accepted))
+            task_id = await self._submit(for_waiting(self._client, submission, follow=True), signals)
             try:
                 async with asyncio.timeout(timeout_s):
-                    return await _follow(asked, client, task_id, signals)
+                    return await self._follow(task_id, signals)
             except TimeoutError:
                 raise timed_out(task_id, timeout_s) from None
             except OSError as error:
                 if error.errno not in (errno.EPIPE, errno.EIO):
                     raise after_submission(error, task_id) from error
                 if is_terminal:
-                    return _leave(asked, task_id, signal.SIGHUP)
+                    return self._leave(task_id, signal.SIGHUP)
                 with contextlib.suppress(RaftdError, TimeoutError):
-                    await asyncio.wait_for(client.cancel(task_id), _CANCEL_S)
+                    await asyncio.wait_for(self._client.cancel(task_id), _CANCEL_S)
                 return 128 + signal.SIGPIPE
             except RaftdError as error:
                 raise after_submission(error, task_id) from error
 
+    async def _submit(self, submission: Submission, signals: asyncio.Queue[int]) -> str:
+        """Submit the task and return its id. After a signal, wait a little, so that `_react` can cancel the task."""
+        submitting = asyncio.create_task(send(self._asked, self._client, submission, prints_ids=False))
+        arriving = asyncio.create_task(signals.get())
+        try:
+            await asyncio.wait({submitting, arriving}, return_when=asyncio.FIRST_COMPLETED)
+            if arriving.done():
+                await asyncio.wait({submitting}, timeout=_ACCEPT_S)
+                signals.put_nowait(arriving.result())
+            if not submitting.done():
+                raise typer.Exit(128 + arriving.result())
+        finally:
+            arriving.cancel()
+            submitting.cancel()
+            await asyncio.gather(arriving, submitting, return_exceptions=True)
+        [accepted] = submitting.result()
+        if self._asked.verbose:
+            output.say(self._asked, submitted_text(accepted))
+        return accepted.task_id
 
-async def _submit(
-    asked: Invocation, client: AsyncClient, submission: Submission, signals: asyncio.Queue[int]
-) -> Accepted:
-    """Submit a task. If a signal arrives meanwhile, wait a little, so that `_react` can cancel the task."""
-    submitting = asyncio.create_task(acknowledged(asked, client, submission))
-    arriving = asyncio.create_task(signals.get())
-    try:
-        await asyncio.wait({submitting, arriving}, return_when=asyncio.FIRST_COMPLETED)
-        if arriving.done():
-            await asyncio.wait({submitting}, timeout=_ACCEPT_S)
-            signals.put_nowait(arriving.result())
-        if submitting.done():
-            return submitting.result()
-        raise typer.Exit(128 + arriving.result())
-    finally:
-        arriving.cancel()
-        submitting.cancel()
-        await asyncio.gather(arriving, submitting, return_exceptions=True)
+    async def _follow(self, task_id: str, signals: asyncio.Queue[int]) -> int:
+        """Print the output until the program has ended, and handle signals. Return the exit status."""
+        asked, client = self._asked, self._client
+        with transcript_of(asked, task_id) as transcript:
+            async with (
+                watching(asked, client, task_id) as watch,
+                stop_when_stdout_closes(),
+                task_group() as group,
+            ):
+                reacting = group.create_task(self._react(watch, signals))
+                task = await follow_task(asked, client, watch, transcript=transcript)
+                reacting.cancel()
+            if task.output_files:
+                output.say(asked, f"to get its files: raftctl result {task_id} --into DIR")
+            status, is_special = exit_status(task, was_interrupted=self._interrupts > 0)
+            if status != ExitCode.INTERRUPTED:
+                transcript.check_end(task)
+        if is_special:
+            output.print_error(views.tasks.ending(task), title="error:")
+        return status
+
+    async def _react(self, watch: TaskWatch, signals: asyncio.Queue[int]) -> None:
+        """Handle signals until this is cancelled. Raise ``typer.Exit`` if the command must end at once."""
+        # The requests run in tasks of their own: if the cluster does not answer, the next Ctrl-C must work.
+        async with task_group() as requests:
+            while True:
+                number = await signals.get()
+                self._interrupts += number == signal.SIGINT
+                if number != signal.SIGINT or self._interrupts > 2:
+                    raise typer.Exit(self._leave(watch.task.task_id, number))
+                requests.create_task(self._end(watch, interrupt=self._interrupts == 1))
+
+    async def _end(self, watch: TaskWatch, *, interrupt: bool) -> None:
+        """Interrupt the program, or cancel its task. If this fails, print the reason.
+
+        Cancel the task also if its program does not run, and if it would run again after the interrupt, as with
+        ``--retries``.
+        """
+        task_id = watch.task.task_id
+        ended = (one.number for one in watch.task.attempts if one.outcome is not AttemptOutcome.RUNNING)
+        current = max(ended, default=0) + 1
+        try:
+            if interrupt:
+                with contextlib.suppress(errors.NotRunning):
+                    await self._client.signal(task_id, "INT")
+                    await watch.until_ended(current)
+            if not watch.task.state.terminal:
+                await self._client.cancel(task_id)
+        except RaftdError as error:
+            output.say(self._asked, f"{task_id} cannot be ended: {error.message}")
+
+    def _leave(self, task_id: str, number: int) -> int:
+        """Say how to see what the program does, because this command ends before it. Return the exit status."""
+        if number == signal.SIGINT:
+            text = f"{task_id} may not have ended yet; to see it: raftctl task info {task_id}"
+        else:
+            text = f"{task_id} goes on in the cluster; to see its output: raftctl logs -f {task_id}"
+        output.say(self._asked, text)
+        return 128 + number
 
 
-async def _follow(asked: Invocation, client: AsyncClient, task_id: str, signals: asyncio.Queue[int]) -> int:
-    """Print the output of a program until it has ended, and handle signals. Return the exit status."""
-    from raftctl.commands.waiting.following import follow_task, transcript_of, watching
+def exit_status(task: Task, *, was_interrupted: bool) -> tuple[int, bool]:
+    """Return the exit status for a task that has ended, and whether to print how it ended.
 
-    core = RunCore()
-    with transcript_of(asked, task_id) as transcript:
-        async with (
-            watching(asked, client, task_id) as watch,
-            stop_when_stdout_closes(),
-            task_group() as group,
-        ):
-            reacting = group.create_task(_react(asked, client, watch, core, signals))
-            task = await follow_task(asked, client, watch, transcript=transcript)
-            reacting.cancel()
-        if task.output_files:
-            output.say(asked, f"to get its files: raftctl result {task_id} --into DIR")
-        status, is_special = core.exit_status(task)
-        if status != ExitCode.INTERRUPTED:
-            transcript.check_end(task)
-    if is_special:
-        from raftctl.views.tasks import ending
+    A failure of the program itself needs no message: the program has written what it has to say.
 
-        output.print_error(ending(task), title="error:")
-    return status
-
-
-async def _react(
-    asked: Invocation, client: AsyncClient, watch: TaskWatch, core: RunCore, signals: asyncio.Queue[int]
-) -> None:
-    """Handle signals until this is cancelled. Raise ``typer.Exit`` if the command must end at once."""
-    task_id = watch.task.task_id
-    async with (
-        task_group() as calls
-    ):  # they run beside: if the cluster does not answer, the next Ctrl-C must work
-        while True:
-            number = await signals.get()
-            reaction = core.on_interrupt() if number == signal.SIGINT else Reaction.LEAVE
-            if reaction is Reaction.LEAVE:
-                raise typer.Exit(_leave(asked, task_id, number))
-            calls.create_task(_end(asked, client, watch, interrupt=reaction is Reaction.INTERRUPT))
-
-
-async def _end(asked: Invocation, client: AsyncClient, watch: TaskWatch, *, interrupt: bool) -> None:
-    """Interrupt a program, or cancel its task. If this fails, print the reason.
-
-    Cancel the task also if its program does not run, and if it would run again after the interrupt, as with
-    ``--retries``.
+    Args:
+        was_interrupted: whether the user has pressed Ctrl-C.
     """
-    task_id = watch.task.task_id
-    ended = (one.number for one in watch.task.attempts if one.outcome is not AttemptOutcome.RUNNING)
-    current = max(ended, default=0) + 1
-    try:
-        if interrupt:
-            with contextlib.suppress(errors.NotRunning):
-                await client.signal(task_id, "INT")
-                await watch.until_ended(current)
-        if not watch.task.state.terminal:
-            await client.cancel(task_id)
-    except RaftdError as error:
-        output.say(asked, f"{task_id} cannot be ended: {error.message}")
-
-
-def _leave(asked: Invocation, task_id: str, number: int) -> int:
-    """Say how to see what the program does, because this command ends before it. Return the exit status."""
-    if number == signal.SIGINT:
-        output.say(asked, f"{task_id} may not have ended yet; to see it: raftctl task info {task_id}")
-    else:
-        output.say(asked, f"{task_id} goes on in the cluster; to see its output: raftctl logs -f {task_id}")
-    return 128 + number
+    if task.state is TaskState.SUCCEEDED:
+        return 0, False
+    last = task.last_attempt
+    status = None if last is None else last.exit_status
+    if was_interrupted and (task.state is TaskState.CANCELLED or status in (0, ExitCode.INTERRUPTED)):
+        return ExitCode.INTERRUPTED, False
+    if last is None or status is None:
+        return ExitCode.NOT_RUN, True
+    is_plain = last.outcome is AttemptOutcome.FAILED and 0 < status < _FIRST_SPECIAL_STATUS
+    return status or ExitCode.NOT_RUN, not is_plain

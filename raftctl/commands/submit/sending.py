@@ -1,149 +1,162 @@
-"""Sends submissions to the cluster, and prints the ids that they got."""
-
-from __future__ import annotations
+"""Sends submissions to the cluster, prints the ids that they got, and waits for the tasks."""
 
 import asyncio
-from typing import TYPE_CHECKING
 
+from msgspec.structs import replace
+
+from raftctl import views
+from raftctl.base.text import count_of
 from raftctl.cli import output
 from raftctl.cli.options import Invocation
 from raftctl.cli.programs import as_program
-from raftctl.commands.submit.misunderstood import not_a_kind
+from raftctl.cli.suggestions import as_run
+from raftctl.client import errors
+from raftctl.client.async_client import AsyncClient
+from raftctl.client.calls.requests import in_batches, is_new
+from raftctl.client.models import Accepted, Graph, Job, Submission
 from raftctl.commands.waiting.messages import note_problems, submitted_text
-from raftctl.errors import CliError
+from raftctl.commands.waiting.wait import emit_tasks, exit_if_failed, wait_for
+from raftctl.errors import CliError, UsageError
 from raftd.errors import ExitCode
 
-if TYPE_CHECKING:
-    from raftctl.client.async_client import AsyncClient
-    from raftctl.client.models import Accepted, Graph, Submission
+Work = Submission | Graph | list[Submission]
+"""What one command submits. A list comes from ``--file``, and the cluster can accept a part of it."""
 
 
-async def submit_one(asked: Invocation, submission: Submission | Graph) -> None:
-    """Submit a task, an array or a graph, and print its id and its problems."""
-    from raftctl.cli.running import connect
-
-    async with connect(asked) as client:
-        accepted = await acknowledged(asked, client, submission)
-        # Print the ids before anything else is awaited. Otherwise Ctrl-C could end the command without them.
-        print_accepted(asked, accepted)
-        await note_problems(asked, client, submitted_tasks(submission, accepted))
-
-
-def submitted_tasks(submission: Submission | Graph, accepted: Accepted) -> list[tuple[Submission, str]]:
-    """Return the submissions, each with the id of its task. For an array, return only the id of its first task."""
-    from raftctl.client.models import Graph
-
-    if isinstance(submission, Graph):
-        return [
-            (one.submission, ident) for one, ident in zip(submission.tasks, accepted.task_ids, strict=True)
-        ]
-    # `note_problems` needs only one task of an array: a node that can run one of them can run all.
-    return [(submission, accepted.task_id or accepted.task_ids[0])]
-
-
-async def acknowledged(asked: Invocation, client: AsyncClient, submission: Submission | Graph) -> Accepted:
-    """Submit a task, an array or a graph, and return its ids. The error for a lost answer says how to repeat it."""
-    from raftctl.client import errors
-    from raftctl.client.models import Graph
-
-    again = f"run it again with --request-id {submission.request_id}"
-    try:
-        if isinstance(submission, Graph):
-            return await client.submit_graph(submission)
-        return await client.submit(submission)
-    except errors.UnknownKind as error:
-        if isinstance(submission, Graph) or not as_program([submission.kind]):
-            raise
-        raise not_a_kind(asked, submission.kind) from error
-    except asyncio.CancelledError:
-        output.say(asked, f"the cluster may have accepted the submission; to be sure, {again}")
-        raise
-    except errors.Unavailable as error:
-        raise CliError(
-            error.message, f"{error.try_}, then {again}" if error.try_ else again, error.exit_code
-        ) from error
-
-
-async def submit_many(
-    asked: Invocation, submissions: list[Submission], request_id: str, *, prints_ids: bool = True
+async def submit_and_return(
+    asked: Invocation, client: AsyncClient, work: Work, request_id: str = ""
 ) -> list[str]:
-    """Submit several tasks and arrays, and return the ids of these tasks and jobs.
+    """Submit work, and print its ids and why it cannot start. Return the ids. Arguments and errors: see `send`."""
+    accepted = await send(asked, client, work, request_id)
+    await note_problems(asked, client, _first_tasks(work, accepted))
+    return _ids(accepted)
 
-    Print the accepted ones before any error, so that the user does not submit them again.
+
+async def submit_and_wait(
+    asked: Invocation,
+    client: AsyncClient,
+    work: Work,
+    request_id: str = "",
+    *,
+    follow: bool = False,
+    cancel: bool = False,
+) -> None:
+    """Submit work, and wait until it has ended. Raise ``typer.Exit`` if a task fails.
 
     Args:
-        prints_ids: if False, print the ids only after an error.
+        request_id: see `send`.
+        follow, cancel: see `wait_for`.
     """
-    from raftctl.cli.running import connect
-    from raftctl.client import errors
-    from raftctl.client.calls.requests import in_batches
-    from raftctl.client.models import Accepted
-    from raftctl.views import data
+    if isinstance(work, Submission):
+        work = for_waiting(client, work, follow=follow)
+    # With `follow`, stdout is for the output of the tasks. For programs, it is one document, which is printed last.
+    accepted = await send(asked, client, work, request_id, prints_ids=not (follow or asked.machine))
+    if follow:
+        output.say(asked, submitted_text(accepted[0]))
+    ids, ended = _ids(accepted), []
+    try:
+        submitted = _first_tasks(work, accepted)
+        ended = await wait_for(asked, client, ids, follow=follow, cancel=cancel, submitted=submitted)
+    finally:
+        if asked.machine and not isinstance(
+            work, list
+        ):  # also if the wait has failed: the caller needs the id
+            value = views.data.accepted(accepted[0])
+            for one in ended:
+                value |= views.data.job(one) if isinstance(one, Job) else views.data.task(one)
+            output.emit(asked, value, ids, lambda: f"submitted {ids[0]}")
+    if isinstance(work, list):
+        await emit_tasks(asked, client, ended)
+    exit_if_failed(ended)
 
+
+def for_waiting(client: AsyncClient, submission: Submission, *, follow: bool) -> Submission:
+    """Return the submission for a command that waits for it, and with `follow` prints its output.
+
+    If this command is part of a task, the new task gets a higher priority, so that few tasks wait at a time.
+    """
+    priority = submission.priority + client.calls.notice.priority
+    return replace(submission, priority=priority, complete_output=follow and submission.array is None)
+
+
+async def send(
+    asked: Invocation, client: AsyncClient, work: Work, request_id: str = "", *, prints_ids: bool = True
+) -> list[Accepted]:
+    """Submit work, print its ids, and return the answer to each submission.
+
+    Args:
+        request_id: for a list, the ``--request-id`` with which the user can repeat the command.
+        prints_ids: if False, print them only if a part of a list was accepted, so that it is not submitted again.
+
+    Raises:
+        RaftdError: something was refused, or an answer was lost. Then the error says how to repeat the command.
+    """
+    submissions = work if isinstance(work, list) else [work]
+    again = f"run it again with --request-id {request_id or submissions[0].request_id}"
     replies: list[Accepted | Exception] = []
-    lost: errors.Unavailable | asyncio.CancelledError | None = None
-    async with connect(asked) as client:
-        try:
-            for batch in in_batches(submissions):
+
+    def unknown() -> str:
+        count = count_of(len(submissions) - len(replies), "submission")
+        return f"{count} may or may not have been accepted"
+
+    try:
+        if isinstance(work, Graph):
+            replies.append(await client.submit_graph(work))
+        else:
+            for batch in in_batches(work if isinstance(work, list) else [work]):
                 replies += await client.submit_many(batch)
-        except (errors.Unavailable, asyncio.CancelledError) as error:
-            lost = error
-        accepted = [reply for reply in replies if isinstance(reply, Accepted)]
-        idents = [one.job_id or one.task_id for one in accepted]
-        if prints_ids or len(accepted) < len(submissions):
-            output.emit(
-                asked,
-                [data.accepted(one) for one in accepted],
-                idents,
-                lambda: (
-                    f"submitted {len(accepted)}: " + _span(idents)
-                    if len(accepted) != 1
-                    else submitted_text(accepted[0])
-                ),
-            )
-        if lost is None:
-            pairs = zip(submissions, replies, strict=True)
-            known = [(one, reply) for one, reply in pairs if isinstance(reply, Accepted)]
-            submitted = [pair for one, reply in known for pair in submitted_tasks(one, reply)]
-            await note_problems(asked, client, submitted)
-    if lost is not None:
-        unknown = f"{len(submissions) - len(replies)} submissions may or may not have been accepted"
-        again = f"run it again with --request-id {request_id}, so that no task is submitted twice"
-        if isinstance(lost, asyncio.CancelledError):
-            output.say(asked, f"{unknown}; {again}")
-            raise lost
-        raise CliError(f"{lost.message}; {unknown}", again, lost.exit_code) from lost
-    refused = [reply for reply in replies if isinstance(reply, Exception)]
-    if refused:
+    except asyncio.CancelledError:
+        what = unknown() if isinstance(work, list) else "the cluster may have accepted the submission"
+        output.say(asked, f"{what}; to be sure, {again}")
+        raise
+    except errors.Unavailable as error:
+        message = f"{error.message}; {unknown()}" if isinstance(work, list) else error.message
         raise CliError(
-            f"{len(refused)} of {len(replies)} submissions were refused; the first: {refused[0]}",
-            getattr(refused[0], "try_", ""),
-            getattr(refused[0], "exit_code", ExitCode.ERROR),
+            message, f"{error.try_}, then {again}" if error.try_ else again, error.exit_code
+        ) from error
+    finally:  # before anything else is awaited: otherwise Ctrl-C could end the command without the ids
+        accepted = [reply for reply in replies if isinstance(reply, Accepted)]
+        if isinstance(work, list) and (prints_ids or len(accepted) < len(work)):
+            _print_ids(asked, accepted, as_list=True)
+        elif accepted and prints_ids:
+            _print_ids(asked, accepted, as_list=False)
+    if refused := [reply for reply in replies if isinstance(reply, Exception)]:
+        raise _refusal(asked, work, refused)
+    return accepted
+
+
+def _refusal(asked: Invocation, work: Work, refused: list[Exception]) -> Exception:
+    first = refused[0]
+    if isinstance(work, list):
+        message = f"{len(refused)} of {len(work)} submissions were refused; the first: {first}"
+        return CliError(message, getattr(first, "try_", ""), getattr(first, "exit_code", ExitCode.ERROR))
+    if isinstance(work, Submission) and isinstance(first, errors.UnknownKind) and as_program([work.kind]):
+        return UsageError(f"{work.kind} is a program, and not a kind of task", as_run(asked.words))
+    return first
+
+
+def _print_ids(asked: Invocation, accepted: list[Accepted], *, as_list: bool) -> None:
+    ids, values = _ids(accepted), [views.data.accepted(one) for one in accepted] if asked.machine else [None]
+    if len(accepted) == 1:
+        # The client repeats a request if its answer was lost, for example during an election. Then the cluster knows
+        # the id, but for the user this is a new task.
+        is_known = accepted[0].duplicate and not is_new(accepted[0].request_id)
+        text = submitted_text(accepted[0]) + (
+            " (already known; nothing new was submitted)" if is_known else ""
         )
-    return idents
+    else:
+        shown = ids if len(ids) <= 4 else [*ids[:2], "...", ids[-1]]
+        text = f"submitted {len(ids)}: {' '.join(shown) or 'nothing'}"
+    output.emit(asked, values if as_list else values[0], ids, lambda: text)
 
 
-def _span(idents: list[str]) -> str:
-    shown = idents if len(idents) <= 4 else [*idents[:2], "...", idents[-1]]
-    return " ".join(shown) or "nothing"
+def _ids(accepted: list[Accepted]) -> list[str]:
+    return [one.job_id or one.task_id for one in accepted]
 
 
-def print_accepted(asked: Invocation, accepted: Accepted) -> None:
-    """Print the ids that a submission got."""
-    from raftctl.client.calls.requests import is_new
-
-    value = None  # only machine-readable output needs it
-    if asked.machine:
-        from raftctl.views import data
-
-        value = data.accepted(accepted)
-    # The client repeats a request if its answer was lost, for example during an election. Then the cluster knows the
-    # id, but for the user this is a new task.
-    repeated = accepted.duplicate and not is_new(accepted.request_id)
-    known = " (already known; nothing new was submitted)" if repeated else ""
-    output.emit(
-        asked,
-        value,
-        [accepted.job_id or accepted.task_id],
-        lambda: submitted_text(accepted) + known,
-    )
+def _first_tasks(work: Work, accepted: list[Accepted]) -> list[tuple[Submission, str]]:
+    """Return each submission with the id of its task. Of an array, the first task stands for all."""
+    if isinstance(work, Graph):
+        return list(zip([task.submission for task in work.tasks], accepted[0].task_ids, strict=True))
+    first_ids = [one.task_id or one.task_ids[0] for one in accepted]
+    return list(zip(work if isinstance(work, list) else [work], first_ids, strict=True))

@@ -4,8 +4,6 @@ In ``raftctl run --each-line files.txt 'sort {} | uniq'``, the shell must not re
 split ``a b.txt`` into two words, and run the command in ``$(id).txt``. So the shell gets such values in variables.
 """
 
-from __future__ import annotations
-
 import os
 import re
 import shlex

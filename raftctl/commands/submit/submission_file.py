@@ -4,224 +4,195 @@ A file contains one submission as a JSON object, several as a list or one per li
 ``tasks``. A task of a graph has an ``id``, which other tasks name in their ``after`` and ``inputs``.
 """
 
-from __future__ import annotations
-
 import json
 import re
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Collection, Iterator, Mapping
+from contextlib import contextmanager
 from difflib import get_close_matches
-from typing import Any, get_type_hints
+from typing import Annotated, Any
 
+import msgspec
+from msgspec import Meta, Struct
 from msgspec.structs import replace
 
-from raftctl.base.durations import parse_duration_ms
-from raftctl.client.models import ArrayRange, Dependency, Graph, GraphEdge, GraphTask, Submission
-from raftctl.commands.submit.option_values import (
-    ID,
-    array_range,
-    backoff,
-    content,
-    dependency,
-    split_condition,
-)
-from raftctl.errors import UsageError
+from raftctl.client.models import ArrayRange, Graph, GraphEdge, GraphTask, Submission
+from raftctl.commands.submit.earlier_work import EarlierWork, split_condition
+from raftctl.commands.submit.option_values import array_range, backoff, content, duration_ms
+from raftctl.errors import CliError, UsageError
 
-_Reader = Callable[[Mapping[str, Any], str, str], Any]
-"""A function that reads a value from a JSON object. Arguments: the object, the key, and the object's name in errors."""
+_EXAMPLE = '{"kind": "sleep", "args": ["1"], "retries": 2}'
+_NOT_BLANK = re.compile(r"\S")
+
+_Word = str | int | float | bool
+"""A value that becomes text."""
+_RequestId = Annotated[str, Meta(min_length=1)]
+"""An empty id would not prevent duplicates. It usually comes from a variable that is not set."""
 
 
-def from_file(path: str, timeout_s: float | None = None) -> list[Submission] | Graph:
+class _Written(Struct):
+    """The keys of a submission that are written like options. All other keys are fields of `Submission`."""
+
+    id: _Word | None = None
+    args: tuple[_Word, ...] = ()
+    env: dict[str, _Word] = {}
+    require: dict[str, _Word] = {}
+    stdin: str = ""
+    backoff: str = ""
+    run_timeout: str = ""
+    queue_timeout: str = ""
+    delay: str = ""
+    after: tuple[_Word, ...] = ()
+    array: str | int | list[str | int] | None = None
+    each: (
+        Annotated[list[Any], Meta(min_length=1)] | dict[str, Annotated[list[Any], Meta(min_length=1)]] | None
+    ) = None
+    at_once: int = 0
+    max_failures: int = 0
+    request_id: _RequestId = ""
+
+
+class _WrittenGraph(Struct):
+    tasks: Annotated[list[dict[str, Any]], Meta(min_length=1)]
+    name: str = ""
+    max_failures: int = 0
+    request_id: _RequestId = ""
+
+
+_PLAIN_KEYS = {name for name in Submission.__struct_fields__ if not name.endswith("_ms")}
+_PLAIN_KEYS -= {"payload", "complete_output", *_Written.__struct_fields__}
+
+
+async def from_file(path: str, earlier: EarlierWork, timeout_s: float | None) -> list[Submission] | Graph:
     """Read a file of submissions; ``-`` is stdin.
 
     Raises:
         UsageError: it is not JSON, or contains an unknown key or a wrong value.
+        CliError: it names a task or job that does not exist.
     """
-    try:
-        text = content(path, timeout_s).decode("utf-8")
-    except UnicodeDecodeError as error:
-        raise UsageError(f"{path} is not UTF-8 text: byte {error.start + 1} is invalid") from None
-    documents = _documents(text, path)
+    name = "standard input" if path == "-" else path
+    documents = _documents(content(path, timeout_s), name)
     if len(documents) == 1 and isinstance(documents[0], dict) and "tasks" in documents[0]:
-        return _graph(documents[0])
+        return await _graph(documents[0], name, earlier)
     if len(documents) == 1 and isinstance(documents[0], list):
         documents = documents[0]
     if not documents:
-        raise UsageError(f"{path} contains no submission", '{"kind": "sleep", "args": ["1"]}')
-    return [
-        _submission(one, f"submission {number}", local=False) for number, one in enumerate(documents, start=1)
-    ]
+        raise UsageError(f"{name} contains no submission", _EXAMPLE)
+    submissions = []
+    for number, document in enumerate(documents, start=1):
+        with _naming(f"{name}, submission {number}"):
+            submissions.append((await _task(document, {}, earlier)).submission)
+    return submissions
 
 
-def _documents(text: str, path: str) -> list[Any]:
-    """Parse a file that contains one JSON value, or one in each line. Return the values."""
+def _documents(data: bytes, name: str) -> list[Any]:
+    """Return the JSON values that follow each other in a file."""
+    documents, decoder, end = [], json.JSONDecoder(), 0
     try:
-        return [json.loads(text)]
+        text = data.decode()
+        while start := _NOT_BLANK.search(text, end):
+            document, end = decoder.raw_decode(text, start.start())
+            documents.append(document)
+    except UnicodeDecodeError as error:
+        raise UsageError(f"{name} is not UTF-8 text: byte {error.start + 1} is invalid") from None
     except RecursionError:
-        raise UsageError(f"{path} is nested too deeply") from None
-    except json.JSONDecodeError as whole:
-        lines = [line for line in text.splitlines() if line.strip()]
-        try:
-            return [json.loads(line) for line in lines]
-        except json.JSONDecodeError:
+        raise UsageError(f"{name} is nested too deeply") from None
+    except json.JSONDecodeError as error:
+        raise UsageError(
+            f"{name} is not valid JSON: {error.msg} in line {error.lineno}",
+            f"one submission like {_EXAMPLE}, a list of them, or one per line",
+        ) from None
+    return documents
+
+
+@contextmanager
+def _naming(place: str) -> Iterator[None]:
+    """Let the errors of this block begin with their place in the file."""
+    try:
+        yield
+    except msgspec.ValidationError as error:
+        problem, _, key = str(error).partition(" - at `$.")  # Expected `int`, got `str` - at `$.retries`
+        place += f", key {key.rstrip('`')}" if key else ""
+        problem = problem[0].lower() + problem[1:].replace("`", "")
+        raise UsageError(f"{place}: {problem}", f"correct it; a task looks like {_EXAMPLE}") from None
+    except CliError as error:
+        raise CliError(f"{place}: {error.message}", error.try_, error.exit_code) from None
+
+
+def _refuse_unknown_keys(document: Mapping[str, Any], known: Collection[str]) -> None:
+    """Raise UsageError for an unknown key. msgspec could find it, too, but would not name the right one."""
+    if unknown := sorted(document.keys() - known):
+        close = get_close_matches(unknown[0], known, n=1)
+        instead = f'"{close[0]}" instead' if close else f"one of: {', '.join(sorted(known))}"
+        raise UsageError(f"unknown key {unknown[0]!r}", instead)
+
+
+async def _graph(document: Mapping[str, Any], name: str, earlier: EarlierWork) -> Graph:
+    positions: dict[str, int] = {}
+    with _naming(name):
+        _refuse_unknown_keys(document, _WrittenGraph.__struct_fields__)
+        graph = msgspec.convert(document, _WrittenGraph)
+        for position, task in enumerate(graph.tasks):
+            if task.get("id") is not None and positions.setdefault(str(task["id"]), position) != position:
+                raise UsageError(
+                    f"two tasks of the graph have the same id {task['id']!r}", "rename one of them"
+                )
+    tasks = []
+    for position, task in enumerate(graph.tasks):
+        with _naming(f"{name}, task {task.get('id', position)!r}"):
+            tasks.append(await _task(task, positions, earlier))
+    return Graph(tuple(tasks), name=graph.name, max_failures=graph.max_failures, request_id=graph.request_id)
+
+
+async def _task(document: Any, positions: Mapping[str, int], earlier: EarlierWork) -> GraphTask:
+    """Read one submission.
+
+    Args:
+        positions: the ids of the tasks of its graph. They take precedence over the names of earlier work.
+    """
+    written = msgspec.convert(document, _Written)
+    _refuse_unknown_keys(document, _PLAIN_KEYS.union(_Written.__struct_fields__))
+    plain = msgspec.convert({key: document[key] for key in document.keys() & _PLAIN_KEYS}, Submission)
+    edges, others, inputs = [], [], []
+    for text in map(str, written.after):
+        word, condition = split_condition(text)
+        if word in positions:
+            edges.append(GraphEdge(positions[word], condition))
+        elif word.isdecimal():  # probably a wrong id of this file, and not the task with this number
             raise UsageError(
-                f"{path} is not valid JSON: {whole.msg} in line {whole.lineno}",
-                'one submission like {"kind": "sleep", "args": ["1"]}, a list of them, or one per line',
-            ) from None
-
-
-def _graph(document: Mapping[str, Any]) -> Graph:
-    unknown = document.keys() - {"tasks", "name", "max_failures", "request_id"}
-    if unknown:
-        raise UsageError(
-            f"unknown key {sorted(unknown)[0]!r} in a graph", "known: max_failures, name, request_id, tasks"
-        )
-    tasks = document["tasks"]
-    if not isinstance(tasks, list) or not tasks:
-        raise UsageError("tasks of a graph must be a list with at least one task")
-    places: dict[str, int] = {}
-    for place, task in enumerate(tasks):
-        ident = task.get("id") if isinstance(task, dict) else None
-        if ident is not None and places.setdefault(str(ident), place) != place:
-            raise UsageError(f"two tasks of the graph have the same id {ident!r}")
-    return Graph(
-        tasks=tuple(_graph_task(task, f"task {place}", places) for place, task in enumerate(tasks)),
-        name=_text(document, "name", "the graph"),
-        max_failures=_count(document, "max_failures", "the graph"),
-        request_id=_request_id(document, "the graph"),
-    )
-
-
-def _graph_task(task: Any, where: str, places: Mapping[str, int]) -> GraphTask:
-    submission = _submission(task, where, local=True)
-    edges: list[GraphEdge] = []
-    others: list[Dependency] = []
-    for text in _list(task, "after", where):
-        ident, condition = split_condition(str(text))
-        if ident in places:
-            edges.append(GraphEdge(places[ident], condition))
-        elif re.fullmatch(ID, ident):
-            others.append(Dependency(ident, condition))
+                f"no task of the graph has the id {word}",
+                f'"t{word}" for an earlier task',
+            )
         else:
-            raise UsageError(f'{where} has {ident!r} in "after", but no task of the graph has this id')
-    inputs = tuple(_with_position(text, places) for text in submission.inputs)
-    return GraphTask(replace(submission, after=tuple(others), inputs=inputs), tuple(edges))
-
-
-def _with_position(text: str, places: Mapping[str, int]) -> str:
-    """Replace the id of a task of the graph by its position: ``train:model.bin`` becomes ``#0:model.bin``."""
-    ident, colon, name = text.partition(":")
-    return f"#{places[ident]}{colon}{name}" if ident in places else text
-
-
-def _submission(document: Any, where: str, *, local: bool) -> Submission:
-    if not isinstance(document, dict):
-        raise UsageError(f"{where} is not a JSON object")
-    if unknown := sorted(document.keys() - _KNOWN):
-        close = get_close_matches(unknown[0], _KNOWN, n=1)
-        raise UsageError(
-            f"unknown key {unknown[0]!r} in {where}",
-            f'"{close[0]}" instead' if close else "known: " + ", ".join(sorted(_KNOWN)),
-        )
-    if not document.get("kind"):
-        raise UsageError(f"{where} has no kind", '"kind": "sleep"')
-    return Submission(
-        args=_texts(document, "args", where),
-        payload=_text(document, "stdin", where).encode(),
-        backoff=backoff(_text(document, "backoff", where) or None),
-        after=() if local else tuple(dependency(str(one)) for one in _list(document, "after", where)),
-        array=_array(document, where),
-        request_id=_request_id(document, where),
-        **{name: read(document, key, where) for key, (name, read) in _PLAIN.items() if key in document},
+            others.append(text)
+    for text in plain.inputs:
+        word, colon, pattern = text.partition(":")
+        if word in positions:
+            inputs.append(f"#{positions[word]}{colon}{pattern}")
+        else:
+            inputs += [text] if text.startswith("#") else await earlier.files(text)
+    submission = replace(
+        plain,
+        args=tuple(map(str, written.args)),
+        env={key: str(value) for key, value in written.env.items()},
+        require={key: str(value) for key, value in written.require.items()},
+        payload=written.stdin.encode(),
+        backoff=backoff(written.backoff or None),
+        run_timeout_ms=duration_ms(written.run_timeout),
+        queue_timeout_ms=duration_ms(written.queue_timeout),
+        delay_ms=duration_ms(written.delay),
+        after=await earlier.dependencies(others),
+        inputs=tuple(inputs),
+        array=_array(written),
+        request_id=written.request_id,
     )
+    return GraphTask(submission, tuple(edges))
 
 
-def _array(document: Mapping[str, Any], where: str) -> ArrayRange | None:
+def _array(written: _Written) -> ArrayRange | None:
     """Read ``array``, a text or a list of indexes, or ``each``: a list of values, or an object with a list per name."""
-    max_failures = _count(document, "max_failures", where)
-    at_once = _count(document, "at_once", where)
-    array, each = document.get("array"), document.get("each")
-    if each is None:
-        listed = (
-            ",".join(map(str, array)) if isinstance(array, list) else None if array is None else str(array)
-        )
-        return array_range(listed, max_failures, at_once)
-    named = each if isinstance(each, dict) else {"": each}
-    if array is not None or not all(isinstance(values, list) and values for values in named.values()):
-        raise UsageError(
-            f"{where}: each must be a list of values, or an object with a list for each name, without array",
-            '"each": {"lr": [0.1, 0.01]}',
-        )
-    return ArrayRange.each(named, max_failures=max_failures, max_running=at_once)
-
-
-def _text(document: Mapping[str, Any], name: str, where: str) -> str:
-    value = document.get(name, "")
-    if not isinstance(value, str):
-        raise UsageError(f"{where}: {name} must be text")
-    return value
-
-
-def _request_id(document: Mapping[str, Any], where: str) -> str:
-    """Return the request id; empty if the key is missing. Refuse ``""`` as a value: it would not prevent duplicates."""
-    if document.get("request_id") == "":
-        raise UsageError(f"{where}: request_id is empty", "leave it out, or give it a value")
-    return _text(document, "request_id", where)
-
-
-def _count(document: Mapping[str, Any], name: str, where: str) -> int:
-    value = document.get(name, 0)
-    if not isinstance(value, int) or isinstance(value, bool):
-        raise UsageError(f"{where}: {name} must be a whole number")
-    return value
-
-
-def _duration(document: Mapping[str, Any], name: str, where: str) -> int:
-    text = _text(document, name, where)
-    return parse_duration_ms(text) if text else 0
-
-
-def _list(document: Mapping[str, Any], name: str, where: str) -> Iterable[Any]:
-    value = document.get(name, ())
-    if isinstance(value, str) or not isinstance(value, list | tuple):
-        raise UsageError(f"{where}: {name} must be a list")
-    return value
-
-
-def _texts(document: Mapping[str, Any], name: str, where: str) -> tuple[str, ...]:
-    return tuple(map(str, _list(document, name, where)))
-
-
-def _pairs(document: Mapping[str, Any], name: str, where: str) -> dict[str, str]:
-    value = document.get(name, {})
-    if not isinstance(value, dict):
-        raise UsageError(f"{where}: {name} must be an object of names and values")
-    return dict(_strings(value))
-
-
-def _strings(value: Mapping[str, Any]) -> Iterator[tuple[str, str]]:
-    for key, text in value.items():
-        yield key, str(text)
-
-
-_READERS: dict[Any, _Reader] = {str: _text, int: _count, Mapping[str, str]: _pairs, tuple[str, ...]: _texts}
-_OTHERS = {"args", "payload", "backoff", "after", "array", "request_id", "complete_output"}
-_PLAIN: dict[str, tuple[str, _Reader]] = {
-    name.removesuffix("_ms"): (name, _duration if name.endswith("_ms") else _READERS[kind])
-    for name, kind in get_type_hints(Submission).items()
-    if name not in _OTHERS
-}
-"""The keys with simple values: for each key, the field of `Submission`, and the function that reads the value."""
-
-_KNOWN = {
-    *_PLAIN,
-    "args",
-    "stdin",
-    "backoff",
-    "after",
-    "array",
-    "each",
-    "at_once",
-    "max_failures",
-    "id",
-    "request_id",
-}
+    if written.each is not None and written.array is not None:
+        raise UsageError('"array" cannot be combined with "each"', '"each": {"n": [1, 2], "lr": [0.1, 0.01]}')
+    if written.each is not None:
+        return ArrayRange.each(written.each, max_failures=written.max_failures, max_running=written.at_once)
+    indexes = ",".join(map(str, written.array)) if isinstance(written.array, list) else written.array
+    return array_range(None if indexes is None else str(indexes), written.max_failures, written.at_once)

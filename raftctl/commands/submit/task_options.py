@@ -1,265 +1,146 @@
-"""The options of ``submit`` and ``run`` that describe a task, and the submission that they make."""
+"""The options of ``run`` and ``submit`` that describe a task. `new_submission` turns them into a submission."""
 
 import inspect
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Coroutine
 from functools import wraps
-from typing import TYPE_CHECKING, Annotated, Any, get_type_hints
+from typing import Annotated, Any
 
 import typer
 from msgspec.structs import fields
 
-from raftctl.base.durations import parse_duration_ms
 from raftctl.base.record import Record
-from raftctl.cli.options import Invocation
-from raftctl.errors import UsageError
 
-if TYPE_CHECKING:
-    from raftctl.client.models import Submission
-
-MAX_COUNT = (1 << 32) - 1
-"""The largest count that a request can contain (32 bits)."""
+_Command = Callable[..., Coroutine[Any, Any, None]]
 
 
-def _between(least: int, most: int) -> Callable[[typer.CallbackParam, int], int]:
-    """Return a callback that checks a number. With typer's own check, the help would show limits like 4294967295."""
-
-    def check(param: typer.CallbackParam, value: int) -> int:
-        if not least <= value <= most:
-            raise UsageError(f"{param.opts[0]} must be between {least} and {most}, not {value}")
-        return value
-
-    return check
+def _option(name: str, metavar: str, help: str) -> Any:
+    return typer.Option(name, metavar=metavar, help=help, show_default=False)
 
 
 class TaskOptions(Record, kw_only=True):
-    """The values of the options. Each field declares an option, so a new option needs only a field here."""
+    """The values of the options. Each field declares an option, and the help lists them in this order."""
 
-    name: Annotated[str, typer.Option("--name", metavar="TEXT", help="A name to show in lists.")] = ""
-    env: Annotated[
+    name: Annotated[str, _option("--name", "NAME", "A name for lists, and for commands such as logs.")] = ""
+    slots: Annotated[int, _option("--slots", "N", "Occupy N slots (cores) of one node instead of one.")] = 1
+    require: Annotated[
+        list[str] | None, _option("--require", "K=V", "Run only on nodes with this label; repeatable.")
+    ] = None
+    after: Annotated[
         list[str] | None,
-        typer.Option("--env", metavar="K=V", help="Set an environment variable; repeatable."),
-    ] = None
-    inherit_env: Annotated[
-        list[str] | None,
-        typer.Option(
-            "--inherit-env",
-            metavar="NAME",
-            help="Send this environment variable, or all that match 'AWS_*', to nodes on other machines; "
-            "repeatable. Nodes on this machine get all variables.",
+        _option(
+            "--after",
+            "TASK[:any]",
+            "Start when these have succeeded (t1,t4 or j2, a name, last); with :any, when they have ended.",
         ),
     ] = None
-    cwd: Annotated[
-        str | None,
-        typer.Option(
-            "--cwd",
-            metavar="DIR",
-            help="Where a program runs: a directory, or the word 'private' for an empty one that is deleted "
-            "afterwards. The default is the current directory, if the node has it. Other machines must share it, for "
-            "example with NFS.",
-        ),
-    ] = None
-    inputs: Annotated[
-        list[str] | None,
-        typer.Option(
-            "--in",
-            metavar="FILE",
-            help="Send a file, a directory or '*.csv' to the task; repeatable. t17:model.bin is a file that t17 "
-            "returns with --out. The task then runs in its own directory.",
-        ),
-    ] = None
-    outputs: Annotated[
-        list[str] | None,
-        typer.Option(
-            "--out",
-            metavar="NAME",
-            help="Keep this file of the task, or all that match 'frame_*.png'; repeatable. "
-            "`raftctl task result last --into DIR` writes them to DIR.",
-        ),
-    ] = None
-    project: Annotated[
-        str | None,
-        typer.Option(
-            "--project",
-            metavar="DIR",
-            help="Run the program in a copy of this Python project, with the packages of uv.lock or requirements.txt.",
-        ),
-    ] = None
-    stdin: Annotated[
-        str | None,
-        typer.Option("--stdin", metavar="FILE", help="The task's standard input; - for that of raftctl."),
-    ] = None
-    request_id: Annotated[
-        str,
-        typer.Option("--request-id", metavar="ID", help="With the same ID, a second submit has no effect."),
-    ] = ""
-    array: Annotated[
-        str | None,
-        typer.Option(
-            "--array",
-            metavar="0-63",
-            help="One task per index: 0-63, 4,8,15 or 1-9:2. With 0-99%4, at most 4 run at a time.",
-        ),
-    ] = None
+    retries: Annotated[int, _option("--retries", "N", "Run the task again if it fails, up to N times.")] = 0
     each: Annotated[
         list[str] | None,
-        typer.Option(
+        _option(
             "--each",
-            metavar="NAME=A,B,C",
-            help="One task per value, which replaces {NAME}; 1..9 stands for numbers. Repeat it for all combinations.",
+            "NAME=A,B,C",
+            "One task per value, which replaces {NAME}; 1..9 stands for numbers. Repeat it for all combinations.",
         ),
     ] = None
     each_line: Annotated[
         str | None,
-        typer.Option(
+        _option(
             "--each-line",
-            metavar="FILE",
-            help="One task per line of this file, which replaces {}; - for stdin. As in GNU parallel, {.} is the line "
+            "FILE",
+            "One task per line of this file, which replaces {}; - for stdin. As in GNU parallel, {.} is the line "
             "without its extension, {/} its file name, {//} its directory, and {/.} its name without extension.",
         ),
     ] = None
     null: Annotated[
-        bool,
-        typer.Option(
-            "--null", "-0", help="With --each-line: a zero byte ends each line, as in find -print0."
-        ),
+        bool, typer.Option("--null", "-0", help="With --each-line: lines end as in find -print0.")
     ] = False
-    at_once: Annotated[
-        int,
-        typer.Option(
-            "--at-once",
-            metavar="N",
-            callback=_between(0, MAX_COUNT),
-            help="Run at most N tasks of the array at the same time.",
+    array: Annotated[
+        str | None, _option("--array", "0-63", "One task per index, which replaces {}; also 4,8,15 or 1-9:2.")
+    ] = None
+    at_once: Annotated[int, _option("--at-once", "N", "Run at most N of these tasks at the same time.")] = 0
+    max_failures: Annotated[int, _option("--max-failures", "N", "Cancel the others after N failures.")] = 0
+    inputs: Annotated[
+        list[str] | None,
+        _option(
+            "--in",
+            "FILE",
+            "Send a file, a directory or '*.csv' to the task; repeatable. TASK:model.bin is a file that TASK "
+            "keeps with --out. The task then runs in its own directory.",
         ),
-    ] = 0
-    max_failures: Annotated[
-        int,
-        typer.Option(
-            "--max-failures",
-            metavar="N",
-            callback=_between(0, MAX_COUNT),
-            help="Cancel the other tasks after N failures; 0: never.",
+    ] = None
+    outputs: Annotated[
+        list[str] | None,
+        _option(
+            "--out",
+            "FILE",
+            "Keep this file of the task, or '*.png'; repeatable. To get it: raftctl result last --into DIR",
         ),
-    ] = 0
+    ] = None
+    stdin: Annotated[
+        str | None, _option("--stdin", "FILE", "The task's standard input; - for that of raftctl.")
+    ] = None
+    cwd: Annotated[
+        str | None,
+        _option(
+            "--cwd",
+            "DIR",
+            "Run in this directory of the node; 'private' is an empty one that is deleted afterwards. The default is "
+            "the current directory, if the node shares it.",
+        ),
+    ] = None
+    env: Annotated[list[str] | None, _option("--env", "K=V", "Set an environment variable; repeatable.")] = (
+        None
+    )
+    inherit_env: Annotated[
+        list[str] | None,
+        _option(
+            "--inherit-env",
+            "NAME",
+            "Send this variable, or 'AWS_*', to other machines; repeatable. Local nodes get all variables.",
+        ),
+    ] = None
+    project: Annotated[
+        str | None,
+        _option(
+            "--project",
+            "DIR",
+            "Run in a copy of this Python project, with the packages of uv.lock or requirements.txt.",
+        ),
+    ] = None
     priority: Annotated[
-        int,
-        typer.Option(
-            "--priority",
-            metavar="N",
-            callback=_between(-(1 << 31), (1 << 31) - 1),
-            help="Higher priorities start first.",
-        ),
+        int, _option("--priority", "N", "Higher priorities start first; the default is 0.")
     ] = 0
-    retries: Annotated[
-        int,
-        typer.Option(
-            "--retries",
-            metavar="N",
-            callback=_between(0, MAX_COUNT),
-            help="Run the task again if it fails, up to N times.",
-        ),
-    ] = 0
-    backoff: Annotated[
-        str | None,
-        typer.Option(
-            "--backoff",
-            metavar="exp:1s..60s",
-            help="The wait before a retry. With exp:1s..60s it is 1 s at first, and doubles up to 60 s.",
-        ),
-    ] = None
+    delay: Annotated[str, _option("--delay", "10s", "Wait at least this long before starting.")] = ""
     run_timeout: Annotated[
-        str | None,
-        typer.Option("--run-timeout", metavar="5m", help="Stop an attempt that runs longer than this."),
-    ] = None
+        str, _option("--run-timeout", "5m", "Stop an attempt that runs longer than this.")
+    ] = ""
     queue_timeout: Annotated[
-        str | None,
-        typer.Option("--queue-timeout", metavar="1h", help="Fail if the task waits longer than this."),
+        str, _option("--queue-timeout", "1h", "Fail if the task waits longer than this.")
+    ] = ""
+    backoff: Annotated[
+        str | None, _option("--backoff", "exp:1s..60s", "Wait 1 s before a retry; double this up to 60 s.")
     ] = None
-    after: Annotated[
-        list[str] | None,
-        typer.Option(
-            "--after", metavar="ID[:any]", help="Start after this task or job; with :any even if it failed."
-        ),
-    ] = None
-    delay: Annotated[
-        str | None, typer.Option("--delay", metavar="10s", help="Wait at least this long before starting.")
-    ] = None
-    require: Annotated[
-        list[str] | None,
-        typer.Option("--require", metavar="K=V", help="Run only on nodes with this label; repeatable."),
-    ] = None
-    slots: Annotated[
-        int,
-        typer.Option(
-            "--slots", metavar="N", callback=_between(1, MAX_COUNT), help="Occupy N slots of one node."
-        ),
-    ] = 1
+    request_id: Annotated[
+        str, _option("--request-id", "ID", "Submit nothing new if this ID was used before.")
+    ] = ""
 
 
-def with_task_options(command: Callable[..., None]) -> Callable[..., None]:
-    """Give a command the options of `TaskOptions`, in the place of its parameter ``options``.
+def with_task_options(command: _Command) -> _Command:
+    """Give a command the options of `TaskOptions`, in the place of its last parameter, ``options``.
 
     typer reads the options of a command from its signature. So the signature gets one parameter for each field, and the
     command gets all their values as one object.
     """
-    signature = inspect.signature(command, eval_str=True)
-    types = get_type_hints(TaskOptions, include_extras=True)
+    *own, _ = inspect.signature(command).parameters.values()
     declared = [
-        inspect.Parameter(
-            one.name, inspect.Parameter.KEYWORD_ONLY, default=one.default, annotation=types[one.name]
-        )
+        inspect.Parameter(one.name, inspect.Parameter.KEYWORD_ONLY, default=one.default, annotation=one.type)
         for one in fields(TaskOptions)
     ]
-    parameters = list(signature.parameters.values())
-    place = list(signature.parameters).index("options")
 
     @wraps(command)
-    def with_options(**values: Any) -> None:
+    async def with_options(*leading: Any, **values: Any) -> None:
         options = TaskOptions(**{one.name: values.pop(one.name) for one in declared})
-        command(**values, options=options)
+        await command(*leading, **values, options=options)
 
-    shown = signature.replace(parameters=[*parameters[:place], *declared, *parameters[place + 1 :]])
-    vars(with_options)["__signature__"] = shown
+    vars(with_options)["__signature__"] = inspect.Signature([*own, *declared])
     return with_options
-
-
-def new_submission(asked: Invocation, options: TaskOptions, kind: str, args: Sequence[str]) -> "Submission":
-    """Make the submission of a task, and store its input files in the cluster.
-
-    Raises:
-        UsageError: an option has a wrong value.
-    """
-    from raftctl.cli.ids import with_ids
-    from raftctl.client.calls.requests import new_request_id
-    from raftctl.client.models import Submission
-    from raftctl.commands.submit import option_values as typed
-    from raftctl.commands.submit.arrays import array_for
-    from raftctl.commands.submit.files import with_files
-    from raftctl.commands.submit.misunderstood import refuse_misunderstood
-
-    refuse_misunderstood(asked, kind, args)
-    submission = Submission(
-        kind=kind,
-        args=tuple(args),
-        env=dict(typed.pair("--env", text) for text in options.env or ()),
-        name=options.name,
-        priority=options.priority,
-        retries=options.retries,
-        backoff=typed.backoff(options.backoff),
-        run_timeout_ms=_duration_ms(options.run_timeout),
-        queue_timeout_ms=_duration_ms(options.queue_timeout),
-        delay_ms=_duration_ms(options.delay),
-        after=tuple(typed.dependency(text) for text in with_ids(asked, options.after or [])),
-        require=dict(typed.pair("--require", text) for text in options.require or ()),
-        slots=options.slots,
-        array=array_for(asked, options, args),
-        request_id=options.request_id or new_request_id(),
-        outputs=tuple(options.outputs or ()),
-        cwd=options.cwd or "",
-        inherit_env=tuple(options.inherit_env or ()),
-    )
-    return with_files(asked, submission, options.inputs or (), options.stdin, options.project)
-
-
-def _duration_ms(text: str | None) -> int:
-    return parse_duration_ms(text) if text else 0

@@ -122,7 +122,7 @@ def _check_paths(tasks: Sequence[Task], into: str) -> None:
     if not owners:
         raise CliError(
             f"{tasks[0].task_id} has returned no files",
-            "raftctl submit --out 'frame_*.png' ... collects files",
+            "raftctl run --out 'frame_*.png' ... collects files",
         )
 
 

@@ -78,8 +78,8 @@ def test_every_builtin_kind_explains_its_arguments() -> None:
         text = kinds.description(kind)
         assert max(map(len, text.splitlines())) <= 78
         for line in EXAMPLE.findall(text):
-            assert check_example(line) == "submit"
-            assert name in line
+            assert check_example(line) == ("run" if name == "shell" else "submit")
+            assert name in line or name == "shell"
 
 
 def test_the_options_of_a_tile_are_listed_with_their_defaults() -> None:

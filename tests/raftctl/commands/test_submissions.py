@@ -2,15 +2,24 @@
 
 from __future__ import annotations
 
+import asyncio
 import json
 from pathlib import Path
+from typing import Any
 
 import pytest
 
 from raftctl.client.models import ArrayRange, Backoff, Condition, Dependency, Graph, GraphEdge, Submission
 from raftctl.commands.submit import option_values as typed
-from raftctl.commands.submit.submission_file import from_file
-from raftctl.errors import UsageError
+from raftctl.commands.submit import submission_file
+from raftctl.commands.submit.earlier_work import EarlierWork
+from raftctl.errors import CliError, UsageError
+
+
+def from_file(path: str) -> list[Submission] | Graph:
+    """Read a file that names earlier work only by ids, which needs no client."""
+    no_client: Any = None
+    return asyncio.run(submission_file.from_file(path, EarlierWork(no_client), None))
 
 
 def written(path: Path, text: str) -> str:
@@ -112,25 +121,28 @@ def test_a_graph_names_its_own_tasks_and_others(tmp_path: Path) -> None:
         ("", "contains no submission"),
         ("[]", "contains no submission"),
         ("{", "is not valid JSON"),
-        ("3", "is not a JSON object"),
-        ('{"args": ["1"]}', "has no kind"),
-        ('{"kind": 3}', "kind must be text"),
+        ('{"kind": "noop"}\n{"kind": "noop"}\n{"kind": noop}', "work.json is not valid JSON: .* in line 3"),
+        ("3", "work.json, submission 1: expected object, got int"),
+        ('{"args": ["1"]}', "missing required field kind"),
+        ('{"kind": "noop"}\n{"kind": 3}', "work.json, submission 2, key kind: expected str, got int"),
         ('{"kind": "noop", "arg": []}', "unknown key 'arg'"),
-        ('{"kind": "noop", "args": "1"}', "args must be a list"),
-        ('{"kind": "noop", "retries": "many"}', "retries must be a whole number"),
-        ('{"kind": "noop", "retries": true}', "retries must be a whole number"),
-        ('{"kind": "noop", "env": []}', "env must be an object"),
-        ('{"kind": "noop", "after": ["left"]}', "is not the id of a task or a job"),
+        ('{"kind": "noop", "args": "1"}', "key args: expected array, got str"),
+        ('{"kind": "noop", "retries": true}', "key retries: expected int, got bool"),
+        ('{"kind": "noop", "env": []}', "key env: expected object, got array"),
+        ('{"kind": "noop", "delay": "soon"}', "submission 1: 'soon' is not a duration"),
         ('{"kind": "noop", "after": ["t1:maybe"]}', "ok or any"),
         ('{"kind": "noop", "array": "9-0"}', "is not a list of indexes"),
-        ('{"tasks": []}', "at least one"),
-        ('{"tasks": [{"kind": "noop"}], "job": 1}', "unknown key 'job' in a graph"),
-        ('{"tasks": [{"kind": "noop", "after": ["down"]}]}', "no task of the graph has this id"),
+        ('{"tasks": []}', "key tasks: expected array of length >= 1"),
+        ('{"tasks": [{"kind": "noop"}], "job": 1}', "work.json: unknown key 'job'"),
+        (
+            '{"tasks": [{"id": "a", "kind": "noop", "after": [2]}]}',
+            "task 'a': no task of the graph has the id 2",
+        ),
         ('{"tasks": [{"kind": "noop", "id": "a"}, {"kind": "noop", "id": "a"}]}', "two tasks"),
     ],
 )
 def test_errors_name_the_wrong_part_of_a_file(tmp_path: Path, text: str, message: str) -> None:
-    with pytest.raises(UsageError, match=message):
+    with pytest.raises(CliError, match=message):
         from_file(written(tmp_path, text))
 
 
@@ -174,5 +186,5 @@ def test_a_file_can_list_the_values_of_an_array(tmp_path: Path) -> None:
 
 @pytest.mark.parametrize("each", ['"a"', "[]", '{"lr": 1}', '[1], "array": 3'])
 def test_other_values_of_an_array_are_refused(tmp_path: Path, each: str) -> None:
-    with pytest.raises(UsageError, match="each must be a list"):
+    with pytest.raises(CliError, match="each"):
         from_file(written(tmp_path, f'{{"kind": "noop", "each": {each}}}'))

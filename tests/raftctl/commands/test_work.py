@@ -21,7 +21,7 @@ from raftctl.client.calls import requests
 from raftctl.client.errors import NoLeader, TaskNotFound
 from raftctl.client.models import Accepted, Submission
 from raftctl.commands.render import picture
-from raftctl.commands.render.command import Rendering
+from raftctl.commands.render.command import ending
 from raftd.errors import ExitCode
 from raftd.pb import scheduler_pb2 as pb
 from raftd.tasks.render.frame import FrameSpec
@@ -102,9 +102,9 @@ def test_a_program_in_place_of_a_kind_is_recognized(shell: Shell) -> None:
     [
         ("echo hello you", "run echo hello you"),
         ("--wait train.py", "run python train.py"),
-        ("--array 1-3 echo {}", "submit --array 1-3 shell -- echo {}"),
-        ("--array 1-3 echo -- -n {}", "submit --array 1-3 shell -- echo -n {}"),
-        ("--each x=1,2 python train.py {x}", "submit --each x=1,2 shell -- python train.py {x}"),
+        ("--array 1-3 echo {}", "run -d --array 1-3 echo {}"),
+        ("--array 1-3 echo -- -n {}", "run -d --array 1-3 echo -n {}"),
+        ("--each x=1,2 python train.py {x}", "run -d --each x=1,2 python train.py {x}"),
         ("python -- train.py --epochs 3", "run python train.py --epochs 3"),
     ],
 )
@@ -361,8 +361,8 @@ def test_render_collects_its_tiles_through_a_change_of_leader(
 
 
 def test_the_last_line_of_a_rendering_has_no_wrong_plurals() -> None:
-    rendering = Rendering(picture.FrameOptions(None, None, None, (1, 1), None), Path("a.png"), "frame", 0)
     summary = {
+        "output": "a.png",
         "width": 4,
         "height": 2,
         "tiles": 1,
@@ -371,7 +371,7 @@ def test_the_last_line_of_a_rendering_has_no_wrong_plurals() -> None:
         "nodes": {"n1": 1},
     }
     line = "a.png: 4x2, 1 tile in 1.0s on 1 node; 1 tile rendered again after a node was lost"
-    assert rendering.ending(summary) == line
+    assert ending(summary) == line
 
 
 def test_a_tile_that_fails_ends_the_rendering(shell: Shell, cluster: FakeCluster, tmp_path: Path) -> None:

@@ -1,4 +1,4 @@
-"""Tests of the exit status of ``raftctl run``, and of what Ctrl-C does."""
+"""Tests of the exit status of ``raftctl run``."""
 
 from __future__ import annotations
 
@@ -6,20 +6,14 @@ import pytest
 from msgspec.structs import replace
 
 from raftctl.client.models import AttemptOutcome, Task, TaskState
-from raftctl.commands.submit.run_core import Reaction, RunCore
+from raftctl.commands.submit.run_program import exit_status
 from tests.raftctl.views.samples import attempt, task
 
 SUCCEEDED, FAILED, CANCELLED = TaskState.SUCCEEDED, TaskState.FAILED, TaskState.CANCELLED
 
 
-def ended(state: TaskState, exit_status: int | None, outcome: AttemptOutcome = AttemptOutcome.FAILED) -> Task:
-    return task(1, state, replace(attempt(outcome=outcome), exit_status=exit_status))
-
-
-def test_each_interrupt_ends_more() -> None:
-    core = RunCore()
-    reactions = [core.on_interrupt() for _ in range(4)]
-    assert reactions == [Reaction.INTERRUPT, Reaction.CANCEL, Reaction.LEAVE, Reaction.LEAVE]
+def ended(state: TaskState, status: int | None, outcome: AttemptOutcome = AttemptOutcome.FAILED) -> Task:
+    return task(1, state, replace(attempt(outcome=outcome), exit_status=status))
 
 
 @pytest.mark.parametrize(
@@ -47,7 +41,4 @@ def test_each_interrupt_ends_more() -> None:
 def test_the_exit_status_is_that_of_the_program(
     found: Task, interrupts: int, status: int, is_printed: bool
 ) -> None:
-    core = RunCore()
-    for _ in range(interrupts):
-        core.on_interrupt()
-    assert core.exit_status(found) == (status, is_printed)
+    assert exit_status(found, was_interrupted=interrupts > 0) == (status, is_printed)

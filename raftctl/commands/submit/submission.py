@@ -1,0 +1,64 @@
+"""Turns the options of ``run`` and ``submit`` into a submission."""
+
+from collections.abc import Sequence
+
+from raftctl.cli.options import Invocation
+from raftctl.client.async_client import AsyncClient
+from raftctl.client.calls.requests import new_request_id
+from raftctl.client.models import Submission
+from raftctl.commands.submit.arrays import array_for
+from raftctl.commands.submit.earlier_work import EarlierWork
+from raftctl.commands.submit.files import with_files
+from raftctl.commands.submit.misunderstood import refuse_misunderstood
+from raftctl.commands.submit.option_values import backoff, duration_ms, pair
+from raftctl.commands.submit.task_options import TaskOptions
+from raftctl.errors import UsageError
+
+_MAX_COUNT = (1 << 32) - 1
+
+
+async def new_submission(
+    asked: Invocation, client: AsyncClient, options: TaskOptions, kind: str, args: Sequence[str]
+) -> Submission:
+    """Make the submission of a task or an array, and store its input files in the cluster.
+
+    Raises:
+        UsageError: an option has a wrong value.
+    """
+    refuse_misunderstood(asked, kind, args)
+    _check_numbers(options)
+    earlier = EarlierWork(client)
+    submission = Submission(
+        kind=kind,
+        args=tuple(args),
+        env=dict(pair("--env", text) for text in options.env or ()),
+        name=options.name,
+        priority=options.priority,
+        retries=options.retries,
+        backoff=backoff(options.backoff),
+        run_timeout_ms=duration_ms(options.run_timeout),
+        queue_timeout_ms=duration_ms(options.queue_timeout),
+        delay_ms=duration_ms(options.delay),
+        require=dict(pair("--require", text) for text in options.require or ()),
+        slots=options.slots,
+        after=await earlier.dependencies(options.after or ()),
+        array=array_for(asked, options, args),
+        request_id=options.request_id or new_request_id(),
+        outputs=tuple(options.outputs or ()),
+        cwd=options.cwd or "",
+        inherit_env=tuple(options.inherit_env or ()),
+    )
+    return await with_files(asked, client, earlier, submission, options)
+
+
+def _check_numbers(options: TaskOptions) -> None:
+    """Check that the numbers fit into a request. With typer's own check, the help would show limits like 4294967295."""
+    for option, value, least, most in (
+        ("--slots", options.slots, 1, _MAX_COUNT),
+        ("--retries", options.retries, 0, _MAX_COUNT),
+        ("--at-once", options.at_once, 0, _MAX_COUNT),
+        ("--max-failures", options.max_failures, 0, _MAX_COUNT),
+        ("--priority", options.priority, -(1 << 31), (1 << 31) - 1),
+    ):
+        if not least <= value <= most:
+            raise UsageError(f"{option} must be between {least} and {most}, not {value}")
