@@ -13,6 +13,7 @@
 ``asked`` has the global options, and ``client`` is a client of the cluster that they choose. A command that sends no
 request leaves ``client`` out. Typer turns all other parameters into arguments and options, and the docstring into the
 help. A command raises `raftctl.errors.CliError` for a failure that it expects, and ``typer.Exit`` for an exit code.
+An argument ``cluster_name`` has the same effect on ``asked`` and ``client`` as the option ``-c``.
 """
 
 import inspect
@@ -59,7 +60,7 @@ def _for_typer(command: Command) -> Callable[..., None]:
 
     @wraps(command)
     def function(ctx: typer.Context, **given: Any) -> None:
-        run((with_client if needs_client else command)(invocation(ctx), **given))
+        run((with_client if needs_client else command)(invocation(ctx, given.get("cluster_name")), **given))
 
     context = inspect.Parameter("ctx", inspect.Parameter.POSITIONAL_OR_KEYWORD, annotation=typer.Context)
     function.__dict__["__signature__"] = inspect.Signature([context, *parameters.values()])

@@ -287,9 +287,7 @@ _STATES = _fixed("pending", "running", "succeeded", "failed", "cancelled")
 _SOURCES: dict[str, Source] = {
     **_each(("node", "nodes", "old", "replaced", "sender", "receiver", "groups"), _nodes),
     **_each(("scene", "assemble", "config", "stdin", "file", "to", "cwd", "args", "join_file"), _files),
-    **_each((f"cluster {verb} name" for verb in ("up", "down", "stop", "start", "restart")), _clusters),
-    **_each((f"cluster {verb} name" for verb in ("info", "use", "wait")), _clusters),
-    "cluster": _clusters,
+    **_each(("cluster", "cluster_name"), _clusters),
     "cluster up nodes": _fixed(),
     "ids": _work,
     "after": _work,
@@ -307,6 +305,6 @@ _SOURCES: dict[str, Source] = {
 }
 """Functions that return the possible values of parameters.
 
-A key is the name of a parameter, such as ``shell``. It can begin with a command, as in ``cluster up name``, and is then
+A key is the name of a parameter, such as ``shell``. It can begin with a command, as in ``cluster up nodes``, and is then
 only valid for that command. Parameters that are not listed have no candidates.
 """

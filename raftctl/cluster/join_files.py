@@ -1,21 +1,27 @@
-"""The join files from which the nodes of a local cluster start, like nodes on other machines.
+"""The join files from which nodes start, on this machine and on others.
 
-Each member has its own file, in which it keeps the signing keys up to date. This module writes that file only once. If
-ports change later, the member gets the new addresses as options (``--listen``, ``--peer``).
+In a local cluster, each member has its own file, in which it keeps the signing keys up to date. This module writes that
+file only once. If ports change later, the member gets the new addresses as options (``--listen``, ``--peer``).
 
-All workers share one file with an invitation, which a worker needs only to join. No node writes to this file, and
-workers read it again when no member answers. So this module keeps its addresses and certificates up to date.
+All workers of a local cluster share one file with an invitation, which a worker needs only to join. No node writes to
+it, and workers read it again when no member answers. So this module keeps its addresses and certificates up to date.
 """
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
+from contextlib import suppress
+from dataclasses import dataclass
 from pathlib import Path
 
 from msgspec.structs import replace
 
-from raftctl.discovery.cluster_files import ClusterDirectory, ClusterRecord, NodeRecord
-from raftctl.errors import naming_file
+from raftctl.client.async_client import AsyncClient
+from raftctl.client.models import now_ms
+from raftctl.discovery.cluster_files import ClusterDirectory
+from raftctl.discovery.cluster_record import ClusterRecord, NodeRecord
+from raftctl.errors import CliError, naming_file
+from raftd.errors import NotFound
 from raftd.security import join_file
 from raftd.security.join_file import JoinFile
 
@@ -23,10 +29,51 @@ INVITATION = "local-workers"
 """The name of the workers' invitation, as ``raftctl cluster invitations`` lists it."""
 
 
-def write_founders(directory: ClusterDirectory, record: ClusterRecord, founders: Sequence[JoinFile]) -> None:
-    """Write the files of the members of a new cluster."""
-    for node, content in zip(record.members, founders, strict=True):
-        _write(directory.join_file(node), content)
+@dataclass(frozen=True, slots=True)
+class Backup:
+    """A backup that has been checked, and from which a new cluster begins."""
+
+    path: Path
+    checksum: str
+
+
+def prepare(
+    directory: Path,
+    cluster: str,
+    addresses: Sequence[str],
+    allow: Sequence[str] | None,
+    backup: Backup | None = None,
+    *,
+    force: bool = False,
+) -> dict[Path, JoinFile]:
+    """Write a file ``NAME.join`` for each member of a new cluster. Return the files and their contents.
+
+    Args:
+        allow: the kinds of tasks to allow; None allows all that a machine offers.
+        backup: each member looks for a file with this name beside its join file.
+        force: replace existing files. Otherwise, raise CliError if there is one.
+    """
+    source = ""
+    if backup is not None:
+        from raftd.backup.archive import Restoration
+
+        source = str(Restoration(now_ms(), backup.checksum, Path(backup.path.name)))
+    files = {directory / f"{one.name}.join": one for one in join_file.prepare(cluster, addresses, allow, source)}
+    check_new(files, force=force)
+    for path, content in files.items():
+        with naming_file(path):
+            join_file.write(path, content, replace=force)
+    return files
+
+
+def check_new(files: Iterable[Path], *, force: bool) -> None:
+    """Raise CliError if one of these join files exists, unless `force` is set."""
+    found = [str(file) for file in files if file.exists()]
+    if found and not force:
+        raise CliError(
+            f"these files exist already, and contain keys of a cluster: {', '.join(found)}",
+            "another directory, or --force if they are not needed any more",
+        )
 
 
 def write_new_member(directory: ClusterDirectory, record: ClusterRecord, node: NodeRecord) -> None:
@@ -35,8 +82,11 @@ def write_new_member(directory: ClusterDirectory, record: ClusterRecord, node: N
     _write(directory.join_file(node), own.for_new_member(node.name, node.address, _members(record)))
 
 
-def write_invitation(directory: ClusterDirectory, record: ClusterRecord, token: str) -> None:
-    """Write the file of the workers, with the token of their invitation."""
+async def invite_workers(directory: ClusterDirectory, record: ClusterRecord, client: AsyncClient) -> None:
+    """Replace the invitation of the workers, and write their file. Workers that have joined stay."""
+    with suppress(NotFound):
+        await client.admin.uninvite(INVITATION)
+    token = await client.admin.invite(INVITATION, join_file.WORKER)
     own = join_file.read(directory.newest_join_file(record))
     content = own.for_invitation(INVITATION, join_file.WORKER, token, _members(record))
     _write(directory.invitation_file, content)
@@ -54,7 +104,7 @@ def refresh_invitation(directory: ClusterDirectory, record: ClusterRecord) -> No
 
 
 def _members(record: ClusterRecord) -> tuple[str, ...]:
-    return tuple(node.word for node in record.members)
+    return tuple(node.word for node in record.possible_members)
 
 
 def _write(path: Path, content: JoinFile) -> None:

@@ -1,505 +1,318 @@
-"""Creating, starting, stopping and deleting local clusters.
+"""`Launcher`: creates, starts, stops and deletes a local cluster and its nodes.
 
-`Launcher` decides the order of the steps and what happens when one fails. Each call is idempotent: it looks at what
-exists and does what is missing. Changes of one cluster happen one at a time, under its lock.
+Each method looks at the files and the processes, and does what is left. So after Ctrl-C, a timeout or a killed command,
+call it again. Changes of one cluster happen one at a time, under its lock.
 """
 
+import itertools
+import re
 import shutil
 import signal
 import time
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from contextlib import contextmanager
-from dataclasses import dataclass, field, replace
+from collections.abc import AsyncIterator, Callable, Collection, Iterable, Sequence
+from contextlib import AbstractAsyncContextManager, ExitStack, asynccontextmanager, nullcontext, suppress
+from dataclasses import dataclass
+from enum import Enum, auto
 from pathlib import Path
-from typing import Self
 
-from msgspec import structs
+from msgspec.structs import replace
 
-from raftctl.client.models import now_ms
-from raftctl.cluster import join_files, ports
-from raftctl.cluster.faults import is_paused, resume_nodes
-from raftctl.cluster.nodes import (
-    POLL_S,
-    ClusterView,
-    NodeProbe,
-    NotReady,
-    is_listening,
-    look,
-    wait_for,
-    wait_ready,
-)
-from raftctl.cluster.request import DEFAULT_SIZE, UpRequest
-from raftctl.cluster.spawn import MARK_VARIABLE, RaftdCommand, Starting, mark_of
-from raftctl.cluster.start_errors import NotStarted, StartFailed
-from raftctl.discovery.cluster_files import (
-    HOST,
-    BrokenState,
-    ClusterDirectory,
-    ClusterRecord,
-    NodeRecord,
-    OldCluster,
-    utc_now,
-)
-from raftctl.discovery.locks import exclusive
-from raftctl.discovery.process import (
-    ProcessIdentity,
-    has_variable,
-    identify,
-    is_alive,
-    is_ending,
-    marked_with,
-    send_signal,
-    stop_all,
-    wait_gone,
-)
-from raftctl.errors import CliError, reported_error_try
+from raftctl.client.async_client import AsyncClient
+from raftctl.client.errors import WaitTimedOut
+from raftctl.client.polling import Wait
+from raftctl.cluster import cuts, join_files, ports
+from raftctl.cluster.join_files import Backup
+from raftctl.cluster.membership import LEADER, NotAdded
+from raftctl.cluster.request import DEFAULT_SIZE, MAX_SIZE, MAX_WORKERS, UpRequest
+from raftctl.cluster.start_errors import NotReady, NotStarted, StartFailed, last_lines
+from raftctl.cluster.starting import Outcome, Starting
+from raftctl.discovery import slow_elections
+from raftctl.discovery.cluster_files import MARK_VARIABLE, BrokenState, ClusterDirectory, utc_text
+from raftctl.discovery.cluster_record import HOST, ClusterRecord, NodeRecord
+from raftctl.discovery.locks import Busy, exclusive
+from raftctl.discovery.process import ProcessIdentity, ProcessState, marked_with, send_signal, state_of, wait_gone
+from raftctl.errors import CliError, UsageError, reported_error_try
 from raftd.errors import ExitCode
-from raftd.security import join_file
 
+TIMEOUT_S = 60.0
 CREATE_ATTEMPTS = 3
 STOP_GRACE_S = 15.0
 LEFTOVER_GRACE_S = 5.0
-ENDING_TIMEOUT_S = 15.0
+SIGNAL_TIMEOUT_S = 10.0
 PORT_TIMEOUT_S = 1.0
-PROBE_TIMEOUT_S = 1.0
+
+_NODE_NAME = re.compile(r"[a-z0-9]([a-z0-9-]{0,38}[a-z0-9])?")
+_AGAIN = "fix the cause, then run the same command again"
+_STATE_AFTER: dict[int, ProcessState] = {
+    signal.SIGKILL: ProcessState.GONE,
+    signal.SIGSTOP: ProcessState.PAUSED,
+    signal.SIGCONT: ProcessState.RUNNING,
+}
 
 
-class Conflict(CliError):
-    """The cluster exists and differs from what was requested. Exit code 6."""
+class _Until(Enum):
+    """How long a start waits; see the methods of `Starting`."""
 
-    def __init__(self, name: str, differences: Sequence[str], try_: str) -> None:
-        super().__init__(
-            f"cluster {name!r} already exists, with {' and '.join(differences)}", try_, ExitCode.REJECTED
-        )
-
-
-@dataclass(frozen=True, slots=True)
-class UpOutcome:
-    """The result of `Launcher.up` and `Launcher.start`.
-
-    Attributes:
-        started: the nodes that were down or paused and run now.
-        seen: what the nodes answered at the end; None if the command did not wait, or if there is no quorum.
-        failures: why nodes did not start.
-    """
-
-    record: ClusterRecord
-    created: bool
-    started: tuple[str, ...]
-    seen: ClusterView | None
-    failures: tuple[StartFailed, ...] = ()
+    LAUNCHED = auto()
+    SERVING = auto()
+    READY = auto()
 
 
-@dataclass(frozen=True, slots=True)
-class Backup:
-    """A backup that has been checked, and from which a new cluster begins."""
-
-    path: Path
-    checksum: str
-
-
-def ignore_message(_: object) -> None:
-    """Do nothing with a message. This is the default for `Launcher.progress` and `Launcher.note`."""
+def _ignore(_: str) -> None:
+    """Do nothing. The default of `Launcher.progress` and `Launcher.note`."""
 
 
 @dataclass(frozen=True, slots=True)
 class Launcher:
-    """Creates, starts, stops and deletes the local cluster in this directory.
+    """Runs the nodes of the local cluster in this directory.
+
+    Methods raise CliError if there is no such cluster or node (exit code 3), or if the cluster runs on another machine
+    or another command is changing it (exit code 6).
 
     Attributes:
+        timeout_s: how long a start may take, and how long to wait for another command that changes the cluster.
         progress: called with the current step, for a line that is overwritten by the next step.
         note: called with messages that the user should still see afterwards.
-        has_stayed: returns whether a node is certainly still a member, although its removal was requested.
-        backup: the backup from which `up` creates the cluster; None for an empty cluster.
+        moved: whether nodes accept data directories that were copied.
     """
 
     directory: ClusterDirectory
-    probe: NodeProbe
-    command: RaftdCommand = field(default_factory=RaftdCommand)
-    progress: Callable[[str], None] = ignore_message
-    note: Callable[[str], None] = ignore_message
-    lock_timeout_s: float = 10.0
-    has_stayed: Callable[[str], bool] = lambda _: False
-    backup: Backup | None = None
+    timeout_s: float = TIMEOUT_S
+    progress: Callable[[str], None] = _ignore
+    note: Callable[[str], None] = _ignore
+    moved: bool = False
 
-    @property
-    def name(self) -> str:
-        return self.directory.name
+    # --- creating -----------------------------------------------------------------------------------------------------
 
-    def accepting_copies(self, moved: bool) -> Self:
-        """Return a launcher like this one. If `moved` is True, its nodes accept data directories that were copied."""
-        return replace(self, command=replace(self.command, moved=moved))
-
-    def running(self, record: ClusterRecord) -> dict[str, ProcessIdentity]:
-        """Return the processes of the cluster's nodes that run or are paused."""
-        found = {name: self.directory.process(name) for name in record.names}
-        return {
-            name: one.identity for name, one in found.items() if one is not None and is_alive(one.identity)
-        }
-
-    def _running_or_found(self, record: ClusterRecord, names: Sequence[str]) -> dict[str, ProcessIdentity]:
-        """Return the same as `running`, and also nodes that run but have no ``pid.json``.
-
-        ``cluster up`` starts a process first, and then writes this file. If the command is killed in between, the file
-        is missing.
-
-        Nodes that were just killed still use their ports for a moment. So first wait until their processes have ended.
+    async def up(self, request: UpRequest, *, wait: bool = True) -> Outcome:
+        """Create the cluster. If it exists, do the same as `start`.
 
         Raises:
-            CliError: a node of `names` runs on another machine, or in another container.
+            StartFailed: a new cluster did not start. It is deleted, because an empty cluster is not worth repairing.
+            CliError: the cluster exists, and differs from the request (exit code 6).
         """
-        running = self.running(record)
-        if ending := {name: one for name, one in running.items() if is_ending(one)}:
-            self.progress(f"waiting for the old process of {', '.join(ending)} to end")
-            wait_gone(ending.values(), min(ENDING_TIMEOUT_S, self.lock_timeout_s))
-            running = self.running(record)
-        for name in record.names:
-            pid = None if name in running else self.directory.lock_holder(name)
-            found = None if pid is None else identify(pid)
-            if found is not None and has_variable(
-                found, MARK_VARIABLE, mark_of(self.directory, record, name)
-            ):
-                self.directory.write_process(name, found)
-                running[name] = found
-        self.directory.check_here(names)
-        return running
-
-    # --- up and start -------------------------------------------------------------------------------------------------
-
-    def up(
-        self, request: UpRequest, *, wait: bool, timeout_s: float, keep_on_failure: bool = False
-    ) -> UpOutcome:
-        """Create the cluster, or start its nodes that are down.
-
-        Raises:
-            Conflict: the cluster exists and differs from the request.
-            CliError: a new cluster did not start (StartFailed, NotReady). It is deleted, unless `keep_on_failure`. If
-                an existing cluster does not start completely, the other nodes run, and the result names the failures.
-            BrokenState: its files are damaged.
-        """
-        deadline = time.monotonic() + timeout_s
-        with exclusive(self.name, timeout_s):
+        async with self._locked():
             record = self.directory.read()
-            if record is not None and not record.complete:
-                self._discard(record)  # `cluster up` was killed before this cluster was complete
-                record = None
-            if record is None:
-                self._discard(None)
-                return self._create(request, wait, deadline, keep_on_failure)
-            if self.backup is not None:
-                raise CliError(
-                    f"cluster {self.name!r} already exists, and a backup becomes a new cluster",
-                    "choose another NAME for the new cluster",
-                    ExitCode.REJECTED,
-                )
-            if record.is_old:
-                raise OldCluster(record)
-            if differences := request.differences(record):
-                raise Conflict(self.name, differences, request.suggested_fix(record))
-            return self._converge(record, wait, deadline)
+            if record is not None and record.complete:
+                request.check_met_by(record if request.backup else self.directory.require())
+                return await self._start(record, record.names, _Until.READY if wait else _Until.LAUNCHED, self._wait())
+            attempt = 1
+            while True:
+                await self._delete(self.directory.read())  # what a killed command has left
+                try:
+                    return await self._create(request, wait=wait)
+                except BaseException as failure:
+                    port_lost = isinstance(failure, StartFailed) and self._has_lost_port(failure.node)
+                    await self._delete(self.directory.read())
+                    if not port_lost or attempt == CREATE_ATTEMPTS:
+                        _suggest_repetition(failure)
+                        raise
+                self.progress("another program has taken a port: trying other ports")
+                attempt += 1
 
-    def preview(self, request: UpRequest) -> ClusterRecord:
-        """Return the cluster that `up` would create. Its ports and ids are examples."""
-        with self._new_cluster(request) as (record, _):
-            return record
+    async def _create(self, request: UpRequest, *, wait: bool) -> Outcome:
+        limit, record = self._wait(), self._write_cluster(request)
+        # Even without `wait`, each member must have served once: it cannot start again without a data directory.
+        until = _Until.READY if wait or request.slow else _Until.SERVING
+        outcome = await self._start(record, record.names, until, limit)
+        if request.slow:
+            async with AsyncClient(self.directory.endpoints(record), timeout_s=limit.left_s) as client:
+                await client.admin.set_settings({"lease_ms": slow_elections.LEASE_MS})
+                if len(record.members) > 1:  # the longer leases take effect when the next leader begins
+                    await client.admin.transfer_leadership()
+            outcome.leader = (await self._start(record, record.names, until, limit)).leader
+        self.directory.write(replace(record, complete=True))
+        outcome.created = True
+        return outcome
 
-    def start(self, *, wait: bool, timeout_s: float) -> UpOutcome:
-        """Start every node that is down. Raises CliError (exit code 3) if there is no such cluster."""
-        deadline = time.monotonic() + timeout_s
-        with exclusive(self.name, timeout_s):
-            return self._converge(self.directory.require(), wait, deadline)
-
-    def change_options(self, request: UpRequest) -> None:
-        """Change the options for the next start of the nodes. Running nodes do not change."""
-        with exclusive(self.name, self.lock_timeout_s):
-            record = self.directory.require()
-            self.directory.write(structs.replace(record, options=request.changed(record.options)))
-
-    def start_nodes(self, names: Sequence[str], timeout_s: float) -> tuple[str, ...]:
-        """Start nodes and wait until they answer. Return the names of those that were down.
-
-        This does not wait for a leader: there may be none before these nodes run.
-
-        Raises:
-            NotStarted: some did not start; the others run.
-            NotReady: some did not answer in time. They are left running.
-        """
-        deadline = time.monotonic() + timeout_s
-        with exclusive(self.name, self.lock_timeout_s):
-            record = self.directory.require()
-            running = self._running_or_found(record, names)
-            down = [name for name in names if name not in running]
-            with self._starting({name: running[name] for name in names if name in running}) as starting:
-                record = self._start(record, down, starting, deadline)
-                self._wait_serving(record, names, starting, deadline)
-                served = [name for name in names if name not in starting.failures]
-                started = tuple(name for name in served if name in starting.started)
-                if starting.failures:
-                    raise NotStarted(started, starting.failed(record))
-                return started
-
-    def _starting(
-        self, running: Mapping[str, ProcessIdentity] | None = None, *, founds: bool = False
-    ) -> Starting:
-        return Starting(self.directory, self.command, self.progress, running or {}, founds)
-
-    def _start(
-        self, record: ClusterRecord, names: Sequence[str], starting: Starting, deadline: float
-    ) -> ClusterRecord:
-        """Start nodes that are down. Return the record, in which some of them may have new ports."""
-        record = self._with_free_ports(record, names)
-        join_files.refresh_invitation(self.directory, record)
-        nodes = [record.node(name) for name in names]
-        starting.start(record, [node for node in nodes if not node.worker], deadline)
-        self._start_workers(record, [node for node in nodes if node.worker], starting, deadline)
+    def _write_cluster(self, request: UpRequest) -> ClusterRecord:
+        """Write the files of a new cluster, and return its record."""
+        directory, options, backup = self.directory, request.options(), request.backup
+        size, worker_count = request.size or DEFAULT_SIZE, request.workers or 0
+        directory.path.mkdir(mode=0o700, parents=True, exist_ok=True)
+        if request.config is not None:
+            shutil.copyfile(request.config, directory.config_file)
+        if backup is not None:
+            directory.backup_link.symlink_to(backup.path.absolute())
+            backup = Backup(directory.backup_link, backup.checksum)
+        with ports.chosen_ports(size + worker_count, self.timeout_s) as chosen:
+            addresses = [f"{HOST}:{port}" for port in chosen[:size]]
+            files = list(join_files.prepare(directory.path, directory.name, addresses, options.allow, backup).values())
+            record = ClusterRecord(directory.name, files[0].cluster_id, utc_text(time.time()), options, (), False)
+            for file, port in zip(files, chosen[:size], strict=True):
+                record = record.with_node(NodeRecord(file.name, f"{file.store_id:016x}", port))
+            for number, port in enumerate(chosen[size:], 1):
+                record = record.with_node(NodeRecord(f"w{number}", "", port, worker=True))
+            directory.create(record)
         return record
 
-    def invite_workers(self, record: ClusterRecord, deadline: float) -> None:
-        """Write the join file of the workers, with a new invitation. The caller must hold the cluster's lock."""
-        token = self.probe.invite_workers(max(PROBE_TIMEOUT_S, deadline - time.monotonic()))
-        join_files.write_invitation(self.directory, record, token)
+    def _has_lost_port(self, name: str) -> bool:
+        """Return whether another program has taken the port of a new node, after it was chosen."""
+        if (record := self.directory.read()) is None or self.directory.running(name) is not None:
+            return False
+        return ports.taken_port(record.node(name).port) is not None
 
-    def _create(self, request: UpRequest, wait: bool, deadline: float, keep_on_failure: bool) -> UpOutcome:
-        """Create a cluster. If one node fails, delete everything: an empty cluster is not worth repairing."""
-        for attempt in range(1, CREATE_ATTEMPTS + 1):
-            with self._new_cluster(request) as (record, founders):
-                self.directory.create(record)
-            with self._starting(founds=True) as starting:
-                try:
-                    if request.config is not None:
-                        shutil.copyfile(request.config, self.directory.config_file)
-                    if self.backup is not None:
-                        self.directory.backup_link.symlink_to(self.backup.path.absolute())
-                    join_files.write_founders(self.directory, record, founders)
-                    starting.start(record, record.members, deadline)
-                    self._wait_founded(record, starting, deadline)
-                    record = record.completed()
-                    self.directory.write(record)
-                    self._start_workers(record, record.workers, starting, deadline)
-                    seen = self._wait(record, starting, deadline) if wait else None
-                except BaseException as failure:
-                    port_lost = isinstance(failure, StartFailed) and self._lost_its_port(record, failure.node)
-                    if port_lost or not keep_on_failure:
-                        self._discard(record)
-                        # Do not suggest to read the log, because it was deleted.
-                        if isinstance(failure, StartFailed):
-                            keep_logs = "run it again with --keep-on-failure to keep the logs"
-                            failure.try_ = reported_error_try(failure.message) or keep_logs
-                    else:
-                        self.directory.write(record.completed())  # so that `node logs` finds it
-                    if not port_lost or attempt == CREATE_ATTEMPTS:
-                        raise
-                    self.progress("another program has taken a port: trying other ports")
-                else:
-                    return UpOutcome(record, True, record.names, seen)
-        raise AssertionError("the last attempt returns or raises")
+    # --- starting -----------------------------------------------------------------------------------------------------
 
-    def _wait_founded(self, record: ClusterRecord, starting: Starting, deadline: float) -> None:
-        """Wait until all members of a new cluster have data directories. Without one, a member cannot start again."""
+    async def start(self, *, wait: bool = True) -> Outcome:
+        """Start all nodes that are down, and resume paused ones. With `wait`, return when they are ready.
 
-        def lacks(_: ClusterView) -> str:
-            names = [node.name for node in record.members if not self.directory.has_store(node.name)]
-            return f"no data directory yet for {', '.join(names)}" if names else ""
+        Nodes that fail are named in the result, and the others run.
 
-        wait_for((), self.probe, deadline, lacks, self.progress, lambda: starting.check(record))
-
-    def _start_workers(
-        self, record: ClusterRecord, workers: Sequence[NodeRecord], starting: Starting, deadline: float
-    ) -> None:
-        """Start workers. If they have no join file yet, first wait for a leader, which makes their invitation."""
-        if workers and not self.directory.invitation_file.exists():
-            starting.without_failures(
-                lambda: wait_for(
-                    record.members, self.probe, deadline, _led, self.progress, lambda: starting.check(record)
-                )
-            )
-            self.invite_workers(record, deadline)
-        starting.start(record, workers, deadline)
-
-    def _converge(self, record: ClusterRecord, wait: bool, deadline: float) -> UpOutcome:
-        """Start all nodes that are down.
-
-        If some do not start, do not stop the others: they may have the last copies of the data.
+        Raises:
+            NotReady: too few nodes for a quorum were ready in time.
         """
-        resumed = self._resume(record.expected)
-        running = self._running_or_found(record, record.names)
-        # A node that has not joined is started only by `node add`: it would not become ready by itself.
-        down = [node.name for node in record.expected if node.name not in running]
-        with self._starting(running) as starting:
-            record = self._start(record, down, starting, deadline)
-            try:
-                seen = self._wait(record, starting, deadline) if wait else None
-            except NotReady as late:
-                if not record.has_quorum_without({*starting.failures, *late.missing}):
-                    late.message = "; ".join(
-                        (late.message, *(one.message for one in starting.failed(record)))
-                    )
-                    raise
-                starting.give_up(late.missing)
-                seen = look(record.members, self.probe, PROBE_TIMEOUT_S)
-            back = [
-                name for name in record.names if name in (*resumed, *starting.started) and starting.runs(name)
-            ]
-            return UpOutcome(record, False, tuple(back), seen, starting.failed(record))
+        async with self._locked():
+            record = self.directory.require()
+            return await self._start(record, record.names, _Until.READY if wait else _Until.LAUNCHED, self._wait())
 
-    def _resume(self, nodes: Sequence[NodeRecord]) -> tuple[str, ...]:
-        """Resume paused nodes, which would never become ready. Return their names."""
-        resumed = resume_nodes(self.directory, [node for node in nodes if is_paused(self.directory, node)])
+    async def start_nodes(self, names: Sequence[str]) -> Outcome:
+        """Do the same as `start` for some nodes, but wait only until they answer: too few may run for a leader."""
+        async with self._locked():
+            return await self._start(self.directory.require(), names, _Until.SERVING, self._wait())
+
+    async def _start(
+        self, record: ClusterRecord, names: Sequence[str], until: _Until, wait: Wait
+    ) -> Outcome:
+        record.check_names(names)
+        self.directory.check_here(names)
+        paused = [name for name in names if self.directory.state(name) is ProcessState.PAUSED]
+        resumed = await self.signal(paused, signal.SIGCONT) if paused else []
         if resumed:
             self.note(f"resumed {', '.join(resumed)}")
-        return resumed
+        if record.complete:
+            record = await self._with_free_ports(record, names)
+        join_files.refresh_invitation(self.directory, record)
+        nodes = sorted(map(record.node, names), key=lambda node: node.worker)
+        starting = Starting(self.directory, record, wait, moved=self.moved)
+        try:
+            async with AsyncClient(self.directory.endpoints(record), timeout_s=wait.left_s) as client:
+                if any(node.worker for node in nodes) and not self.directory.invitation_file.exists():
+                    await starting.until_serving(client, [node for node in nodes if not node.worker])
+                    await join_files.invite_workers(self.directory, record, client)
+                match until:
+                    case _Until.LAUNCHED:
+                        await starting.until_launched(nodes)
+                    case _Until.SERVING:
+                        await starting.until_serving(client, nodes)
+                    case _Until.READY:
+                        await starting.until_ready(client, nodes)
+        finally:
+            starting.release()
+        return starting.outcome(resumed)
 
-    def _wait_serving(
-        self, record: ClusterRecord, names: Sequence[str], starting: Starting, deadline: float
-    ) -> None:
-        """Wait until each of these nodes serves or has failed to start. Raises NotReady after the deadline."""
-
-        def wait() -> None:
-            nodes = [record.node(name) for name in names if name not in starting.failures]
-            self._until_serving(nodes, deadline, lambda: starting.check(record))
-
-        starting.without_failures(wait)
-
-    def _until_serving(self, nodes: Sequence[NodeRecord], deadline: float, check: Callable[[], None]) -> None:
-        """Wait until members answer and workers listen. A worker answers only through a member, and none may run."""
-
-        def lacks(seen: ClusterView) -> str:
-            silent = [name for name, view in seen.views.items() if view is None]
-            silent += [node.name for node in nodes if node.worker and not is_listening(node.port)]
-            return f"no answer yet from {', '.join(silent)}" if silent else ""
-
-        wait_for(
-            [node for node in nodes if not node.worker], self.probe, deadline, lacks, self.progress, check
-        )
-
-    @contextmanager
-    def _new_cluster(
-        self, request: UpRequest
-    ) -> Iterator[tuple[ClusterRecord, Sequence[join_file.JoinFile]]]:
-        """Yield the record of a new cluster, and the join files of its members.
-
-        The ``with`` block must write the record to the disk. Until the block ends, no other command can choose the same
-        ports.
-        """
-        size = DEFAULT_SIZE if request.size is None else request.size
-        worker_count, options = request.workers or 0, request.options()
-        with ports.chosen_ports(size + worker_count, self.lock_timeout_s) as chosen:
-            addresses = [f"{HOST}:{port}" for port in chosen[:size]]
-            founders = join_file.prepare(self.name, addresses, options.allow, self._backup_word())
-            members = [
-                NodeRecord(one.name, f"{one.store_id:016x}", port)
-                for one, port in zip(founders, chosen[:size], strict=True)
-            ]
-            workers = [
-                NodeRecord(f"w{number}", "", port, worker=True)
-                for number, port in enumerate(chosen[size:], 1)
-            ]
-            record = ClusterRecord(
-                self.name,
-                founders[0].cluster_id,
-                utc_now(),
-                options,
-                (*members, *workers),
-                numbers_given=size,
-                worker_numbers_given=worker_count,
-            )
-            yield record, founders
-
-    def _backup_word(self) -> str:
-        """Return the value of `JoinFile.backup` for a new cluster."""
-        if self.backup is None:
-            return ""
-        from raftd.backup.archive import Restoration  # slow to import, and rarely needed
-
-        return str(Restoration(now_ms(), self.backup.checksum, Path(self.directory.backup_link.name)))
-
-    def _with_free_ports(self, record: ClusterRecord, names: Sequence[str]) -> ClusterRecord:
-        """Check the ports of nodes that are down. If another program uses a port, give the node a new one.
+    async def _with_free_ports(self, record: ClusterRecord, names: Iterable[str]) -> ClusterRecord:
+        """Give a new port to each of these nodes that is down, if another program uses its port.
 
         The other members learn the new address when the node connects to them, or when they start. Workers learn it
         from the members, or from their join file.
         """
-        deadline = time.monotonic() + PORT_TIMEOUT_S
-        nodes = [record.node(name) for name in names]
-        while lost := {node: taken for node in nodes if (taken := ports.taken_port(node.port))}:
-            if time.monotonic() >= deadline:
-                break
-            time.sleep(POLL_S)  # the socket of a node that was just killed may exist a little longer
+        lost: dict[NodeRecord, int] = {}
+
+        async def lacks() -> str:
+            nonlocal lost
+            down = [record.node(name) for name in names if self.directory.running(name) is None]
+            lost = {node: taken for node in down if (taken := ports.taken_port(node.port))}
+            return "waiting for ports" if lost else ""
+
+        with suppress(WaitTimedOut):  # the socket of a node that was just killed may exist a little longer
+            await Wait(PORT_TIMEOUT_S).until(lacks)
         if lost:
-            with ports.chosen_ports(len(lost), self.lock_timeout_s) as chosen:
+            with ports.chosen_ports(len(lost), self.timeout_s) as chosen:
                 for (node, taken), port in zip(lost.items(), chosen, strict=True):
-                    record = record.with_node(structs.replace(node, port=port))
+                    record = record.with_node(replace(node, port=port))
                     self.note(f"another program uses port {taken}; {node.name} now uses port {port}")
                 self.directory.write(record)
         return record
 
-    def _lost_its_port(self, record: ClusterRecord, node_name: str) -> bool:
-        process = self.directory.process(node_name)
-        alive = process is not None and is_alive(process.identity)
-        return not alive and ports.taken_port(record.node(node_name).port) is not None
+    # --- restarting ---------------------------------------------------------------------------------------------------
 
-    def _wait(self, record: ClusterRecord, starting: Starting, deadline: float) -> ClusterView | None:
-        """Wait until all nodes are ready, except those that failed and those that may have been removed.
+    async def restart(self, request: UpRequest) -> Outcome:
+        """Change the options of the cluster, stop all nodes, and start them again."""
+        await self._change_options(request)
+        await self.stop()
+        return await self.start()
 
-        Return None if too few nodes are left to elect a leader.
+    async def restart_in_turn(
+        self, request: UpRequest, around: Callable[[str], AbstractAsyncContextManager[object]] = nullcontext
+    ) -> Outcome:
+        """Change the options of the cluster, and restart one node after the other. Start those that are down first.
+
+        The next node is stopped only when all others have the committed log entries and can run tasks. The leader is
+        the last one, so that the leadership moves only once: when a leader is stopped, it first transfers it.
+
+        Args:
+            around: returns the context in which a node is restarted, for example one in which it has no tasks.
         """
-        leaving = [node.name for node in record.expected if node.leaving]
-        seen = self._wait_without(leaving, record, starting, deadline)
-        stayed = [name for name in leaving if self.has_stayed(name)]
-        if stayed:
-            for name in stayed:
-                record = record.with_node(structs.replace(record.node(name), leaving=False))
-            self.directory.write(record)
-            leaving = [name for name in leaving if name not in stayed]
-            seen = self._wait_without(leaving, record, starting, deadline)
-        for name in leaving:
-            # The outcome of the removal is unknown. The files of a node may only be deleted if it is not a member.
-            self.note(
-                f"{name} may not be a member any more; if it is not in the list of raftctl raft members, delete its "
-                f"files: raftctl node remove {name}"
-            )
-        return seen
+        await self._change_options(request)
+        left = [name for name in self.directory.require().names if self.directory.running(name) is not None]
+        outcome = await self.start()
+        started = outcome.started
+        while left and not outcome.failures:  # if a node is down, stopping another one could lose the quorum
+            name = next((name for name in left if name != outcome.leader), left[0])
+            left.remove(name)
+            async with around(name):
+                await self.stop([name])
+                outcome = await self.start()
+            started += outcome.started
+        outcome.started = list(dict.fromkeys(started))
+        return outcome
 
-    def _wait_without(
-        self, leaving: Sequence[str], record: ClusterRecord, starting: Starting, deadline: float
-    ) -> ClusterView | None:
-        def wait() -> ClusterView | None:
-            passed_over = {*leaving, *starting.failures}
-            nodes = [node for node in record.expected if node.name not in passed_over]
-            if not record.has_quorum_without(starting.failures):
-                self._until_serving(nodes, deadline, check)
-                return None
-            return wait_ready(nodes, self.probe, deadline, check, self.progress)
+    async def _change_options(self, request: UpRequest) -> None:
+        async with self._locked():
+            record = self.directory.require()
+            self.directory.write(replace(record, options=request.changed(record.options)))
 
-        def check() -> None:
-            starting.check(record, but=leaving)
+    # --- signals, stopping and deleting -------------------------------------------------------------------------------
 
-        return starting.without_failures(wait)
+    async def signal(self, names: Sequence[str], number: int) -> list[str]:
+        """Send SIGKILL, SIGSTOP or SIGCONT to nodes, and wait for the effect. Return the nodes that have changed.
 
-    # --- stop and down ------------------------------------------------------------------------------------------------
-
-    def stop(self) -> tuple[str, ...]:
-        """Stop all nodes and keep their data. Return the names of those that ran.
+        Only raftd gets the signal, not the processes that it has started. This does not take the lock, so a node can be
+        killed while ``cluster start`` waits for it.
 
         Raises:
-            CliError: there is no such cluster (exit code 3).
+            CliError: a node cannot be paused or resumed, because it is down (exit code 4).
         """
-        with exclusive(self.name, self.lock_timeout_s):
-            record = self.directory.require(may_be_old=True)
-            running = self._running_or_found(record, record.names)
-            self._end(record, running, signal_number=signal.SIGQUIT)
-            return tuple(running)
+        record, wanted, targets = self.directory.require(), _STATE_AFTER[number], {}
+        record.check_names(names)
+        for name in names:
+            if (process := self.directory.running(name)) is not None:
+                targets[name] = process
+            elif wanted is not ProcessState.GONE:
+                raise CliError(f"{name} is down", f"raftctl node start {name}", ExitCode.UNAVAILABLE)
+        changed = [name for name, one in targets.items() if state_of(one) is not wanted and send_signal(one, number)]
+        await _until_state([targets[name] for name in changed], wanted, SIGNAL_TIMEOUT_S)
+        return changed
 
-    def stop_nodes(self, names: Sequence[str], grace_s: float = STOP_GRACE_S) -> tuple[str, ...]:
-        """Stop these nodes and keep their data. Return the names of those that ran."""
-        with exclusive(self.name, self.lock_timeout_s):
-            record = self.directory.require()
-            running = self._running_or_found(record, names)
-            ending = {name: running[name] for name in names if name in running}
-            self._end(record, ending, grace_s, signal.SIGQUIT if ending == running else signal.SIGTERM)
-            return tuple(ending)
+    async def stop(self, names: Sequence[str] | None = None) -> list[str]:
+        """Stop these nodes, or all, and keep their data. Return the names of those that ran."""
+        async with self._locked():
+            record = self.directory.require(may_be_old=names is None)
+            record.check_names(names or ())
+            return await self._stop(record, record.names if names is None else names)
 
-    def down(self, *, purge: bool = False) -> bool:
+    async def _stop(self, record: ClusterRecord | None, names: Collection[str]) -> list[str]:
+        """Stop nodes, and the processes that stopped nodes have left behind. `record` is None if it is damaged."""
+        directory = self.directory
+        directory.check_here(names)
+        ending = {name: process for name in names if (process := directory.running(name)) is not None}
+        others = [name for name in directory.processes() if name not in ending and directory.running(name)]
+        if ending:
+            self.progress(f"stopping {', '.join(ending)}")
+        for process in ending.values():
+            # With SIGTERM, a leader first transfers its leadership. That would only cost time if all nodes stop.
+            send_signal(process, signal.SIGTERM if others else signal.SIGQUIT)
+            send_signal(process, signal.SIGCONT)  # a paused process would not handle the signal
+        await _kill_after(ending.values(), STOP_GRACE_S)
+        for name in ending:
+            directory.forget_process(name)
+        if record is not None:
+            marks = [directory.mark(record, name) for name in record.names if name not in others]
+            await _kill_after(marked_with(MARK_VARIABLE, marks), LEFTOVER_GRACE_S)
+        return list(ending)
+
+    async def down(self, *, purge: bool = False) -> bool:
         """Stop the cluster and delete its files. Return False if there was no such cluster.
 
         Raises:
@@ -507,58 +320,191 @@ class Launcher:
         """
         if not self.directory.exists():
             return False
-        with exclusive(self.name, self.lock_timeout_s):
+        async with self._locked():
             try:
                 record = self.directory.read()
             except BrokenState:
                 if not purge:
                     raise
                 record = None
-            self._discard(record)
-            return True
+            await self._delete(record)
+        return True
 
-    def _discard(self, record: ClusterRecord | None) -> None:
-        """Stop all processes and delete the files. `record` is None if it cannot be read."""
+    async def _delete(self, record: ClusterRecord | None) -> None:
         if self.directory.exists():
-            # A node without `pid.json` may be one of an interrupted `up`. `_end` finds it by its mark.
-            self.directory.check_here(self.directory.processes())
-            self._end(record, self.directory.processes(), signal_number=signal.SIGQUIT)
-            self.note_left(self.directory.remove())
+            await self._stop(record, self.directory.processes())
+            self._note_mount_points(self.directory.remove())
 
-    def note_left(self, mount_points: Iterable[Path]) -> None:
-        """Print a note for each mount point that could not be deleted."""
-        for path in mount_points:
+    def _note_mount_points(self, paths: Iterable[Path]) -> None:
+        for path in paths:
             self.note(f"{path} is a mount point: it was emptied, but cannot be deleted while it is mounted")
 
-    def _end(
-        self,
-        record: ClusterRecord | None,
-        processes: dict[str, ProcessIdentity],
-        grace_s: float = STOP_GRACE_S,
-        signal_number: int = signal.SIGTERM,
-    ) -> None:
-        """Stop these nodes and the processes that they started.
+    # --- adding and removing nodes ------------------------------------------------------------------------------------
 
-        With SIGTERM, a leader transfers its leadership before it ends. With SIGQUIT it does not. This is faster if all
-        nodes stop, because the new leader would be stopped next.
+    @asynccontextmanager
+    async def add(self, name: str = "", *, worker: bool = False, old: str = "") -> AsyncIterator[NodeRecord]:
+        """Create and start a node, and yield it when it serves. The block adds it to the cluster (`membership`).
+
+        The node has joined when the block ends. Until then, a call with the same arguments continues with this node.
+        A new node is deleted again if it does not start, or if the block raises `NotAdded`.
+
+        Args:
+            name: empty for the next free number.
+            old: the member that this node replaces. The block removes it.
+
+        Raises:
+            CliError: there is a node with this name (exit code 6), or the name is not valid (exit code 2).
         """
-        if processes:
-            self.progress(f"stopping {', '.join(processes)}")
-        stop_all(processes.values(), grace_s, signal_number)
-        for name in processes:
-            self.directory.forget_process(name)
-        if record is not None:
-            self._end_leftovers(record)
+        # Without this lock, a second `node add` would take the node of the first one for an interrupted one.
+        async with self._locked(".add"):
+            async with self._locked():
+                before = self.directory.require()
+                name = _name_to_add(self.directory, before, name, worker, old)
+                await self._write_node(before, name, worker, old)
+            try:
+                if failures := (await self.start_nodes([name])).failures:
+                    raise NotStarted(failures)
+            except StartFailed as failure:
+                if name not in before.names and not isinstance(failure, NotReady):
+                    await self._undo_add(name, before)
+                    _suggest_repetition(failure)
+                raise
+            store_id = "" if worker else self.directory.store_id(self.directory.require().node(name))
+            try:
+                yield await self._change_node(name, store_id=store_id, replaces=old)
+            except NotAdded:
+                if name not in before.names:  # otherwise the request of an earlier command may still add it
+                    await self._undo_add(name, before)
+                raise
+            await self._change_node(name, joined=True, replaces="")
 
-    def _end_leftovers(self, record: ClusterRecord) -> None:
-        """Wait a moment for processes that stopped nodes have left behind. Then kill them."""
-        running = self.running(record)
-        stopped = [mark_of(self.directory, record, name) for name in record.names if name not in running]
-        left = wait_gone(marked_with(MARK_VARIABLE, stopped), LEFTOVER_GRACE_S)
-        for identity in left:
-            send_signal(identity, signal.SIGKILL)
-        wait_gone(left, LEFTOVER_GRACE_S)
+    async def _write_node(self, record: ClusterRecord, name: str, worker: bool, old: str) -> None:
+        """Write the join file and the record of a new node, unless an interrupted command has done so."""
+        if worker:  # the user may have withdrawn the last invitation
+            async with AsyncClient(self.directory.endpoints(record), timeout_s=self.timeout_s) as client:
+                await join_files.invite_workers(self.directory, record, client)
+        if name not in record.names:
+            with ports.chosen_ports(1, self.timeout_s) as (port,):
+                node = NodeRecord(name, "", port, joined=False, worker=worker, replaces=old)
+                if not worker:
+                    join_files.write_new_member(self.directory, record, node)
+                self.directory.write(record.with_node(node))
+
+    async def _change_node(self, name: str, **changes: object) -> NodeRecord:
+        async with self._locked():
+            record = self.directory.require()
+            record = record.with_node(replace(record.node(name), **changes))
+            self.directory.write(record)
+            join_files.refresh_invitation(self.directory, record)
+        return record.node(name)
+
+    async def _undo_add(self, name: str, before: ClusterRecord) -> None:
+        """Delete a node that the cluster has certainly never added. Its number can be used again."""
+        await self.remove(name)
+        async with self._locked():
+            numbers = {"numbers_given": before.numbers_given, "worker_numbers_given": before.worker_numbers_given}
+            self.directory.write(replace(self.directory.require(), **numbers))
+
+    def check_runs(self, name: str) -> None:
+        """Raise StartFailed, with its last log lines, if the process of a new node has ended."""
+        if self.directory.state(name) is ProcessState.GONE:
+            message = f"{name} ended before it had joined the cluster"
+            raise StartFailed(name, message, last_lines(self.directory, name), _AGAIN)
+
+    async def remove(self, name: str, *, keep_data: bool = False) -> Path | None:
+        """Stop and delete a node that the cluster has removed. Return the directory of its files if they are kept."""
+        directory = self.directory
+        async with self._locked():
+            record = directory.require()
+            if name not in record.names:
+                return None
+            await self._stop(record, [name])
+            if not keep_data:  # delete the files first: on a full disk, this makes room for the new record
+                self._note_mount_points(directory.remove(name))
+            directory.write(record.without_node(name))
+            if not (node := record.node(name)).worker:
+                directory.join_file(node).unlink(missing_ok=True)
+            cuts.write(directory)
+        return directory.node(name) if keep_data else None
+
+    # --- time limits and locks ----------------------------------------------------------------------------------------
+
+    def _wait(self) -> Wait:
+        return Wait(self.timeout_s, self.progress)
+
+    @asynccontextmanager
+    async def _locked(self, suffix: str = "") -> AsyncIterator[None]:
+        """Hold the lock of the cluster. With a `suffix`, hold another lock of this cluster instead."""
+        name, what = self.directory.name + suffix, f"cluster {self.directory.name!r}"
+
+        async def lacks() -> str:
+            try:
+                held.enter_context(exclusive(name, 0, what))
+            except Busy as busy:
+                return busy.message
+            return ""
+
+        with ExitStack() as held:
+            try:
+                await self._wait().until(lacks)
+            except WaitTimedOut:
+                held.enter_context(exclusive(name, 0, what))  # raises Busy, which names the other command
+            yield
 
 
-def _led(seen: ClusterView) -> str:
-    return "no node leads yet" if seen.leader is None else ""
+def _suggest_repetition(failure: BaseException) -> None:
+    """Change the advice in the error of a node that was deleted afterwards: it has no log, and cannot be started."""
+    if isinstance(failure, NotReady):
+        failure.try_ = "run the same command again, with a longer --timeout"
+    elif isinstance(failure, StartFailed):
+        failure.try_ = reported_error_try(failure.message) or _AGAIN
+
+
+async def _until_state(
+    processes: Collection[ProcessIdentity], wanted: ProcessState, timeout_s: float
+) -> None:
+    """Wait until each process is in this state or has ended, but at most `timeout_s`."""
+
+    async def lacks() -> str:
+        left = [one for one in wait_gone(processes, 0) if state_of(one) is not wanted]
+        return f"{len(left)} processes are left" if left else ""
+
+    with suppress(WaitTimedOut):
+        await Wait(timeout_s).until(lacks)
+
+
+async def _kill_after(processes: Collection[ProcessIdentity], grace_s: float) -> None:
+    """Wait until these processes have ended. Kill those that still run after `grace_s`."""
+    await _until_state(processes, ProcessState.GONE, grace_s)
+    for process in processes:
+        send_signal(process, signal.SIGKILL)
+    await _until_state(processes, ProcessState.GONE, SIGNAL_TIMEOUT_S)
+
+
+def _name_to_add(directory: ClusterDirectory, record: ClusterRecord, name: str, worker: bool, old: str) -> str:
+    """Return the name of the node to add: that of an interrupted command, or a new one. Raises CliError."""
+    for node in record.nodes:
+        if not node.joined and node.worker == worker and (name == node.name if name else old == node.replaces):
+            return node.name
+    limit, have = (MAX_WORKERS, record.workers) if worker else (MAX_SIZE, record.members)
+    if len(have) >= limit:
+        what = "workers" if worker else "nodes"
+        raise CliError(f"a local cluster has at most {limit} {what}", exit_code=ExitCode.REJECTED)
+    if not name:
+        letter, number = ("w", record.worker_numbers_given) if worker else ("n", record.numbers_given)
+        # Skip the numbers of removed nodes whose files still exist.
+        names = (f"{letter}{one}" for one in itertools.count(number + 1))
+        return next(one for one in names if not directory.node(one).exists())
+    if name == LEADER:  # in commands, this word means the current leader
+        raise UsageError(f"{name!r} is reserved and cannot be the name of a node", "choose another name")
+    if not _NODE_NAME.fullmatch(name):
+        raise UsageError(f"{name!r} is not a valid node name", "up to 40 lower-case letters, digits and dashes")
+    if name in record.names:
+        raise CliError(f"there is already a node {name}", "choose another name", ExitCode.REJECTED)
+    if (files := directory.node(name)).exists():
+        raise CliError(
+            f"the files of a removed node {name} still exist in {files}",
+            "choose another name, or delete the files",
+            ExitCode.REJECTED,
+        )
+    return name

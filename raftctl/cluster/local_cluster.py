@@ -2,25 +2,26 @@
 
 from __future__ import annotations
 
+import asyncio
 import atexit
 import secrets
-from collections.abc import Iterable
+from collections.abc import Coroutine, Iterable
+from functools import partial
 from types import TracebackType
-from typing import Any, Self
+from typing import Any, Self, TypeVar
 
 from raftctl.base.text import count_of
 from raftctl.client.executor import RaftExecutor, wait_at_exit
 from raftctl.client.home_process import HomeProcess
+from raftctl.client.loop_thread import LoopThread
 from raftctl.client.sync_client import Client
-from raftctl.cluster.launcher import Launcher
-from raftctl.cluster.nodes import LocalNodes
+from raftctl.cluster.launcher import TIMEOUT_S, Launcher
 from raftctl.cluster.request import DEFAULT_SIZE, MAX_SIZE, UpRequest, check_kinds
 from raftctl.cluster.start_errors import StartFailed
 from raftctl.discovery.cluster_files import ClusterDirectory
 from raftctl.errors import UsageError
 
-START_TIMEOUT_S = 60.0
-LOCK_TIMEOUT_S = 60.0
+T = TypeVar("T")
 
 
 class LocalCluster:
@@ -42,7 +43,7 @@ class LocalCluster:
         *,
         slots: int | None = None,
         allow: Iterable[str] | None = None,
-        timeout_s: float = START_TIMEOUT_S,
+        timeout_s: float = TIMEOUT_S,
     ) -> None:
         """Start a cluster, and wait until it is ready. The arguments are the options of ``raftctl cluster up``.
 
@@ -58,8 +59,8 @@ class LocalCluster:
         """
         if not 1 <= nodes <= MAX_SIZE:
             raise UsageError(f"a cluster cannot have {nodes} nodes", f"1 to {MAX_SIZE}")
-        if slots is not None and slots < 0:
-            raise UsageError(f"a node cannot have {slots} slots", "0 or more")
+        if slots is not None and slots < 1:
+            raise UsageError(f"a node cannot have {slots} slots", "1 or more")
         kinds = (allow,) if isinstance(allow, str) else None if allow is None else tuple(allow)
         check_kinds(kinds or ())
         self.name = f"local-{secrets.token_hex(4)}"
@@ -67,9 +68,7 @@ class LocalCluster:
         self._size = nodes
         _open.add(self)
         try:
-            directory = ClusterDirectory(self.name)
-            with LocalNodes(directory) as probe:
-                Launcher(directory, probe).up(UpRequest(nodes, slots, kinds), wait=True, timeout_s=timeout_s)
+            _run(Launcher(ClusterDirectory(self.name), timeout_s).up(UpRequest(nodes, slots, kinds)))
         except BaseException as failure:
             self.close()
             if isinstance(failure, StartFailed):
@@ -105,11 +104,28 @@ class LocalCluster:
         """
         if self not in _open or not self._home.is_here:
             return
-        directory = ClusterDirectory(self.name)
-        with LocalNodes(directory) as probe:
-            Launcher(directory, probe, lock_timeout_s=LOCK_TIMEOUT_S).down(purge=True)
+        _run(Launcher(ClusterDirectory(self.name)).down(purge=True))
         # Do this only after `down`. If Ctrl-C interrupts `down`, `_close_all` must call `close` again.
         _open.discard(self)
+
+
+def _run(coroutine: Coroutine[Any, Any, T]) -> T:
+    """Run a coroutine, and return its result. Ctrl-C cancels it."""
+    if not _has_running_loop():  # always so at the exit of the program, when no thread can be started any more
+        with asyncio.Runner(loop_factory=asyncio.new_event_loop) as runner:
+            return runner.run(coroutine)
+    thread = LoopThread()  # in a notebook, this thread has an event loop already
+    try:
+        return thread.run(coroutine)
+    finally:
+        thread.close(partial(asyncio.sleep, 0), lambda: None)
+
+
+def _has_running_loop() -> bool:
+    try:
+        return asyncio.get_running_loop().is_running()
+    except RuntimeError:
+        return False
 
 
 _open: set[LocalCluster] = set()

@@ -13,7 +13,8 @@ from collections.abc import Collection, Iterator
 from contextlib import ExitStack, contextmanager
 from pathlib import Path
 
-from raftctl.discovery.cluster_files import HOST, BrokenState, ClusterDirectory, NodeRecord, cluster_names
+from raftctl.discovery.cluster_files import BrokenState, ClusterDirectory, cluster_names
+from raftctl.discovery.cluster_record import HOST, NodeRecord
 from raftctl.discovery.locks import exclusive
 from raftctl.errors import CliError
 from raftd.base.addresses import MAX_PORT, node_port
@@ -101,13 +102,20 @@ def taken_port(port: int) -> int | None:
     return None
 
 
+def is_listening(port: int) -> bool:
+    """Return whether a program accepts connections on this loopback port."""
+    try:
+        with socket.create_connection((HOST, port), timeout=0.5):
+            return True
+    except OSError:
+        return False
+
+
 def _candidates() -> Iterator[int]:
     """Yield ports in random order, and then 0 a number of times, which lets the system choose a port."""
     outside = list({*PORTS}.difference(_outgoing()))
-    while outside:  # `random.shuffle` would take 15 ms, and few ports are needed
-        position = random.randrange(len(outside))
-        outside[position], outside[-1] = outside[-1], outside[position]
-        yield outside.pop()
+    random.shuffle(outside)
+    yield from outside
     yield from itertools.repeat(0, LAST_TRIES)
 
 

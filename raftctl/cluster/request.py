@@ -1,17 +1,18 @@
 """What ``cluster up`` is asked for: the options of a new cluster, or changes of an existing one."""
 
 import hashlib
-import tomllib
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Any
 
+import msgspec
 from msgspec.structs import replace
 
 from raftctl.base.text import count_of
-from raftctl.discovery.cluster_files import DEFAULT_ALLOW, ClusterOptions, ClusterRecord
-from raftctl.errors import UsageError
+from raftctl.cluster.join_files import Backup
+from raftctl.discovery.cluster_record import DEFAULT_ALLOW, ClusterOptions, ClusterRecord
+from raftctl.errors import CliError, UsageError
+from raftd.errors import ExitCode
 
 DEFAULT_SIZE = 3
 MAX_SIZE = 99
@@ -35,6 +36,7 @@ class UpRequest:
         slow: whether elections take seconds. False keeps the option of an existing cluster.
         metrics: whether the nodes have metrics for Prometheus.
         log_format: one of LOG_FORMATS.
+        backup: the backup from which a new cluster begins.
     """
 
     size: int | None = None
@@ -46,6 +48,7 @@ class UpRequest:
     slow: bool = False
     metrics: bool | None = None
     log_format: str | None = None
+    backup: Backup | None = None
 
     def __post_init__(self) -> None:
         if self.log_format not in (None, *LOG_FORMATS):
@@ -55,87 +58,55 @@ class UpRequest:
 
     def options(self) -> ClusterOptions:
         """Return the options of a new cluster. Raises OSError or UsageError if the settings file cannot be read."""
-        default, settings = ClusterOptions(), self._settings()
-        return ClusterOptions(
-            slots=settings.get("slots", default.slots) if self.slots is None else self.slots,
-            allow=_kinds(settings.get("allow", default.allow) if self.allow is None else self.allow),
-            fault_injection=default.fault_injection if self.fault_injection is None else self.fault_injection,
-            slow=self.slow,
-            metrics=bool(self.metrics),
-            log_format=self.log_format or default.log_format,
-            config=None if self.config is None else hashlib.sha256(self.config.read_bytes()).hexdigest(),
-        )
-
-    def _settings(self) -> dict[str, Any]:
-        if self.config is None:
-            return {}
+        text = b"" if self.config is None else self.config.read_bytes()
         try:
-            return tomllib.loads(self.config.read_text(encoding="utf-8"))
-        except (tomllib.TOMLDecodeError, UnicodeDecodeError) as error:
+            settings = msgspec.toml.decode(text, type=_Settings, strict=False)
+        except msgspec.ValidationError as error:
+            raise UsageError(f"{self.config} has a wrong value: {error}") from None
+        except (msgspec.DecodeError, UnicodeDecodeError) as error:
             raise UsageError(f"{self.config} is not valid TOML: {error}") from None
-
-    def differences(self, record: ClusterRecord) -> list[str]:
-        """Return the differences between an existing cluster and the request, as text for the user."""
-        wanted, has = self.options(), record.options
-        found = []
-        if self.size is not None and self.size != len(record.members):
-            found.append(f"{count_of(len(record.members), 'node')}, not {self.size}")
-        if self.workers is not None and self.workers != len(record.workers):
-            found.append(f"{count_of(len(record.workers), 'worker')}, not {self.workers}")
-        if self.slots is not None and wanted.slots != has.slots:
-            found.append(f"{count_of(has.slots, 'slot')} per node, not {wanted.slots}")
-        if self.allow is not None and self.changed(has).allow != has.allow:
-            found.append(f"{_named(has.allow)} allowed, not {_named(self.changed(has).allow)}")
-        if self.fault_injection is not None and wanted.fault_injection != has.fault_injection:
-            found.append(f"fault injection {'on' if has.fault_injection else 'off'}")
-        if self.metrics is not None and wanted.metrics != has.metrics:
-            found.append("metrics" if has.metrics else "no metrics")
-        if self.log_format is not None and wanted.log_format != has.log_format:
-            found.append(f"logs as {has.log_format}, not {wanted.log_format}")
-        if self.config is not None and wanted.config != has.config:
-            found.append("another settings file")
-        if self.slow and not has.slow:
-            found.append("fast elections")
-        return found
+        digest = None if self.config is None else hashlib.sha256(text).hexdigest()
+        allow = _kinds(settings.allow) if self.allow is None else ()
+        return self.changed(ClusterOptions(settings.slots, allow, config=digest, slow=self.slow))
 
     def changed(self, options: ClusterOptions) -> ClusterOptions:
-        """Return the options of an existing cluster with the requested changes.
+        """Return these options with the changes that ``cluster restart`` can make.
 
-        The kinds in `allow` are added to the kinds that the cluster allows already. If ALLOW_NONE is in `allow`, the
-        cluster forgets the kinds that it allowed before.
+        The kinds in `allow` are added to the kinds that are allowed already. If ALLOW_NONE is in `allow`, they replace
+        them.
         """
-        wanted, asked = self.options(), self.allow or ()
+        asked = self.allow or ()
+        given = {name: getattr(self, name) for name in ("slots", "fault_injection", "metrics", "log_format")}
         return replace(
             options,
-            slots=options.slots if self.slots is None else wanted.slots,
             allow=_kinds(asked if ALLOW_NONE in asked else (*options.allow, *asked)),
-            fault_injection=options.fault_injection
-            if self.fault_injection is None
-            else wanted.fault_injection,
-            metrics=options.metrics if self.metrics is None else self.metrics,
-            log_format=self.log_format or options.log_format,
+            **{name: value for name, value in given.items() if value is not None},
         )
 
-    def suggested_fix(self, record: ClusterRecord) -> str:
-        """Return the commands that give an existing cluster the requested options, if possible without losing tasks."""
-        wanted, has = self.changed(record.options), record.options
-        options = []
-        if wanted.allow != has.allow:
-            options = [f"--allow {kind}" for kind in self.allow or () if kind not in has.allow]
-        if wanted.slots != has.slots:
-            options.append(f"--slots {wanted.slots}")
-        if wanted.fault_injection != has.fault_injection:
-            options.append("--fault-injection" if wanted.fault_injection else "--no-fault-injection")
-        if wanted.metrics != has.metrics:
-            options.append("--metrics" if wanted.metrics else "--no-metrics")
-        if wanted.log_format != has.log_format:
-            options.append(f"--log-format {wanted.log_format}")
-        found = [f"raftctl cluster restart {' '.join(options)}"] if options else []
-        if self.size not in (None, len(record.members)) or self.workers not in (None, len(record.workers)):
-            found.append("raftctl node add, or raftctl node remove NODE")
-        if (self.config is not None and self.options().config != has.config) or (self.slow and not has.slow):
-            found.append(f"choose another NAME, or raftctl cluster down {record.name}")
-        return "; ".join(found)
+    def check_met_by(self, record: ClusterRecord) -> None:
+        """Raise CliError (exit code 6) if an existing cluster differs from this request."""
+        has, members, workers = record.options, len(record.members), len(record.workers)
+        problem, try_ = "", "raftctl node add, or raftctl node remove NODE"
+        if self.backup is not None:
+            problem, try_ = "and a backup becomes a new cluster", "choose another NAME for the new cluster"
+        elif self.size not in (None, members):
+            problem = f"with {count_of(members, 'node')}, not {self.size}"
+        elif self.workers not in (None, workers):
+            problem = f"with {count_of(workers, 'worker')}, not {self.workers}"
+        elif (self.config is not None and self.options().config != has.config) or self.slow > has.slow:
+            problem = "with fast elections" if self.slow > has.slow else "with another settings file"
+            try_ = f"choose another NAME, or raftctl cluster down {record.name}"
+        elif self.changed(has) != has:
+            problem, try_ = "with other options", "to change them, give them to raftctl cluster restart"
+        if problem:
+            raise CliError(f"cluster {record.name!r} already exists, {problem}", try_, ExitCode.REJECTED)
+
+
+class _Settings(msgspec.Struct):
+    """The keys of a settings file that are also options of a cluster. The nodes check the others."""
+
+    slots: int = 1
+    allow: str | tuple[str, ...] = DEFAULT_ALLOW
 
 
 def _kinds(words: str | Iterable[str]) -> tuple[str, ...]:
@@ -159,7 +130,3 @@ def check_kinds(kinds: Iterable[str]) -> None:
                 f"{kind!r} is not a kind of task that can be allowed",
                 "one of: " + ", ".join((*known, *sorted(installed))),
             )
-
-
-def _named(kinds: Sequence[str]) -> str:
-    return " and ".join(kinds) or "nothing"

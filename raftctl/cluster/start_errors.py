@@ -5,16 +5,19 @@ from __future__ import annotations
 import errno
 import os
 import shutil
-from collections.abc import Collection, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from pathlib import Path
 
-from raftctl.discovery.cluster_files import MOVED, REPLACE, ClusterDirectory, ClusterRecord
+from raftctl.cluster.readiness import SILENT, sentence
+from raftctl.discovery.cluster_files import MOVED, REPLACE, ClusterDirectory
+from raftctl.discovery.cluster_record import ClusterRecord
 from raftctl.discovery.endpoints import NO_FILES, after_lost_majority
-from raftctl.errors import CliError
+from raftctl.errors import CliError, is_full, system_error
 from raftd.errors import ExitCode
 
 _TAIL_LIMIT_BYTES = 64 * 1024
 _MIN_FREE_BYTES = 4096
+_REMOVED = "was removed from"  # raftd says this about itself before it ends
 _STORAGE_EXIT_CODE = 3  # raftd ends with this code if it cannot use its data directory
 
 
@@ -30,6 +33,60 @@ class StartFailed(CliError):
     def failures(self) -> tuple[StartFailed, ...]:
         """Return the error of each node."""
         return (self,)
+
+
+class NotStarted(StartFailed):
+    """The errors of several nodes that did not start."""
+
+    def __init__(self, failures: Sequence[StartFailed]) -> None:
+        first = failures[0]
+        message = "; ".join(failure.message for failure in failures)
+        try_ = "; ".join(dict.fromkeys(failure.try_ for failure in failures))
+        super().__init__(first.node, message, first.log_lines, try_)
+        self._failures = tuple(failures)
+
+    @property
+    def failures(self) -> tuple[StartFailed, ...]:
+        """Return the error of each node."""
+        return self._failures
+
+
+class NotReady(NotStarted):
+    """Nodes were not ready in time. They continue to run. Exit code 124.
+
+    Args:
+        missing: these nodes, and what each of them lacks.
+        failures: the errors of other nodes, which have ended.
+    """
+
+    def __init__(
+        self, directory: ClusterDirectory, missing: Mapping[str, str], failures: Sequence[StartFailed]
+    ) -> None:
+        super().__init__([*failures, *(late(directory, name, lack) for name, lack in missing.items())])
+        self.message = "; ".join((f"not ready in time: {sentence(missing)}", *(one.message for one in failures)))
+        self.exit_code = ExitCode.WAIT_TIMED_OUT
+        self.try_ = "run the same command again, with a longer --timeout"
+        if silent := [name for name, lack in missing.items() if lack == SILENT]:
+            self.try_ += f", or raftctl node restart {' '.join(silent)}"
+
+
+class Degraded(NotStarted):
+    """A cluster whose nodes did not all start. Exit code 7, or 4 if too few members run for a quorum."""
+
+    def __init__(self, record: ClusterRecord, failures: Sequence[StartFailed]) -> None:
+        super().__init__(failures)
+        lost = [failure.node for failure in failures]
+        if record.has_quorum_without(lost):
+            self.message = f"{record.name} is degraded: {self.message}"
+            self.exit_code = ExitCode.DEGRADED
+            return
+        count = sum(node.name not in lost for node in record.members)
+        self.message = f"no quorum: {count} of {len(record.members)} members run; {self.message}"
+        self.exit_code = ExitCode.UNAVAILABLE
+        # `node replace` needs a quorum, so advise a recovery instead. Keep advice that also names --moved: that option
+        # works without a quorum, unless another member is lost.
+        if any("node replace" in one.try_ and "--moved" not in one.try_ for one in failures):
+            self.try_ = after_lost_majority(record.name)
 
 
 def last_lines(directory: ClusterDirectory, node_name: str, count: int = 8) -> tuple[str, ...]:
@@ -48,10 +105,23 @@ def ended_early(directory: ClusterDirectory, node_name: str, exit_code: int) -> 
         # The disk is full, so raftd could not write to its log file why it has ended. The lines in this file are from
         # an earlier start.
         message += f": {directory.path}: {os.strerror(errno.ENOSPC)}"
-        return StartFailed(node_name, message, (), try_with_space(node_name))
+        return StartFailed(node_name, message, (), _try_with_space(node_name))
     # Leave out raftd's suggestion: the error contains a better one, which names the node.
     shown = [line for line in log_lines if not line.startswith("try: ")]
     return StartFailed(node_name, message, shown, _suggested_fix(directory, node_name, exit_code, log_lines))
+
+
+def late(directory: ClusterDirectory, node_name: str, lack: str) -> StartFailed:
+    """Return the error for a node that runs, but was not ready in time. `lack` says why: ``does not answer``."""
+    try_ = f"raftctl node restart {node_name}" if lack == SILENT else "raftctl cluster wait"
+    message = f"{node_name} is not ready in time: it {lack}"
+    return StartFailed(node_name, message, last_lines(directory, node_name, 5), try_)
+
+
+def not_spawned(node_name: str, error: OSError) -> StartFailed:
+    """Return the error for a node whose process or files could not be created."""
+    try_ = _try_with_space(node_name) if is_full(error) else ""
+    return StartFailed(node_name, f"{node_name} cannot be started: {system_error(error)}", (), try_)
 
 
 def lost_store(directory: ClusterDirectory, record: ClusterRecord, node_name: str) -> StartFailed:
@@ -70,7 +140,7 @@ def _replace_or_recover(record: ClusterRecord, node_name: str, lost: Collection[
     return after_lost_majority(record.name)
 
 
-def try_with_space(node_name: str) -> str:
+def _try_with_space(node_name: str) -> str:
     """Return what to do if the disk is full."""
     return f"free some disk space, then raftctl node start {node_name}"
 
@@ -79,6 +149,8 @@ def _suggested_fix(
     directory: ClusterDirectory, node_name: str, exit_code: int, log_lines: Sequence[str]
 ) -> str:
     """Return what raftd suggests to repair the node, as a raftctl command with the node's name; empty if nothing."""
+    if _REMOVED in text_after("error: ", log_lines):  # `node remove` or `node replace` was interrupted
+        return f"raftctl node remove {node_name}"
     advice = text_after("try: ", log_lines)
     if exit_code != _STORAGE_EXIT_CODE or not advice:
         return ""
@@ -112,41 +184,3 @@ def _tail(path: Path, count: int) -> list[str]:
             return file.read().decode("utf-8", errors="replace").splitlines()[-count:]
     except FileNotFoundError:
         return []
-
-
-class NotStarted(StartFailed):
-    """Some nodes did not start; those in `started` did."""
-
-    def __init__(self, started: Sequence[str], failures: Sequence[StartFailed]) -> None:
-        first = failures[0]
-        message = "; ".join(failure.message for failure in failures)
-        try_ = "; ".join(dict.fromkeys(failure.try_ for failure in failures))
-        super().__init__(first.node, message, first.log_lines, try_)
-        self.started = tuple(started)
-        self._failures = tuple(failures)
-
-    @property
-    def failures(self) -> tuple[StartFailed, ...]:
-        """Return the error of each node."""
-        return self._failures
-
-
-class Degraded(NotStarted):
-    """A cluster whose nodes did not all start. Exit code 7, or 4 if too few members run for a quorum."""
-
-    def __init__(
-        self, record: ClusterRecord, started: Sequence[str], failures: Sequence[StartFailed]
-    ) -> None:
-        super().__init__(started, failures)
-        lost = [failure.node for failure in failures]
-        if record.has_quorum_without(lost):
-            self.message = f"{record.name} is degraded: {self.message}"
-            self.exit_code = ExitCode.DEGRADED
-            return
-        count = sum(node.name not in lost for node in record.members)
-        self.message = f"no quorum: {count} of {len(record.members)} members run; {self.message}"
-        self.exit_code = ExitCode.UNAVAILABLE
-        # `node replace` needs a quorum, so advise a recovery instead. Keep advice that also names --moved: that option
-        # works without a quorum, unless another member is lost.
-        if any("node replace" in one.try_ and "--moved" not in one.try_ for one in failures):
-            self.try_ = after_lost_majority(record.name)

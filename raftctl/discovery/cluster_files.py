@@ -13,17 +13,18 @@ import json
 import os
 import re
 import shlex
+import time
 from collections.abc import Collection, Iterable, Mapping
 from datetime import UTC, datetime
 from pathlib import Path
 from typing import Any, Final, NoReturn
 
 import msgspec
-from msgspec.structs import replace
 
 from raftctl.base.record import Record
 from raftctl.discovery import slow_elections
 from raftctl.discovery.choice import state_home
+from raftctl.discovery.cluster_record import FORMAT, OLD_FORMAT, ClusterRecord, NodeRecord
 from raftctl.discovery.endpoints import (
     GO_THERE,
     NO_FILES,
@@ -33,27 +34,25 @@ from raftctl.discovery.endpoints import (
     start_command,
 )
 from raftctl.discovery.locks import trying
-from raftctl.discovery.process import ProcessIdentity, ProcessState, is_of_this_boot, state_of
+from raftctl.discovery.process import ProcessIdentity, ProcessState, environment_of, identify, is_alive, is_of_this_boot, state_of, LINUX
 from raftctl.errors import CliError
 from raftd.base.replacing import replacing
 from raftd.errors import ExitCode
 from raftd.security import join_file
 
-FORMAT: Final = 3
-OLD_FORMAT: Final = 2
-"""The format of versions 0.1.0 and 0.2.0. Such a cluster can only be stopped, recovered and deleted."""
-HOST: Final = "127.0.0.1"
+DATA: Final = "data"
+LOG: Final = "raftd.log"
+STDERR: Final = "stderr.log"
+"""The files in the directory of a node."""
+
+MARK_VARIABLE: Final = "RAFTCTL_NODE"
+"""A variable in the environment of a node and of the processes that it starts (`ClusterDirectory.mark`)."""
+
 REPLACE = "node replace"
 MOVED = "start it with --moved"
 """Parts of the advice that raftd gives if it refuses a data directory. In the second case, the node is not lost."""
 
-_WORK_ID = r"[tj]\d+"
 _CLUSTER_DIRECTORY = r"[a-z0-9][a-z0-9-]*"
-
-
-DEFAULT_ALLOW: Final = ("python", "shell")
-"""The kinds of tasks that a new cluster allows. They run any code. This is safe because nodes listen on HOST only, and
-only the owner of the cluster can read its join files."""
 
 
 class BrokenState(CliError):
@@ -63,7 +62,7 @@ class BrokenState(CliError):
 class OldCluster(CliError):
     """The cluster has `OLD_FORMAT`. This version can neither start its nodes nor talk to them."""
 
-    def __init__(self, record: "ClusterRecord") -> None:
+    def __init__(self, record: ClusterRecord) -> None:
         name = record.name
         super().__init__(
             f"cluster {name!r} was made by version 0.2.0 or older, and this version cannot use it",
@@ -73,142 +72,37 @@ class OldCluster(CliError):
         )
 
 
-class ClusterOptions(Record):
-    """The options with which every node of a cluster is started.
-
-    Attributes:
-        config: the SHA-256 of the settings file; None without one.
-        slow: whether elections take seconds, so that people can watch them.
-        metrics: whether the nodes have metrics for Prometheus.
-        log_format: how the nodes write their log files: ``text`` or ``json``.
-    """
-
-    slots: int = 1
-    allow: tuple[str, ...] = DEFAULT_ALLOW
-    fault_injection: bool = True
-    config: str | None = None
-    slow: bool = False
-    metrics: bool = False
-    log_format: str = "text"
-
-
-class NodeRecord(Record):
-    """One node of a local cluster.
-
-    Attributes:
-        store_id: 16 hex digits. Empty for a node that has not joined and for a worker: these choose their own.
-        port: on the loopback address.
-        joined: whether the cluster has added the node. Always True for workers and for the first nodes of a cluster.
-        leaving: whether its removal was requested. The node ends by itself when it is removed.
-    """
-
-    name: str
-    store_id: str
-    port: int
-    joined: bool = True
-    worker: bool = False
-    leaving: bool = False
-
-    @property
-    def address(self) -> str:
-        """Return the address at which clients and other nodes reach this node."""
-        return f"{HOST}:{self.port}"
-
-    @property
-    def word(self) -> str:
-        """Return a member as join files and ``--peer`` name it: ``NAME=STORE_ID@HOST:PORT``."""
-        return f"{self.name}={self.store_id}@{self.address}"
-
-
-class ClusterRecord(Record):
-    """The contents of ``cluster.json``.
-
-    Attributes:
-        complete: whether every member has created its data directory. An incomplete cluster has never served a client
-            and may be deleted.
-        numbers_given: the highest number that a node's name has ever had, such as 5 for ``n5``. A new node gets the
-            next number, so no two nodes ever have the same name.
-        worker_numbers_given: the same for the names of workers, such as ``w5``.
-        format: the version of the cluster's files.
-    """
-
-    name: str
-    cluster_id: str
-    created_at: str
-    options: ClusterOptions
-    nodes: tuple[NodeRecord, ...]
-    complete: bool = False
-    numbers_given: int = 0
-    worker_numbers_given: int = 0
-    format: int = FORMAT
-
-    def node(self, name: str) -> NodeRecord:
-        """Return the node with this name. Raises CliError (exit code 3) if there is none."""
-        for node in self.nodes:
-            if node.name == name:
-                return node
-        one_of = f"one of: {', '.join(node.name for node in self.nodes)}, leader"
-        if re.fullmatch(_WORK_ID, name):
-            one_of = f"raftctl task cancel {name}, to end a task or job"
-        raise CliError(f"cluster {self.name!r} has no node {name!r}", one_of, ExitCode.NOT_FOUND)
-
-    @property
-    def is_old(self) -> bool:
-        """Return whether version 0.2.0 or older has made the cluster (`OldCluster`)."""
-        return self.format == OLD_FORMAT
-
-    @property
-    def names(self) -> tuple[str, ...]:
-        """Return the names of all nodes."""
-        return tuple(node.name for node in self.nodes)
-
-    @property
-    def members(self) -> tuple[NodeRecord, ...]:
-        """Return the nodes that are members according to this record."""
-        return tuple(node for node in self.nodes if node.joined and not node.worker)
-
-    @property
-    def workers(self) -> tuple[NodeRecord, ...]:
-        """Return the workers: nodes that run tasks and have no log."""
-        return tuple(node for node in self.nodes if node.worker)
-
-    @property
-    def expected(self) -> tuple[NodeRecord, ...]:
-        """Return the nodes that should run: all except those that the cluster has not added yet."""
-        return (*self.members, *self.workers)
-
-    def has_quorum_without(self, lost: Collection[str]) -> bool:
-        """Return whether the other members are still a majority if these nodes are lost."""
-        left = sum(node.name not in lost for node in self.members)
-        return left > len(self.members) // 2
-
-    def with_node(self, node: NodeRecord) -> "ClusterRecord":
-        """Return the record with this node. If there is already a node with its name, replace that one."""
-        if node.name in self.names:
-            return replace(self, nodes=tuple(node if one.name == node.name else one for one in self.nodes))
-        given = "worker_numbers_given" if node.worker else "numbers_given"
-        pattern = r"w[1-9][0-9]{0,3}" if node.worker else r"n[1-9][0-9]{0,3}"
-        number = int(node.name[1:]) if re.fullmatch(pattern, node.name) else 0
-        return replace(self, nodes=(*self.nodes, node), **{given: max(getattr(self, given), number)})
-
-    def without_node(self, name: str) -> "ClusterRecord":
-        """Return the record without this node."""
-        return replace(self, nodes=tuple(node for node in self.nodes if node.name != name))
-
-    def completed(self) -> "ClusterRecord":
-        """Return the record of the same cluster with `complete` = True."""
-        return replace(self, complete=True)
-
-
 class NodeProcess(Record):
     """The contents of ``pid.json``: the last raftd process of a node, its start time (UTC, ISO 8601), and its machine.
 
-    Version 0.2.0 does not store the name of the machine. Then `host` is empty.
+    Attributes:
+        directory: the inode of the cluster's directory.
+        host: empty if version 0.2.0 has written the file.
     """
 
-    identity: ProcessIdentity
+    pid: int
+    started: str
     started_at: str
+    directory: int | None = None
     host: str = ""
+
+    @property
+    def identity(self) -> ProcessIdentity:
+        """Return the pid and the start time, which identify the process."""
+        return ProcessIdentity(self.pid, self.started)
+
+
+class NodeStatus(Record):
+    """The state of a node's process. `pid` and `started_at` are None if it is down, or runs elsewhere.
+
+    Attributes:
+        word: the state as text for the user: ``running``, ``paused``, ``down`` or ``running on HOST``.
+    """
+
+    state: ProcessState
+    word: str
+    pid: int | None = None
+    started_at: str | None = None
 
 
 class ClusterDirectory:
@@ -222,6 +116,13 @@ class ClusterDirectory:
     def inode(self) -> int:
         """Return the inode of the directory. It differs between the directory and copies of it. Raises OSError."""
         return self.path.stat().st_ino
+
+    def mark(self, record: ClusterRecord, name: str) -> str:
+        """Return the value of MARK_VARIABLE for a node.
+
+        It contains the inode of the directory, because a copy of a cluster has nodes with the same names and ids.
+        """
+        return f"{record.cluster_id}/{name}/{self.inode}"
 
     # --- paths --------------------------------------------------------------------------------------------------------
 
@@ -255,15 +156,15 @@ class ClusterDirectory:
 
     def data(self, name: str) -> Path:
         """Return a node's data directory, which only raftd reads and writes."""
-        return self.node(name) / "data"
+        return self.node(name) / DATA
 
     def log(self, name: str) -> Path:
         """Return a node's log file."""
-        return self.node(name) / "raftd.log"
+        return self.node(name) / LOG
 
     def stderr(self, name: str) -> Path:
         """Return the file with the stdout and stderr of a node's last start. It is empty unless the start failed."""
-        return self.node(name) / "stderr.log"
+        return self.node(name) / STDERR
 
     def read_cuts(self) -> frozenset[tuple[str, str]]:
         """Return the cuts between nodes (`raftctl.cluster.cuts`). Raises BrokenState if their file is damaged."""
@@ -283,7 +184,7 @@ class ClusterDirectory:
 
         After ``cluster renew-key``, each member writes the new key to its file, except for members that are down.
         """
-        files = [path for path in map(self.join_file, record.members) if path.exists()]
+        files = [path for path in map(self.join_file, record.possible_members) if path.exists()]
         if not files:
             raise BrokenState(f"the join files in {self.path} are missing", after_lost_majority(self.name))
         return max(files, key=lambda path: path.stat().st_mtime_ns)
@@ -300,11 +201,6 @@ class ClusterDirectory:
 
     def _identity_file(self, name: str) -> Path:
         return self.data(name) / "identity.json"
-
-    def lock_holder(self, name: str) -> int | None:
-        """Return the pid of the raftd that uses a node's data directory, or None. It may be one of another machine."""
-        pid = (self.data(name) / "lock").read_bytes().strip() if self._is_locked(name) else b""
-        return int(pid) if pid.isdigit() else None
 
     # --- cluster.json -------------------------------------------------------------------------------------------------
 
@@ -326,7 +222,9 @@ class ClusterDirectory:
             found = json.loads(text)
             if found["format"] not in (OLD_FORMAT, FORMAT):
                 self._refuse(f"has format {found['format']}, but this raftctl reads format {FORMAT}")
-            return _record_from_json(found)
+            return msgspec.convert(found, ClusterRecord, strict=False)
+        except msgspec.ValidationError as error:
+            self._refuse(f"cannot be read: {error}")
         except (ValueError, KeyError, TypeError, AttributeError, RecursionError):
             self._refuse("cannot be read")
 
@@ -351,7 +249,7 @@ class ClusterDirectory:
 
     def write(self, record: ClusterRecord) -> None:
         """Replace ``cluster.json``."""
-        write_json(self._record_file, msgspec.to_builtins(record))
+        _write_json(self._record_file, record)
 
     def create(self, record: ClusterRecord) -> None:
         """Create the directories of a new cluster, and its record.
@@ -392,26 +290,34 @@ class ClusterDirectory:
         return self.node(name) / "pid.json"
 
     def process(self, name: str) -> NodeProcess | None:
-        """Return the last process of a node, which may have ended; None if ``pid.json`` is missing or not valid."""
+        """Return the last process of a node, which may have ended; None if it is not known."""
         try:
-            found = json.loads(self._pid_file(name).read_text(encoding="utf-8"))
-            if found.get("directory", self.inode) != self.inode:
-                return None  # this directory is a copy, and the process belongs to the original cluster
-            identity = ProcessIdentity(int(found["pid"]), str(found["started"]))
-            return NodeProcess(identity, str(found["started_at"]), str(found.get("host", "")))
-        except (OSError, ValueError, KeyError, TypeError, AttributeError):
+            found = msgspec.json.decode(self._pid_file(name).read_bytes(), type=NodeProcess)
+        except (OSError, ValueError, msgspec.DecodeError):
+            return self._lock_holder(name)
+        # If this directory is a copy, the process belongs to the original cluster.
+        return found if found.directory in (None, self.inode) else None
+
+    def _lock_holder(self, name: str) -> NodeProcess | None:
+        """Return the process of a node without ``pid.json``, which a command was about to write when it was killed."""
+        lock = self.data(name) / "lock"
+        pid = lock.read_bytes().strip() if self._is_locked(name) else b""
+        if not pid.isdigit() or (identity := identify(int(pid))) is None:
             return None
+        # The pid may be one of another machine. Only Linux shows the environment, which proves that it is not.
+        if LINUX and not environment_of(identity.pid).get(MARK_VARIABLE, "").endswith(f"/{name}/{self.inode}"):
+            return None
+        return NodeProcess(identity.pid, identity.started, utc_text(lock.stat().st_mtime))
+
+    def running(self, name: str) -> ProcessIdentity | None:
+        """Return the process of a node if it runs or is paused on this machine."""
+        process = self.process(name)
+        return process.identity if process is not None and is_alive(process.identity) else None
 
     def write_process(self, name: str, identity: ProcessIdentity) -> None:
         """Store which process was started for a node."""
-        found = {
-            "pid": identity.pid,
-            "started": identity.started,
-            "started_at": utc_now(),
-            "directory": self.inode,
-            "host": os.uname().nodename,
-        }
-        write_json(self._pid_file(name), found)
+        process = NodeProcess(identity.pid, identity.started, utc_text(time.time()), self.inode, os.uname().nodename)
+        _write_json(self._pid_file(name), process)
 
     def wake_command(self, name: str) -> str:
         """Return the command for a node that does not answer: resume it, start it, or replace it if it is lost."""
@@ -434,6 +340,24 @@ class ClusterDirectory:
             if process.host not in ("", os.uname().nodename) and not is_of_this_boot(process.identity):
                 return ProcessState.ELSEWHERE
         return ProcessState.ELSEWHERE if self._is_locked(name) else ProcessState.GONE
+
+    def status(self, name: str) -> NodeStatus:
+        """Return the state of a node's process, with the details that users see."""
+        state, process = self.state(name), self.process(name)
+        if state is ProcessState.ELSEWHERE:
+            return NodeStatus(state, self.place(name))
+        if process is None or state is ProcessState.GONE:
+            return NodeStatus(ProcessState.GONE, "down")
+        return NodeStatus(state, str(state), process.pid, process.started_at)
+
+    def cluster_state(self, record: ClusterRecord) -> str:
+        """Return ``running``, ``degraded`` (some nodes are not running), ``stopped`` or ``running on HOST``."""
+        states = [self.state(name) for name in record.names]
+        if ProcessState.ELSEWHERE in states:
+            return self.place(record.names[states.index(ProcessState.ELSEWHERE)])
+        if all(state is ProcessState.RUNNING for state in states):
+            return "running"
+        return "stopped" if all(state is ProcessState.GONE for state in states) else "degraded"
 
     def _is_locked(self, name: str) -> bool:
         with trying(self.data(name) / "lock", fcntl.LOCK_SH) as is_free:
@@ -491,10 +415,22 @@ class ClusterDirectory:
 
     def processes(self) -> dict[str, ProcessIdentity]:
         """Return the last process of every node by name. This works even if ``cluster.json`` is damaged."""
-        remembered = {
-            path.parent.name: self.process(path.parent.name) for path in self.path.glob("*/pid.json")
-        }
-        return {name: found.identity for name, found in sorted(remembered.items()) if found is not None}
+        found = {path.name: self.process(path.name) for path in sorted(self.path.glob("*/"))}
+        return {name: process.identity for name, process in found.items() if process is not None}
+
+    def endpoints(self, record: ClusterRecord) -> Endpoints:
+        """Return how to reach the cluster. Raises BrokenState or ConfigError if its join files cannot be used."""
+        own = join_file.read(self.newest_join_file(record))
+        return Endpoints(
+            tuple((node.name, node.address) for node in record.possible_members),
+            own.token,
+            own.signing_certificates,
+            self.name,
+            self.wake_command,
+            self.absent,
+            self.path,
+            least_timeout_s=slow_elections.TIMEOUT_S if record.options.slow else 0.0,
+        )
 
 
 def remove_tree(path: Path, but: Collection[Path] = ()) -> tuple[Path, ...]:
@@ -531,18 +467,7 @@ def load_endpoints(cluster_name: str) -> Endpoints:
         BrokenState, ConfigError: its record or its join files cannot be used.
     """
     directory = ClusterDirectory(cluster_name)
-    record = directory.require()
-    own = join_file.read(directory.newest_join_file(record))
-    return Endpoints(
-        tuple((node.name, node.address) for node in record.members),
-        own.token,
-        own.signing_certificates,
-        cluster_name,
-        directory.wake_command,
-        directory.absent,
-        directory.path,
-        least_timeout_s=slow_elections.TIMEOUT_S if record.options.slow else 0.0,
-    )
+    return directory.endpoints(directory.require())
 
 
 def local_nodes(cluster_name: str) -> tuple[NodeRecord, ...]:
@@ -560,32 +485,16 @@ def cluster_names() -> tuple[str, ...]:
     return tuple(sorted(name for name in found if re.fullmatch(_CLUSTER_DIRECTORY, name)))
 
 
-def utc_now() -> str:
-    """Return the current time as ``YYYY-MM-DDTHH:MM:SS.ffffffZ``."""
-    return datetime.now(UTC).strftime("%Y-%m-%dT%H:%M:%S.%fZ")
+def utc_text(time_s: float) -> str:
+    """Return a Unix time as ``YYYY-MM-DDTHH:MM:SS.ffffffZ``."""
+    return datetime.fromtimestamp(time_s, UTC).strftime("%Y-%m-%dT%H:%M:%S.%fZ")
 
 
-def write_json(path: Path, value: Mapping[str, Any]) -> None:
-    """Write a value to a file as JSON. Replace the file completely or not at all."""
-    replace_file(path, json.dumps(value, indent=2) + "\n")
+def _write_json(path: Path, value: Record) -> None:
+    replace_file(path, json.dumps(msgspec.to_builtins(value), indent=2) + "\n")
 
 
 def replace_file(path: Path, text: str) -> None:
     """Replace a file completely or not at all. Only its owner can read it."""
     with replacing(path, private=True, durable=True) as file:
         file.write(text.encode())
-
-
-def _record_from_json(found: Mapping[str, Any]) -> ClusterRecord:
-    options = dict(found["options"])
-    return ClusterRecord(
-        name=found["name"],
-        cluster_id=found["cluster_id"],
-        created_at=found["created_at"],
-        options=ClusterOptions(**{**options, "allow": tuple(options["allow"])}),
-        nodes=tuple(NodeRecord(**node) for node in found["nodes"]),
-        complete=bool(found["complete"]),
-        numbers_given=int(found["numbers_given"]),
-        worker_numbers_given=int(found.get("worker_numbers_given", 0)),
-        format=found["format"],
-    )

@@ -11,9 +11,14 @@ from pathlib import Path
 
 from raftctl.discovery.choice import state_home
 from raftctl.errors import CliError
+from raftd.base.filesystem import LockHeld, NoLocks, lock_file
 from raftd.errors import ExitCode
 
 POLL_S = 0.05
+
+
+class Busy(CliError):
+    """Another process holds the lock. Exit code 6."""
 
 
 @contextlib.contextmanager
@@ -27,7 +32,7 @@ def exclusive(cluster_name: str, timeout_s: float, what: str = "") -> Iterator[N
         what: what is locked, for the error; by default the cluster.
 
     Raises:
-        CliError: another process has held the lock for `timeout_s`; the message names it (exit code 6).
+        Busy: another process has held the lock for `timeout_s`; the message names it.
     """
     path = state_home() / ".locks" / cluster_name
     try:
@@ -59,7 +64,7 @@ def _acquire(descriptor: int, what: str, deadline: float) -> None:
         except BlockingIOError:
             if time.monotonic() >= deadline:
                 holder = os.pread(descriptor, 200, 0).decode(errors="replace") or "another process"
-                raise CliError(
+                raise Busy(
                     f"{what} is being changed by {holder}",
                     "wait until it has ended, then run this command again",
                     ExitCode.REJECTED,
@@ -81,8 +86,6 @@ def trying(path: Path, operation: int) -> Iterator[bool]:
     Args:
         operation: ``fcntl.LOCK_EX``; or ``fcntl.LOCK_SH`` to look at the lock, which must take only a moment.
     """
-    from raftd.base.filesystem import LockHeld, NoLocks, lock_file  # not needed while all nodes run
-
     with contextlib.ExitStack() as held:
         is_free = True
         try:

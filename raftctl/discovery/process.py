@@ -164,23 +164,19 @@ def started_with(variable: str) -> Iterator[tuple[ProcessIdentity, Mapping[str, 
 
     On systems other than Linux, yield nothing.
     """
-    wanted = f"\0{variable}=".encode()
-    for pid in filter(str.isdigit, os.listdir("/proc") if LINUX else ()):
-        try:
-            with open(f"/proc/{pid}/environ", "rb", buffering=0) as file:
-                environment = b"\0" + file.read()
-        except OSError:  # the process has ended, or belongs to another user
-            continue
-        if wanted not in environment:
-            continue
-        identity = identify(int(pid))
-        if identity is not None and is_alive(identity):
-            pairs = (
-                one.decode(errors="surrogateescape").partition("=")
-                for one in environment.split(b"\0")
-                if b"=" in one
-            )
-            yield identity, {name: value for name, _, value in pairs}
+    for pid in map(int, filter(str.isdigit, os.listdir("/proc") if LINUX else ())):
+        environment = environment_of(pid)
+        if variable in environment and (identity := identify(pid)) is not None and is_alive(identity):
+            yield identity, environment
+
+
+def environment_of(pid: int) -> dict[str, str]:
+    """Return the variables with which a process was started; none if they cannot be read. Only Linux shows them."""
+    try:
+        text = os.fsdecode(Path(f"/proc/{pid}/environ").read_bytes())
+    except OSError:  # the process has ended, or belongs to another user
+        return {}
+    return dict(one.split("=", 1) for one in text.split("\0") if "=" in one)
 
 
 def has_variable(identity: ProcessIdentity, variable: str, value: str) -> bool:

@@ -1,49 +1,63 @@
-"""The join files that ``raftctl cluster prepare`` and ``raftctl cluster invite`` write."""
-
-from __future__ import annotations
+"""The commands of ``raftctl cluster`` that write join files, and manage invitations and keys."""
 
 from collections.abc import Sequence
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import Annotated, Any
 
+import typer
+
+from raftctl import views
 from raftctl.base.durations import format_duration, parse_duration_ms
+from raftctl.cli import interrupts
 from raftctl.cli.options import Invocation
 from raftctl.cli.output import emit, say
-from raftctl.client.models import now_ms
-from raftctl.cluster.join_files import refresh_invitation
+from raftctl.client.async_client import AsyncClient
+from raftctl.client.nodes import Membership
+from raftctl.cluster import join_files
+from raftctl.cluster.join_files import Backup
 from raftctl.cluster.request import ALLOW_NONE, check_kinds
 from raftctl.discovery.choice import check_cluster_name
 from raftctl.discovery.cluster_files import ClusterDirectory
+from raftctl.discovery.find import find_endpoints
 from raftctl.discovery.locks import exclusive
-from raftctl.errors import CliError, UsageError, naming_file
+from raftctl.errors import UsageError, naming_file
 from raftd.security import join_file
 
-if TYPE_CHECKING:
-    from raftctl.client.nodes import Membership
+AllowOnly = Annotated[
+    list[str] | None,
+    typer.Option(metavar="KIND", help="Allow only shell, python or none. [default: all kinds]"),
+]
+Force = Annotated[bool, typer.Option("--force", help="Replace existing files.")]
+Invited = Annotated[str, typer.Argument(metavar="NAME", help="The name of the invitation.")]
 
 
-def prepare(
+async def prepare(
     asked: Invocation,
-    name: str,
-    addresses: Sequence[str],
-    allow: Sequence[str],
-    backup: Path | None,
-    *,
-    force: bool,
+    name: Annotated[str, typer.Argument(metavar="NAME", help="A name for the new cluster.")],
+    addresses: Annotated[
+        list[str], typer.Argument(metavar="HOST:PORT...", help="The address of each member.")
+    ],
+    allow: AllowOnly = None,
+    from_: Annotated[
+        Path | None,
+        typer.Option("--from", metavar="FILE", help="Begin with a backup. Copy it to each machine, too."),
+    ] = None,
+    force: Force = False,
 ) -> None:
-    """Write a join file for each member of a new cluster. Without `force`, replace no file.
+    """Write the files with which several machines start a cluster.
 
-    Args:
-        backup: the backup with which the cluster begins, or None.
+    Each file belongs to one machine and contains secrets. Copy it there, and start the node:
+    raftd run --join-file m1.join
+
+    Examples:
+      raftctl cluster prepare farm m1:7411 m2:7411 m3:7411
+      raftctl cluster prepare farm m1:7411 m2:7411 m3:7411 --allow python
+      raftctl cluster prepare farm m1:7411 m2:7411 m3:7411 --from monday.backup
     """
     check_cluster_name(name)
-    source = "" if backup is None else _describe_backup(asked, backup)
-    members = join_file.prepare(name, addresses, _allowed(allow), source)
-    files = [Path(f"{member.name}.join") for member in members]
-    _check_new(files, force=force)
-    for file, member in zip(files, members, strict=True):
-        with naming_file(file):
-            join_file.write(file, member, replace=force)
+    kinds, backup = _allowed(allow), checked_backup(asked, from_, elsewhere=True)
+    written = join_files.prepare(Path(), name, addresses, kinds, backup, force=force)
+    files, members = list(written), list(written.values())
     rows = [
         {"name": member.name, "address": address, "file": str(file)}
         for member, address, file in zip(members, addresses, files, strict=True)
@@ -56,33 +70,52 @@ def prepare(
     )
     if not asked.machine:
         say(asked, "each node uses its port and the next one; a firewall must let both through")
-        beside = "" if backup is None else f", and {backup} into the same directory"
+        beside = "" if from_ is None else f", and {from_} into the same directory"
         command = members[0].command(str(files[0]))
         say(asked, f"try: copy each file to its machine{beside}, and run there: {command}")
 
 
-def _describe_backup(asked: Invocation, backup: Path) -> str:
-    """Check a backup, and return the value of `JoinFile.backup`. Raises StorageError if it is damaged."""
-    from raftd.backup.archive import Restoration, check_backup  # imports modules that no other command needs
+def checked_backup(asked: Invocation, path: Path | None, *, elsewhere: bool) -> Backup | None:
+    """Check the backup that ``--from`` names, if any. Raises StorageError if it is damaged.
 
-    if not backup.name.isascii() or not backup.name.isprintable():
-        raise UsageError(f"the name of {backup} may only contain ASCII characters", "rename the file")
-    found = check_backup(backup)
-    if found.one_machine and found.about.pending + found.about.running:
+    Args:
+        elsewhere: whether the new cluster runs on other machines.
+    """
+    if path is None:
+        return None
+    from raftd.backup.archive import check_backup
+
+    if elsewhere and not (path.name.isascii() and path.name.isprintable()):
+        raise UsageError(f"the name of {path} may only contain ASCII characters", "rename the file")
+    with interrupts.raising():
+        found = check_backup(path)
+    if elsewhere and found.one_machine and found.about.pending + found.about.running:
         say(
             asked,
             "warning: tasks of a local cluster need files and directories of its machine, and fail on others; "
             "cancel them, and submit them again",
         )
-    return str(Restoration(now_ms(), found.checksum, Path(backup.name)))
+    return Backup(path, found.checksum)
 
 
-def invite(
-    asked: Invocation, name: str, role: str, expires: str | None, allow: Sequence[str], *, force: bool
+async def invite(
+    asked: Invocation, client: AsyncClient,
+    name: Invited,
+    role: Annotated[str, typer.Option(metavar="ROLE", help="worker, submitter, viewer or operator.")],
+    expires: Annotated[
+        str | None, typer.Option(metavar="1d", help="How long the file is valid. [default: until `uninvite`]")
+    ] = None,
+    allow: AllowOnly = None,
+    force: Force = False,
 ) -> None:
-    """Write a join file for a person or for workers, with a new token."""
-    from raftctl.client.sync_client import Client
+    """Write a file with which workers or a person join the cluster.
 
+    Many workers can use the same file. For now, all roles of persons allow everything.
+
+    Examples:
+      raftctl cluster invite farm --role worker --expires 1d
+      raftctl cluster invite anna --role operator
+    """
     if role not in join_file.INVITED_ROLES:
         raise UsageError(f"--role {role} is not a role", f"one of: {', '.join(join_file.INVITED_ROLES)}")
     if allow and role != join_file.WORKER:
@@ -90,11 +123,10 @@ def invite(
     kinds = _allowed(allow)
     duration_ms = 0 if expires is None else parse_duration_ms(expires)
     file = Path(f"{name}.join")
-    _check_new([file], force=force)
+    join_files.check_new([file], force=force)
     own = join_file.read(used_file(asked))
-    with Client(asked.cluster, address=asked.address, timeout_s=asked.timeout_s()) as client:
-        members = member_words(client.admin.members())
-        token = client.admin.invite(name, role, duration_ms=duration_ms)
+    members = member_words(await client.admin.members())
+    token = await client.admin.invite(name, role, duration_ms=duration_ms)
     allowed = join_file.allowed(kinds) if role == join_file.WORKER else ()
     content = own.for_invitation(name, role, token, members, allowed)
     with naming_file(file):
@@ -113,8 +145,6 @@ def invite(
 
 def used_file(asked: Invocation) -> Path:
     """Return the join file with which a command line reaches its cluster. Raises UsageError in a task."""
-    from raftctl.discovery.find import find_endpoints
-
     endpoints = find_endpoints(asked.cluster, asked.address)
     if endpoints.join_file:
         return Path(endpoints.join_file)
@@ -129,25 +159,34 @@ def member_words(membership: Membership) -> tuple[str, ...]:
     return tuple(f"{one.name}={one.store_id}@{one.address}" for one in membership.members)
 
 
-def uninvite(asked: Invocation, name: str) -> None:
-    """Withdraw an invitation."""
-    from raftctl.client.sync_client import Client
+async def uninvite(asked: Invocation, client: AsyncClient, name: Invited) -> None:
+    """Withdraw an invitation. Its file cannot be used any more.
 
-    with Client(asked.cluster, address=asked.address, timeout_s=asked.timeout_s()) as client:
-        client.admin.uninvite(name)
+    Workers that have joined already stay.
+
+    Examples:
+      raftctl cluster uninvite anna
+      raftctl cluster uninvite farm
+    """
+    await client.admin.uninvite(name)
     emit(asked, {"name": name}, [name], lambda: f"withdrew the invitation {name}")
 
 
-def renew_key(asked: Invocation) -> None:
-    """Replace the key that signs certificates."""
-    from raftctl.client.sync_client import Client
+async def renew_key(asked: Invocation, client: AsyncClient) -> None:
+    """Replace the key that signs certificates.
 
-    with Client(asked.cluster, address=asked.address, timeout_s=asked.timeout_s()) as client:
-        found = client.admin.renew_key()
+    A removed member still has the old key, which is accepted for two more days. The cluster continues to run. Join
+    files of persons and workers that were written before work for one more day.
+
+    Examples:
+      raftctl cluster renew-key
+      raftctl cluster renew-key -o json
+    """
+    found = await client.admin.renew_key()
     if client.cluster:  # the workers of a local cluster see the new key in their join file
         directory = ClusterDirectory(client.cluster)
-        with exclusive(directory.name, asked.timeout_s()):
-            refresh_invitation(directory, directory.require())
+        with interrupts.raising(), exclusive(directory.name, asked.timeout_s()):
+            join_files.refresh_invitation(directory, directory.require())
     left = format_duration(found.left_ms)
     emit(
         asked,
@@ -167,17 +206,17 @@ def renew_key(asked: Invocation) -> None:
         )
 
 
-def show_invitations(asked: Invocation) -> None:
-    """List the invitations that are valid now."""
-    from raftctl.client.sync_client import Client
+async def invitations(asked: Invocation, client: AsyncClient) -> None:
+    """List the invitations that are valid now.
 
-    with Client(asked.cluster, address=asked.address, timeout_s=asked.timeout_s()) as client:
-        found = client.admin.invitations()
+    Examples:
+      raftctl cluster invitations
+      raftctl cluster invitations -o json
+    """
+    found = await client.admin.invitations()
 
     def draw() -> Any:
-        from raftctl.views import style
-
-        table = style.table("Invitations", "NAME", "ROLE", "ENDS IN")
+        table = views.style.table("Invitations", "NAME", "ROLE", "ENDS IN")
         for one in found:
             table.add_row(
                 one.name, one.role, "never" if one.left_ms is None else format_duration(one.left_ms)
@@ -188,17 +227,7 @@ def show_invitations(asked: Invocation) -> None:
     emit(asked, rows, [one.name for one in found], draw)
 
 
-def _allowed(kinds: Sequence[str]) -> Sequence[str] | None:
+def _allowed(kinds: Sequence[str] | None) -> Sequence[str] | None:
     """Return the kinds of tasks that ``--allow`` names; None if the option was not given."""
-    check_kinds(kinds)
+    check_kinds(kinds or ())
     return [kind for kind in kinds if kind != ALLOW_NONE] if kinds else None
-
-
-def _check_new(files: Sequence[Path], *, force: bool) -> None:
-    """Raise CliError if a file exists, unless `force` is set."""
-    found = [str(file) for file in files if file.exists()]
-    if found and not force:
-        raise CliError(
-            f"these files exist already, and contain keys of a cluster: {', '.join(found)}",
-            "another directory, or --force if they are not needed any more",
-        )

@@ -1,7 +1,5 @@
 """``raftctl cluster recover``: write a backup with what is left of a local cluster that has lost a majority."""
 
-from __future__ import annotations
-
 import json
 import shlex
 from collections.abc import Collection
@@ -11,18 +9,21 @@ from typing import Annotated
 import typer
 
 from raftctl.base.durations import iso
-from raftctl.cli.options import invocation
+from raftctl.cli import interrupts
+from raftctl.cli.options import Invocation
 from raftctl.cli.output import emit, say
+from raftctl.cluster.spawn import raftd
 from raftctl.cluster.start_errors import text_after
-from raftctl.commands.cluster.local import LocalCluster, Name, local_cluster
-from raftctl.discovery.cluster_files import ClusterRecord
+from raftctl.commands.cluster.local import Name, launching
+from raftctl.discovery.cluster_files import ClusterDirectory
+from raftctl.discovery.cluster_record import ClusterRecord
 from raftctl.discovery.process import ProcessState
 from raftctl.errors import CliError
 
 
-def recover(
-    ctx: typer.Context,
-    name: Name = None,
+async def recover(
+    asked: Invocation,
+    cluster_name: Name = None,
     *,
     lost: Annotated[
         str, typer.Option(metavar="NODE,...", help="The nodes whose files are lost for good.")
@@ -49,38 +50,38 @@ def recover(
       raftctl cluster recover farm --lost n1,n2 --into farm.backup --dry-run
       raftctl cluster recover farm --lost n1,n2 --into farm.backup
     """
-    asked = invocation(ctx, name)
-    with local_cluster(asked) as cluster:
-        record = cluster.directory.require(may_be_old=True)
-        if record.is_old and force and not dry_run and (stopped := cluster.launcher.stop()):
-            say(asked, f"{cluster.name}: stopped {', '.join(stopped)}")
-        directories = _directories(cluster, record, [node for node in lost.split(",") if node])
+    with launching(asked) as launcher:
+        directory = launcher.directory
+        record = directory.require(may_be_old=True)
+        if record.is_old and force and not dry_run and (stopped := await launcher.stop()):
+            say(asked, f"{directory.name}: stopped {', '.join(stopped)}")
+        directories = _directories(directory, record, [node for node in lost.split(",") if node])
         arguments = ["recover", *directories, "--into", str(into), "-o", "json"]
         arguments += ["--dry-run"] * dry_run + ["--accept-loss"] * accept_loss + ["--force"] * force
-        cluster.launcher.progress("reading the disks")
-        code, stdout, stderr = cluster.launcher.command.program(arguments).run(retcode=None)
+        launcher.progress("reading the disks")
+        with interrupts.raising():
+            code, stdout, stderr = raftd()[arguments].run(retcode=None)
         if code:
             raise _error(code, stderr)
     found = json.loads(stdout)
     found["last_at"] = iso(found.pop("last_date_ms"))
     emit(asked, found, [] if dry_run else [str(into)], lambda: found["text"])
     if not dry_run:
-        say(asked, f"try: raftctl cluster up {cluster.name}-2 --from {shlex.quote(str(into))}")
+        say(asked, f"try: raftctl cluster up {directory.name}-2 --from {shlex.quote(str(into))}")
 
 
-def _directories(cluster: LocalCluster, record: ClusterRecord, lost: Collection[str]) -> list[str]:
+def _directories(directory: ClusterDirectory, record: ClusterRecord, lost: Collection[str]) -> list[str]:
     """Return the data directories that are left. No node may run, because it could change them."""
-    for name in lost:
-        record.node(name)
-    running = [name for name in record.names if cluster.directory.state(name) is not ProcessState.GONE]
+    record.check_names(lost)
+    running = [name for name in record.names if directory.state(name) is not ProcessState.GONE]
     if running:
-        raise CliError(f"these nodes still run: {', '.join(running)}", f"raftctl cluster stop {cluster.name}")
+        raise CliError(f"these nodes still run: {', '.join(running)}", f"raftctl cluster stop {directory.name}")
     found = []
     for node in record.nodes:
         if node.name in lost:
             continue
-        if cluster.directory.has_store(node.name):
-            found.append(str(cluster.directory.data(node.name)))
+        if directory.has_store(node.name):
+            found.append(str(directory.data(node.name)))
         elif not node.worker:
             raise CliError(
                 f"{node.name} has no data directory",

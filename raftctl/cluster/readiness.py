@@ -1,0 +1,64 @@
+"""When the nodes of a local cluster are ready: they follow the leader, have applied its log, and can run tasks."""
+
+import asyncio
+from collections.abc import Iterable, Mapping
+from contextlib import suppress
+
+from raftctl.client.async_client import AsyncClient
+from raftctl.client.nodes import NodeInfo
+from raftctl.cluster.ports import is_listening
+from raftctl.discovery.cluster_record import NodeRecord
+from raftd.errors import RaftdError
+from raftd.security.join_file import WORKER
+
+ANSWER_S = 2.0
+SILENT = "does not answer"
+_PLURALS = {"does": "do", "has": "have", "is": "are", "knows": "know", "follows": "follow"}
+
+
+async def ask_nodes(client: AsyncClient, nodes: Iterable[NodeRecord]) -> dict[str, NodeInfo]:
+    """Ask nodes for their state, all at the same time. Return the answers by name."""
+    infos = {}
+
+    async def ask(node: NodeRecord) -> None:
+        with suppress(RaftdError):  # the node is missing in the result
+            info = await client.admin.node_info(node.name if node.worker else node.address, timeout_s=ANSWER_S)
+            infos[info.name] = info
+
+    # Skip closed ports: after a failed connection, gRPC would pause before it tries again.
+    await asyncio.gather(*(ask(node) for node in nodes if is_listening(node.port)))
+    return infos
+
+
+def why_not_ready(info: NodeInfo | None, leader: NodeInfo | None, index: int) -> str:
+    """Return what a node lacks, such as ``does not answer``; empty if it is ready.
+
+    Args:
+        info: the answer of the node; None if there is none.
+        index: the last log entry that the node must have applied.
+    """
+    if info is None:
+        return SILENT
+    if leader is None:
+        return f"follows {info.leader}, which is not the leader" if info.leader else "knows no leader"
+    if info.leader != leader.name or info.term != leader.term:
+        return f"does not follow {leader.name}"
+    if info.role != WORKER and info.last_applied < index:
+        return f"has applied {info.last_applied} of {index} log entries"
+    return "" if info.slots_ready else "is still starting slots"
+
+
+def sentence(missing: Mapping[str, str]) -> str:
+    """Return what nodes lack as a sentence, such as ``n1, n2 do not answer; n3 knows no leader``."""
+    by_lack: dict[str, list[str]] = {}
+    for name, lack in missing.items():
+        by_lack.setdefault(lack, []).append(name)
+    return "; ".join(
+        f"{', '.join(names)} {lack if len(names) == 1 else _plural(lack)}" for lack, names in by_lack.items()
+    )
+
+
+def _plural(lack: str) -> str:
+    """Return the plural of a verb and its object: "do not answer" for "does not answer"."""
+    verb, _, rest = lack.partition(" ")
+    return f"{_PLURALS[verb]} {rest}"

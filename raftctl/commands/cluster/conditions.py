@@ -1,0 +1,79 @@
+"""``raftctl cluster wait``: wait until a cluster is healthy, has a leader or is idle."""
+
+from collections.abc import Callable
+from typing import Annotated
+
+import typer
+
+from raftctl.cli.options import Invocation
+from raftctl.cli.output import emit, progress
+from raftctl.client.async_client import AsyncClient
+from raftctl.client.polling import Wait
+from raftctl.client.reads.cluster_view import ClusterView
+from raftctl.commands.cluster.local import Name
+from raftctl.errors import UsageError
+
+TIMEOUT_S = 60.0
+ANSWER_S = 1.0
+
+
+async def wait(
+    asked: Invocation, client: AsyncClient,
+    cluster_name: Name = None,
+    for_: Annotated[
+        str, typer.Option("--for", metavar="STATE", help="leader, healthy or idle (no tasks left).")
+    ] = "healthy",
+) -> None:
+    """Wait until a cluster is healthy, has a leader or is idle.
+
+    Exits with code 124 after --timeout.
+
+    Examples:
+      raftctl cluster wait
+      raftctl cluster wait --for idle --timeout 10m
+    """
+    if for_ not in CONDITIONS:
+        raise UsageError(f"--for {for_} is not a state to wait for", f"one of: {', '.join(CONDITIONS)}")
+    seen: list[ClusterView] = []
+
+    async def lacks() -> str:
+        seen[:] = [await client.cluster_view(timeout_s=ANSWER_S)]
+        return CONDITIONS[for_](seen[0])
+
+    with progress(asked) as show:
+        await Wait(asked.timeout_s(TIMEOUT_S), lambda lack: show(f"waiting: {lack}")).until(lacks)
+    status = seen[0].status
+    cluster = asked.cluster_name() if asked.address is None else status.cluster_id
+    found = {"cluster": cluster, "condition": for_, "leader": status.leader, "pending": status.pending, "running": status.running}
+    emit(asked, found, [cluster], lambda: f"{cluster}: {for_}, {status.leader or 'no node'} leads")
+
+
+def _lacks_leader(view: ClusterView) -> str:
+    return "" if view.status.leader and not view.stale else "no leader"
+
+
+def _lacks_health(view: ClusterView) -> str:
+    cold = sorted(name for name, info in view.infos.items() if not info.slots_ready)
+    if lack := _lacks_leader(view):
+        return lack
+    if view.silent:
+        return f"{', '.join(sorted(view.silent))} not answering"
+    if view.degraded:
+        lost = [node.name for node in view.status.nodes if node.health != "up"]
+        return f"{', '.join(lost) or 'a voter'} not up"
+    return f"{', '.join(cold)} not ready for tasks" if cold else ""
+
+
+def _lacks_rest(view: ClusterView) -> str:
+    if lack := _lacks_leader(view):
+        return lack
+    busy = view.status.pending + view.status.running
+    return f"{view.status.pending} pending, {view.status.running} running" if busy else ""
+
+
+CONDITIONS: dict[str, Callable[[ClusterView], str]] = {
+    "leader": _lacks_leader,
+    "healthy": _lacks_health,
+    "idle": _lacks_rest,
+}
+"""The states to wait for. Each function returns what is still missing, or an empty text."""

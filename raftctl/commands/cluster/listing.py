@@ -1,0 +1,151 @@
+"""``raftctl cluster list`` and ``cluster info``: what the files and processes of local clusters show."""
+
+from typing import Any
+
+from raftctl import views
+from raftctl.cli.options import Invocation
+from raftctl.cli.output import emit
+from raftctl.client.async_client import AsyncClient
+from raftctl.client.routing.survey import leading
+from raftctl.cluster.ports import metrics_address
+from raftctl.commands.cluster.local import Name
+from raftctl.discovery.choice import chosen_address, default_cluster
+from raftctl.discovery.cluster_files import BrokenState, ClusterDirectory, cluster_names
+from raftctl.discovery.cluster_record import ClusterRecord
+from raftctl.discovery.process import ProcessState
+
+
+async def list_(asked: Invocation) -> None:
+    """List the local clusters of this user.
+
+    Examples:
+      raftctl cluster list
+      raftctl cluster list -o name
+    """
+    rows = [_list_row(name) for name in cluster_names()]
+
+    def draw() -> Any:
+        table = views.style.table("Local clusters", "NAME", "STATE", ">NODES", ">RUNNING", "CREATED", "")
+        for row in rows:
+            count = "?" if row["nodes"] is None else str(row["nodes"])
+            notes = ["in use"] * row["in_use"] + ["old version"] * row["old_version"]
+            table.add_row(
+                row["name"],
+                views.style.state(row["state"]),
+                count,
+                str(row["running"]),
+                row["created_at"],
+                ", ".join(notes),
+            )
+        return table if rows else "no local clusters; to create one: raftctl cluster up -n 5"
+
+    emit(asked, rows, [row["name"] for row in rows], draw)
+
+
+async def info(asked: Invocation, client: AsyncClient, cluster_name: Name = None) -> None:
+    """Show the nodes of a local cluster, their addresses and files.
+
+    Examples:
+      raftctl cluster info
+      raftctl cluster info test -o json
+    """
+    found = await _info(ClusterDirectory(asked.cluster_name()), client)
+
+    def draw() -> str:
+        options = ", ".join(f"{key} {_plain(value)}" for key, value in found["options"].items())
+        lines = [
+            f"{found['cluster']}  {found['state']}  leader {found['leader'] or 'none'}  id {found['cluster_id']}",
+            f"  created {found['created_at']}  {options}",
+            f"  files {found['directory']}",
+            *(
+                f"  {node['id']}  {node['address']}  {node['state']}"
+                + (f"  pid {node['pid']}" if node["pid"] else "")
+                + f"  store {node['store_id']}"
+                for node in found["nodes"]
+            ),
+        ]
+        return "\n".join(lines)
+
+    emit(asked, found, [found["cluster"]], draw)
+
+
+def _list_row(name: str) -> dict[str, Any]:
+    directory = ClusterDirectory(name)
+    row: dict[str, Any] = {
+        "name": name,
+        "in_use": chosen_address() is None and default_cluster() == name,
+        "directory": str(directory.path),
+    }
+    try:
+        record = directory.read()
+    except BrokenState:
+        record = None
+    if record is None:
+        return {
+            **row,
+            "state": "broken",
+            "nodes": None,
+            "running": len(directory.processes()),
+            "created_at": None,
+            "old_version": False,
+        }
+    states = [directory.state(node) for node in record.names]
+    return {
+        **row,
+        "state": directory.cluster_state(record),
+        "nodes": len(record.nodes),
+        "running": states.count(ProcessState.RUNNING) + states.count(ProcessState.ELSEWHERE),
+        "created_at": record.created_at,
+        "old_version": record.is_old,
+    }
+
+
+async def _info(directory: ClusterDirectory, client: AsyncClient) -> dict[str, Any]:
+    record = directory.require()
+    options, leader = record.options, leading((await client.admin.node_infos()).values())
+    return {
+        "cluster": directory.name,
+        "cluster_id": record.cluster_id,
+        "state": directory.cluster_state(record),
+        "leader": leader.name if leader is not None else None,
+        "created_at": record.created_at,
+        "directory": str(directory.path),
+        "join_file": str(directory.newest_join_file(record)),
+        "options": {
+            "slots": options.slots,
+            "allow": list(options.allow),
+            "fault_injection": options.fault_injection,
+            "metrics": options.metrics,
+            "log_format": options.log_format,
+            "config": str(directory.config_file) if options.config is not None else None,
+        },
+        "nodes": node_rows(directory, record),
+    }
+
+
+def _plain(value: Any) -> str:
+    if isinstance(value, bool):
+        return "on" if value else "off"
+    if isinstance(value, list):
+        return ",".join(value) or "none"
+    return "none" if value is None else str(value)
+
+
+def node_rows(directory: ClusterDirectory, record: ClusterRecord) -> list[dict[str, Any]]:
+    """Return the nodes with their processes and files, as ``-o json`` prints them."""
+    statuses = {node: directory.status(node.name) for node in record.nodes}
+    return [
+        {
+            "id": node.name,
+            "store_id": directory.store_id(node),
+            "worker": node.worker,
+            "address": node.address,
+            "state": status.word,
+            "pid": status.pid,
+            "started_at": status.started_at,
+            "data_dir": str(directory.data(node.name)),
+            "log_file": str(directory.log(node.name)),
+            "metrics": f"http://{metrics_address(node)}/metrics" if record.options.metrics else None,
+        }
+        for node, status in statuses.items()
+    ]

@@ -1,0 +1,160 @@
+"""The contents of ``cluster.json``: the nodes of a local cluster, and the options with which they are started."""
+
+import re
+from collections.abc import Collection, Iterable
+from typing import Final
+
+from msgspec.structs import replace
+
+from raftctl.base.record import Record
+from raftctl.errors import CliError
+from raftd.errors import ExitCode
+
+FORMAT: Final = 3
+OLD_FORMAT: Final = 2
+"""The format of versions 0.1.0 and 0.2.0. Such a cluster can only be stopped, recovered and deleted."""
+HOST: Final = "127.0.0.1"
+
+DEFAULT_ALLOW: Final = ("python", "shell")
+"""The kinds of tasks that a new cluster allows. They run any code. This is safe because nodes listen on HOST only, and
+only the owner of the cluster can read its join files."""
+
+_WORK_ID = r"[tj]\d+"
+
+
+class ClusterOptions(Record, forbid_unknown_fields=True):
+    """The options with which every node of a cluster is started.
+
+    Attributes:
+        config: the SHA-256 of the settings file; None without one.
+        slow: whether elections take seconds, so that people can watch them.
+        metrics: whether the nodes have metrics for Prometheus.
+        log_format: how the nodes write their log files: ``text`` or ``json``.
+    """
+
+    slots: int = 1
+    allow: tuple[str, ...] = DEFAULT_ALLOW
+    fault_injection: bool = True
+    config: str | None = None
+    slow: bool = False
+    metrics: bool = False
+    log_format: str = "text"
+
+
+class NodeRecord(Record, omit_defaults=True, forbid_unknown_fields=True):
+    """One node of a local cluster.
+
+    Attributes:
+        store_id: 16 hex digits. Empty for a worker, and for a new member until it has chosen one.
+        port: on the loopback address.
+        joined: False from the beginning of ``node add`` until its end. The node may be a member already.
+        replaces: the member that this node replaces, while it has not joined.
+        leaving: whether its removal was requested. The node ends by itself when it is removed.
+    """
+
+    name: str
+    store_id: str
+    port: int
+    joined: bool = True
+    worker: bool = False
+    replaces: str = ""
+    leaving: bool = False
+
+    @property
+    def address(self) -> str:
+        """Return the address at which clients and other nodes reach this node."""
+        return f"{HOST}:{self.port}"
+
+    @property
+    def word(self) -> str:
+        """Return a member as join files and ``--peer`` name it: ``NAME=STORE_ID@HOST:PORT``."""
+        return f"{self.name}={self.store_id}@{self.address}"
+
+
+class ClusterRecord(Record, forbid_unknown_fields=True):
+    """The contents of ``cluster.json``.
+
+    Attributes:
+        complete: whether its creation has ended. An incomplete cluster has never served a client, and may be deleted.
+        numbers_given: the highest number that a node's name has ever had, such as 5 for ``n5``. A new node gets the
+            next number, so no two nodes ever have the same name.
+        worker_numbers_given: the same for the names of workers, such as ``w5``.
+        format: the version of the cluster's files.
+    """
+
+    name: str
+    cluster_id: str
+    created_at: str
+    options: ClusterOptions
+    nodes: tuple[NodeRecord, ...]
+    complete: bool
+    numbers_given: int = 0
+    worker_numbers_given: int = 0
+    format: int = FORMAT
+
+    def node(self, name: str) -> NodeRecord:
+        """Return the node with this name. Raises CliError (exit code 3) if there is none."""
+        for node in self.nodes:
+            if node.name == name:
+                return node
+        one_of = f"one of: {', '.join(node.name for node in self.nodes)}, leader"
+        if re.fullmatch(_WORK_ID, name):
+            one_of = f"raftctl task cancel {name}, to end a task or job"
+        raise CliError(f"cluster {self.name!r} has no node {name!r}", one_of, ExitCode.NOT_FOUND)
+
+    def check_names(self, names: Iterable[str]) -> None:
+        """Raise the error of `node` if one of these is not the name of a node."""
+        for name in names:
+            self.node(name)
+
+    @property
+    def is_old(self) -> bool:
+        """Return whether version 0.2.0 or older has made the cluster (`OldCluster`)."""
+        return self.format == OLD_FORMAT
+
+    @property
+    def names(self) -> tuple[str, ...]:
+        """Return the names of all nodes."""
+        return tuple(node.name for node in self.nodes)
+
+    @property
+    def members(self) -> tuple[NodeRecord, ...]:
+        """Return the nodes that are members according to this record."""
+        return tuple(node for node in self.nodes if node.joined and not node.worker)
+
+    @property
+    def possible_members(self) -> tuple[NodeRecord, ...]:
+        """Return the members, and then the nodes that the cluster may have added although they have not joined."""
+        return (*self.members, *(node for node in self.nodes if node.store_id and not node.joined))
+
+    @property
+    def workers(self) -> tuple[NodeRecord, ...]:
+        """Return the workers: nodes that run tasks and have no log."""
+        return tuple(node for node in self.nodes if node.worker)
+
+    @property
+    def expected(self) -> tuple[NodeRecord, ...]:
+        """Return the nodes that should run: all except those that the cluster has not added yet."""
+        return (*self.members, *self.workers)
+
+    def has_quorum_without(self, lost: Collection[str]) -> bool:
+        """Return whether the other members are still a majority if these nodes are lost."""
+        left = sum(node.name not in lost for node in self.members)
+        return left > len(self.members) // 2
+
+    def with_node(self, node: NodeRecord) -> "ClusterRecord":
+        """Return the record with this node. If there is already a node with its name, replace that one."""
+        if node.name in self.names:
+            return replace(self, nodes=tuple(node if one.name == node.name else one for one in self.nodes))
+        given = "worker_numbers_given" if node.worker else "numbers_given"
+        pattern = r"w[1-9][0-9]{0,3}" if node.worker else r"n[1-9][0-9]{0,3}"
+        number = int(node.name[1:]) if re.fullmatch(pattern, node.name) else 0
+        return replace(self, nodes=(*self.nodes, node), **{given: max(getattr(self, given), number)})
+
+    def without_node(self, name: str) -> "ClusterRecord":
+        """Return the record without this node."""
+        return replace(self, nodes=tuple(node for node in self.nodes if node.name != name))
+
+    def completed(self) -> "ClusterRecord":
+        """Return the record of the same cluster with `complete` = True."""
+        return replace(self, complete=True)
