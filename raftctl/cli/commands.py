@@ -47,6 +47,11 @@ class Commands:
 
         return add
 
+    def include(self, *others: "Commands") -> None:
+        """Add the commands of other modules to this group, in this order."""
+        for other in others:
+            self.typer.registered_commands += other.typer.registered_commands
+
 
 def _for_typer(command: Command) -> Callable[..., None]:
     """Return a function that runs the coroutine. Its signature has typer's context instead of `asked` and `client`."""

@@ -27,7 +27,7 @@ class Wait:
         """The timeout for the next request, in seconds. It is never so short that a healthy node cannot answer."""
         return max(LEAST_S, self._deadline_s - time.monotonic())
 
-    async def until(self, lacks: Callable[[], Awaitable[str]]) -> None:
+    async def until(self, lacks: Callable[[], Awaitable[str]], *, pause_s: float = POLL_S) -> None:
         """Call `lacks` until it returns an empty text. Otherwise it says what is missing: ``n4 is catching up``.
 
         If it raises `Unavailable`, the message of this error is what is missing.
@@ -45,4 +45,4 @@ class Wait:
             if time.monotonic() >= self._deadline_s:
                 raise errors.WaitTimedOut(f"timed out: {missing}", "run the same command again")
             self.progress(missing)
-            await asyncio.sleep(POLL_S)
+            await asyncio.sleep(pause_s)

@@ -58,6 +58,14 @@ async def all_named(client: AsyncClient, words: Sequence[str], timeout_s: float 
     return list(dict.fromkeys([await named(client, part, timeout_s) for part in parts]))
 
 
+async def answer_of(client: AsyncClient, node: str, timeout_s: float = ANSWER_S) -> NodeInfo | None:
+    """Return what the node with this name or address says about itself; None if it is unknown or does not answer."""
+    try:
+        return await client.admin.node_info(node, timeout_s=timeout_s)
+    except (errors.Unavailable, errors.NodeNotFound):
+        return None
+
+
 async def is_worker(client: AsyncClient, name: str) -> bool:
     """Return whether the cluster lists a worker with this name."""
     nodes = (await client.status(recent_count=0, stale=True)).nodes
@@ -72,6 +80,12 @@ async def check_member(client: AsyncClient, members: Membership, name: str) -> N
     if await is_worker(client, name):
         raise CliError(f"{name} is a worker, not a member: it has no log", one_of, ExitCode.REJECTED)
     raise CliError(f"there is no member {name!r}", one_of, ExitCode.NOT_FOUND)
+
+
+def check_name_is_free(members: Membership, name: str) -> None:
+    """Raise CliError (exit code 6) if a member has this name."""
+    if members.member(name) is not None:
+        raise CliError(f"there is already a member {name}", "choose another name", ExitCode.REJECTED)
 
 
 # --- adding ----------------------------------------------------------------------------------------------------------
@@ -106,8 +120,10 @@ async def add_member(
     Raises:
         NotAdded: the cluster has refused the node. After any other error, the node may be a member.
     """
-    known, index = (await client.admin.members()).member(name), None
-    if known is not None:
+    before, index = await client.admin.members(), None
+    if (known := before.member(name)) is not None:
+        if known.replaces != old and before.member(old) in before.voters:
+            check_name_is_free(before, name)  # it was not added in place of `old`
         store_id = known.store_id
     else:
         store_id = (await _until_answers(client, wait, name, address)).store_id

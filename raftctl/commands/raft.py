@@ -1,39 +1,31 @@
 """``raftctl raft``: terms, logs, elections, members, leadership and snapshots."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import aclosing
-from typing import TYPE_CHECKING, Annotated
+from typing import Annotated
 
 import typer
 
+from raftctl import views
 from raftctl.cli import output
-from raftctl.cli.options import Invocation, OutputFormat, invocation
-from raftctl.cli.running import run, stop_when_stdout_closes
-from raftctl.commands.node.membership import no_member
+from raftctl.cli.commands import Commands
+from raftctl.cli.options import Invocation, OutputFormat
+from raftctl.cli.running import stop_when_stdout_closes
+from raftctl.client.async_client import AsyncClient
+from raftctl.client.routing.survey import NODE_ANSWERS_S
+from raftctl.cluster.membership import LEADER, check_member, named
+from raftctl.commands.status.event_lines import print_events, say_what_is_missing
+from raftctl.discovery.find import find_endpoints
 from raftctl.errors import CliError
 from raftd.errors import ExitCode
 
-if TYPE_CHECKING:
-    from raftctl.client.async_client import AsyncClient
-    from raftctl.client.nodes import Leadership, Membership, SnapshotTaken
-
-app = typer.Typer(
-    add_completion=False, help="Show terms, logs and members; transfer the leadership.", no_args_is_help=True
-)
-
-LEADER = "leader"
 SNAPSHOT_TIMEOUT_S = 60.0
 
-
-@app.callback()
-def group() -> None:
-    """Show terms, logs and members; transfer the leadership."""
+app = Commands(help="Show terms, logs and members; transfer the leadership.")
 
 
 @app.command()
-def status(ctx: typer.Context) -> None:
+async def status(asked: Invocation, client: AsyncClient) -> None:
     """Show the role, term and log of every node.
 
     For the leader it also shows how much of the log each follower has. The command waits one second for the answers of
@@ -43,12 +35,17 @@ def status(ctx: typer.Context) -> None:
       raftctl raft status
       raftctl raft status -o wide
     """
-    run(_status(invocation(ctx)))
+    infos, silent = await client.admin.ask_all_nodes(timeout_s=asked.timeout_s(NODE_ANSWERS_S))
+    value, wide = views.data.raft(infos, silent, client.cluster), asked.format is OutputFormat.WIDE
+    output.emit(
+        asked, value, sorted(infos), lambda: views.raft.page(infos, silent, client.cluster, wide=wide)
+    )
 
 
 @app.command()
-def timeline(
-    ctx: typer.Context,
+async def timeline(
+    asked: Invocation,
+    client: AsyncClient,
     lines: Annotated[
         int, typer.Option("-n", "--lines", metavar="N", min=1, help="Print the last N events.")
     ] = 40,
@@ -65,12 +62,28 @@ def timeline(
       raftctl raft timeline
       raftctl raft timeline --follow
     """
-    run(_timeline(invocation(ctx), lines, follow=follow))
+    if follow:
+        output.check_lines(asked)
+    updates = client.admin.watch_raft(follow=follow, answer_s=asked.timeout_s(NODE_ANSWERS_S))
+    async with aclosing(updates):
+        first = await anext(updates)
+        shown = first.events[-lines:]
+        say_what_is_missing(asked, first, shown)
+        if not follow:
+            value = [views.data.raft_event(event) for event in shown]
+            output.emit(asked, value, [one.message for one in shown], lambda: views.raft_events.lines(shown))
+            return
+        print_events(asked, shown)
+        async with stop_when_stdout_closes():
+            async for update in updates:
+                say_what_is_missing(asked, update, ())
+                print_events(asked, update.events)
 
 
 @app.command()
-def log(
-    ctx: typer.Context,
+async def log(
+    asked: Invocation,
+    client: AsyncClient,
     node: Annotated[
         str | None, typer.Argument(metavar="NODE", help="A node like n1, or leader. [default: all nodes]")
     ] = None,
@@ -88,11 +101,21 @@ def log(
       raftctl raft log
       raftctl raft log n3 -n 50
     """
-    run(_log(invocation(ctx), node, lines))
+    timeout_s = asked.timeout_s(NODE_ANSWERS_S)
+    if node is None:
+        infos, silent = await client.admin.ask_all_nodes(timeout_s=timeout_s)
+        names = sorted(infos)
+    else:
+        names, silent = [await _node_with_log(client, node)], ()
+    logs = await asyncio.gather(
+        *(client.admin.read_log(name, entry_count=lines, timeout_s=timeout_s) for name in names)
+    )
+    value = {"logs": [views.data.plain(one) for one in logs], "silent": sorted(silent)}
+    output.emit(asked, value, names, lambda: views.raft_log.page(logs, silent, lines))
 
 
 @app.command()
-def members(ctx: typer.Context) -> None:
+async def members(asked: Invocation, client: AsyncClient) -> None:
     """List the members of the cluster, and which vote.
 
     Without a leader the answer comes from any node, and may be out of date.
@@ -101,12 +124,15 @@ def members(ctx: typer.Context) -> None:
       raftctl raft members
       raftctl raft members -o json
     """
-    run(_members(invocation(ctx)))
+    found = await client.admin.members()
+    value, names = views.data.membership(found, client.cluster), [member.name for member in found.members]
+    output.emit(asked, value, names, lambda: views.raft.members(found, client.cluster))
 
 
 @app.command("transfer-leader")
-def transfer_leader(
-    ctx: typer.Context,
+async def transfer_leader(
+    asked: Invocation,
+    client: AsyncClient,
     node: Annotated[
         str | None,
         typer.Argument(metavar="NODE", help="The new leader. [default: the one with the most complete log]"),
@@ -118,12 +144,25 @@ def transfer_leader(
       raftctl raft transfer-leader
       raftctl raft transfer-leader n2
     """
-    run(_transfer(invocation(ctx), node))
+    before = await client.admin.members()
+    previous = before.answered_by if before.leads else None
+    target = "" if node is None else await _node_with_log(client, node)
+    if target == previous:
+        leader, term = target, (await client.admin.node_info(target)).term
+    else:
+        if target:
+            await _check_answers(asked, client, target)
+        found = await client.admin.transfer_leadership(target)
+        leader, term = found.leader, found.term
+    value = {"cluster": client.cluster, "leader": leader, "term": term, "previous": previous}
+    state = "already the leader" if leader == previous else f"the leader in term {term}"
+    output.emit(asked, value, [leader], lambda: f"{leader} is {state}")
 
 
 @app.command()
-def snapshot(
-    ctx: typer.Context,
+async def snapshot(
+    asked: Invocation,
+    client: AsyncClient,
     node: Annotated[
         str | None, typer.Argument(metavar="NODE", help="A node like n1. [default: the leader]")
     ] = None,
@@ -136,110 +175,19 @@ def snapshot(
       raftctl raft snapshot
       raftctl raft snapshot n2
     """
-    run(_snapshot(invocation(ctx), node))
+    name = await _node_with_log(client, LEADER if node is None else node)
+    taken = await client.admin.take_snapshot(name, timeout_s=asked.timeout_s(SNAPSHOT_TIMEOUT_S))
+    value = views.data.snapshot(taken, client.cluster)
+    output.emit(asked, value, [taken.node], lambda: views.raft.snapshot(taken))
 
 
-async def _status(asked: Invocation) -> None:
-    from raftctl.cli.running import connect
-    from raftctl.client.routing.survey import NODE_ANSWERS_S
-    from raftctl.views import data, raft
-
-    async with connect(asked) as client:
-        infos, silent = await client.admin.ask_all_nodes(timeout_s=asked.timeout_s(NODE_ANSWERS_S))
-        name = client.cluster
-    wide = asked.format is OutputFormat.WIDE
-    output.emit(
-        asked,
-        data.raft(infos, silent, name),
-        sorted(infos),
-        lambda: raft.page(infos, silent, name, wide=wide),
-    )
-
-
-async def _timeline(asked: Invocation, lines: int, *, follow: bool) -> None:
-    from raftctl.cli.running import connect
-    from raftctl.client.routing.survey import NODE_ANSWERS_S
-    from raftctl.commands.status.event_lines import print_events, say_what_is_missing
-    from raftctl.views import data, raft_events
-
-    if follow:
-        output.check_lines(asked)
-    async with connect(asked) as client:
-        updates = client.admin.watch_raft(follow=follow, answer_s=asked.timeout_s(NODE_ANSWERS_S))
-        async with aclosing(updates):
-            first = await anext(updates)
-            shown = first.events[-lines:]
-            say_what_is_missing(asked, first, shown)
-            if not follow:
-                output.emit(
-                    asked,
-                    [data.raft_event(event) for event in shown],
-                    [event.message for event in shown],
-                    lambda: raft_events.lines(shown),
-                )
-                return
-            print_events(asked, shown)
-            async with stop_when_stdout_closes():
-                async for update in updates:
-                    say_what_is_missing(asked, update, ())
-                    print_events(asked, update.events)
-
-
-async def _log(asked: Invocation, node: str | None, lines: int) -> None:
-    from raftctl.cli.running import connect
-    from raftctl.client.routing.survey import NODE_ANSWERS_S
-    from raftctl.views import data, raft_log
-
-    async with connect(asked) as client:
-        timeout_s = asked.timeout_s(NODE_ANSWERS_S)
-        silent: tuple[str, ...] = ()
-        if node is None:
-            infos, silent = await client.admin.ask_all_nodes(timeout_s=timeout_s)
-            names = sorted(infos)
-        else:
-            names = [await _named(client, await client.admin.members(), node)]
-        logs = await asyncio.gather(
-            *(client.admin.read_log(name, entry_count=lines, timeout_s=timeout_s) for name in names)
-        )
-    output.emit(
-        asked,
-        {"logs": [data.plain(one) for one in logs], "silent": sorted(silent)},
-        names,
-        lambda: raft_log.page(logs, silent, lines),
-    )
-
-
-async def _members(asked: Invocation) -> None:
-    from raftctl.cli.running import connect
-    from raftctl.views import data, raft
-
-    async with connect(asked) as client:
-        found = await client.admin.members()
-        name = client.cluster
-    names = [member.name for member in found.members]
-    output.emit(asked, data.membership(found, name), names, lambda: raft.members(found, name))
-
-
-async def _transfer(asked: Invocation, node: str | None) -> None:
-    from raftctl.cli.running import connect
-
-    async with connect(asked) as client:
-        before = await client.admin.members()
-        target = await _named(client, before, node) if node is not None else ""
-        if before.leads and target == before.answered_by:
-            leader, term = target, (await client.admin.node_info(target)).term
-        else:
-            if target:
-                await _check_answers(asked, client, target)
-            found: Leadership = await client.admin.transfer_leadership(target)
-            leader, term = found.leader, found.term
-        name = client.cluster
-    previous = before.answered_by if before.leads else None
-    value = {"cluster": name, "leader": leader, "term": term, "previous": previous}
-    text = (
-        f"{leader} is already the leader" if leader == previous else f"{leader} is the leader in term {term}"
-    )
-    output.emit(asked, value, [leader], lambda: text)
+async def _node_with_log(client: AsyncClient, word: str) -> str:
+    """Return the name of the node that a word means. Raises CliError if it is a worker, or if there is no such node."""
+    name, found = await named(client, word), await client.admin.members()
+    # A node that has not joined yet, or was removed, can still be asked about itself.
+    if found.member(name) is None and name not in (await client.admin.ask_all_nodes())[0]:
+        await check_member(client, found, name)
+    return name
 
 
 async def _check_answers(asked: Invocation, client: AsyncClient, target: str) -> None:
@@ -247,44 +195,9 @@ async def _check_answers(asked: Invocation, client: AsyncClient, target: str) ->
 
     Without this check, the leader would try for a whole election timeout to transfer the leadership to this node.
     """
-    from raftctl.client.routing.survey import NODE_ANSWERS_S
-    from raftctl.commands.cluster.local import why_silent
-    from raftctl.discovery.find import find_endpoints
-
     infos, _ = await client.admin.ask_all_nodes(timeout_s=asked.timeout_s(NODE_ANSWERS_S))
     if target not in infos:
-        raise CliError(
-            f"{target} {why_silent(asked, target)} and cannot become the leader",
-            find_endpoints(asked.cluster, asked.address).wake(target),
-            ExitCode.UNAVAILABLE,
-        )
-
-
-async def _snapshot(asked: Invocation, node: str | None) -> None:
-    from raftctl.cli.running import connect
-    from raftctl.views import data, raft
-
-    async with connect(asked) as client:
-        chosen = await _named(client, await client.admin.members(), LEADER if node is None else node)
-        timeout_s = asked.timeout_s(SNAPSHOT_TIMEOUT_S)
-        taken: SnapshotTaken = await client.admin.take_snapshot(chosen, timeout_s=timeout_s)
-        name = client.cluster
-    output.emit(asked, data.snapshot(taken, name), [taken.node], lambda: raft.snapshot(taken))
-
-
-async def _named(client: AsyncClient, membership: Membership, word: str) -> str:
-    """Return the name of a node; `word` may be ``leader``.
-
-    Raises:
-        RaftdError: there is no such node (exit code 3), or there is no leader (exit code 4).
-    """
-    if word == LEADER:
-        if not membership.leads:
-            raise await client.admin.why_no_leader()
-        return membership.answered_by
-    if membership.member(word) is None:
-        # A node that has not joined yet, or was removed, can still be asked about itself.
-        infos, _ = await client.admin.ask_all_nodes()
-        if word not in infos:
-            raise no_member(word, membership, (await client.status(recent_count=0, stale=True)).nodes)
-    return word
+        endpoints = find_endpoints(asked.cluster, asked.address)
+        state = endpoints.absent().get(target)
+        problem = f"{target} {f'is {state}' if state else 'does not answer'} and cannot become the leader"
+        raise CliError(problem, endpoints.wake(target), ExitCode.UNAVAILABLE)

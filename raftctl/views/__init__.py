@@ -9,9 +9,31 @@ from types import ModuleType
 from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:
-    from raftctl.views import data, failures, raft, raft_events, raft_log, reasons, status, style, tasks
+    from raftctl.views import (
+        data,
+        failures,
+        nodes,
+        raft,
+        raft_events,
+        raft_log,
+        reasons,
+        status,
+        style,
+        tasks,
+    )
 
-__all__ = ["data", "failures", "raft", "raft_events", "raft_log", "reasons", "status", "style", "tasks"]
+__all__ = [
+    "data",
+    "failures",
+    "nodes",
+    "raft",
+    "raft_events",
+    "raft_log",
+    "reasons",
+    "status",
+    "style",
+    "tasks",
+]
 
 
 def __getattr__(name: str) -> ModuleType:

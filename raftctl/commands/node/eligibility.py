@@ -1,193 +1,153 @@
 """``raftctl node cordon``, ``uncordon``, ``drain``, ``label`` and ``declare-dead``: which tasks a node gets."""
 
-from __future__ import annotations
+import math
+from collections.abc import AsyncIterator, Sequence
+from contextlib import asynccontextmanager
+from typing import Annotated
 
-import asyncio
-from collections.abc import Iterable, Iterator
-from contextlib import aclosing, contextmanager
-from typing import Any
+import typer
 
+from raftctl.base.durations import parse_duration_ms
 from raftctl.base.text import count_of, printable
 from raftctl.cli import output
+from raftctl.cli.commands import Commands
 from raftctl.cli.options import Invocation
-from raftctl.cli.running import connect, only_timeout_s, run
 from raftctl.client import errors
 from raftctl.client.async_client import AsyncClient
-from raftctl.client.models import Status
-from raftctl.cluster.faults import LEADER, check_leader_is_meant
-from raftctl.errors import UsageError
+from raftctl.client.polling import Wait
+from raftctl.cluster.membership import all_named, named
+from raftctl.commands.node.names import Node, Nodes, check_leader_is_meant
+from raftctl.errors import CliError, UsageError
 
-_LOOK_S = 1.0
+DRAIN_POLL_S = 0.25
+"""The pause between two looks at a draining node. It may take hours, and the leader answers each look."""
 
-
-def set_eligibility(asked: Invocation, nodes: list[str], eligibility: str) -> None:
-    """Cordon nodes, or make them ready again."""
-    run(_set_eligibility(asked, nodes, eligibility))
-
-
-def uncordon_all(asked: Invocation) -> None:
-    """Make all nodes ready, also those that join later."""
-    run(_uncordon_all(asked))
+app = Commands()
 
 
-async def _uncordon_all(asked: Invocation) -> None:
-    async with connect(asked) as client:
-        # First the setting: otherwise, a node that joins in between would stay cordoned.
-        await client.admin.set_settings({"cordon_new_nodes": 0})
-        rows = (await client.status(recent_count=0)).nodes
-        names = [row.name for row in rows if row.eligibility not in ("ready", "") and not row.is_removed]
-        for name in names:
-            await client.admin.set_eligibility(name, "ready")
-    value = [{"node": name, "eligibility": "ready"} for name in names]
-    output.emit(
-        asked, value, names, lambda: f"{', '.join(names) or 'no other node'} and new nodes get new tasks now"
-    )
+@app.command()
+async def cordon(asked: Invocation, client: AsyncClient, nodes: Nodes) -> None:
+    """Give nodes no new tasks; running tasks continue.
 
-
-async def _set_eligibility(asked: Invocation, nodes: list[str], eligibility: str) -> None:
-    values: list[dict[str, Any]] = []
-    async with connect(asked) as client:
-        names = await _named(client, nodes)
-        if eligibility == "ready" and LEADER in nodes:
-            rows = (await client.status(recent_count=0)).nodes
-            held = [row.name for row in rows if row.eligibility != "ready"]
-            check_leader_is_meant(nodes, held, "cordoned", "node uncordon", names)
-        for node in names:
-            running = await client.admin.set_eligibility(node, eligibility)
-            values.append({"node": node, "eligibility": eligibility, "running": running})
-    output.emit(
-        asked,
-        values if len(values) > 1 else values[0],
-        [value["node"] for value in values],
-        lambda: "\n".join(_line(value) for value in values),
-    )
-
-
-def _line(value: dict[str, Any]) -> str:
-    if value["eligibility"] == "ready":
-        return f"{value['node']} gets new tasks again"
-    rest = f", but finishes {count_of(value['running'], 'running task')}" if value["running"] else ""
-    return f"{value['node']} gets no new tasks{rest}"
-
-
-def drain(asked: Invocation, nodes: list[str], deadline_ms: int, *, wait: bool) -> None:
-    """Give nodes no new tasks. After `deadline_ms`, put their running tasks back into the queue; 0 means never."""
-    run(_drain(asked, nodes, deadline_ms, wait=wait))
-
-
-async def _drain(asked: Invocation, nodes: list[str], deadline_ms: int, *, wait: bool) -> None:
-    async with connect(asked) as client:
-        names = await _named(client, nodes)
-        left = {
-            node: await client.admin.set_eligibility(node, "draining", deadline_ms=deadline_ms)
-            for node in names
-        }
-        if wait:
-            timeout_s = only_timeout_s(asked)
-            try:
-                async with asyncio.timeout(timeout_s):
-                    left = await _until_empty(asked, client, left)
-            except TimeoutError:
-                raise errors.WaitTimedOut(
-                    f"timed out after {timeout_s:g} s; tasks still run on {', '.join(names)}, and the drain continues",
-                    f"raftctl node drain {' '.join(names)}",
-                ) from None
-    values = [{"node": node, "eligibility": "draining", "running": running} for node, running in left.items()]
-    output.emit(
-        asked,
-        values if len(values) > 1 else values[0],
-        names,
-        lambda: "\n".join(
-            f"{node} is drained" if not running else f"{node} is draining: {count_of(running, 'task')} left"
-            for node, running in left.items()
-        ),
-    )
-
-
-@contextmanager
-def drained(asked: Invocation, node: str) -> Iterator[None]:
-    """Wait until no task runs on a node. It gets new tasks again at the end, unless an operator had cordoned it."""
-    was_ready = run(_hold(asked, node))
-    try:
-        run(_wait_until_empty(asked, node))
-        yield
-    finally:
-        if was_ready:
-            run(_make_ready(asked, node))
-
-
-async def _hold(asked: Invocation, node: str) -> bool:
-    """Give a node no new tasks. Return whether it got new tasks before."""
-    async with connect(asked) as client:
-        rows = (await client.status(recent_count=0)).nodes
-        was_ready = any(row.name == node and row.eligibility == "ready" for row in rows)
-        if was_ready:
-            await client.admin.set_eligibility(node, "draining")
-    return was_ready
-
-
-async def _wait_until_empty(asked: Invocation, node: str) -> None:
-    async with connect(asked) as client:
-        await _until_empty(asked, client, _left(await client.status(recent_count=0), (node,)))
-
-
-async def _make_ready(asked: Invocation, node: str) -> None:
-    async with connect(asked) as client:
-        await client.admin.set_eligibility(node, "ready")
-
-
-async def _until_empty(asked: Invocation, client: AsyncClient, left: dict[str, int]) -> dict[str, int]:
-    """Wait until no task runs on these nodes. `left` says how many tasks run on each node now; return it updated."""
-    shown = left
-    while any(left.values()):
-        if left != shown:
-            shown = left
-            output.say(asked, ", ".join(f"{node}: {count} left" for node, count in left.items() if count))
-        await _until_change(client, set(left))
-        left = _left(await client.status(recent_count=0), left)
-    return left
-
-
-def _left(status: Status, nodes: Iterable[str]) -> dict[str, int]:
-    """Return how many tasks run on each of these nodes, or are reserved there."""
-    # Count tasks, not slots: one task may occupy several.
-    held = {row.name: row.reserved for row in status.nodes}
-    return {
-        node: held.get(node, 0) + len({row.task_id for row in status.executing if row.node == node})
-        for node in nodes
+    Examples:
+      raftctl node cordon n2
+      raftctl node cordon n2 n3
+    """
+    running = {
+        name: await client.admin.set_eligibility(name, "cordoned") for name in await all_named(client, nodes)
     }
+    _report(asked, "cordoned", running)
 
 
-async def _until_change(client: AsyncClient, nodes: set[str]) -> None:
-    """Wait until a task on one of these nodes starts or ends, but not longer than `_LOOK_S` seconds."""
-    try:
-        async with asyncio.timeout(_LOOK_S), aclosing(client.watch()) as batches:
-            async for batch in batches:
-                if batch.gap or any(change.node in nodes for change in batch.changes):
-                    return
-    except TimeoutError:
-        return
+@app.command()
+async def uncordon(
+    asked: Invocation,
+    client: AsyncClient,
+    nodes: Annotated[
+        list[str] | None, typer.Argument(metavar="NODE", help="A node like n1, or leader.")
+    ] = None,
+    every: Annotated[bool, typer.Option("--all", help="All nodes, and those that join later.")] = False,
+) -> None:
+    """Give cordoned or drained nodes new tasks again.
+
+    A cluster that was made from a backup starts its tasks after `raftctl node uncordon --all`.
+
+    Examples:
+      raftctl node uncordon n2 n3
+      raftctl node uncordon --all
+    """
+    if every == bool(nodes):
+        raise UsageError("name the nodes, or use --all", "raftctl node uncordon --all")
+    if every:  # first the setting: otherwise, a node that joins in between would stay cordoned
+        await client.admin.set_settings({"cordon_new_nodes": 0})
+    rows = (await client.status(recent_count=0)).nodes
+    held = [row.name for row in rows if row.eligibility not in ("ready", "") and not row.is_removed]
+    names = await all_named(client, nodes) if nodes else held
+    check_leader_is_meant(nodes or [], held, "cordoned", "node uncordon", names)
+    running = {name: await client.admin.set_eligibility(name, "ready") for name in names}
+    if every:
+        text = f"{', '.join(names) or 'no other node'} and new nodes get new tasks now"
+        output.emit(asked, [{"node": name, "eligibility": "ready"} for name in names], names, lambda: text)
+    else:
+        _report(asked, "ready", running)
 
 
-def declare_dead(asked: Invocation, nodes: list[str]) -> None:
-    """Start the tasks of unreachable nodes elsewhere at once."""
-    run(_declare_dead(asked, nodes))
+@app.command()
+async def drain(
+    asked: Invocation,
+    client: AsyncClient,
+    nodes: Nodes,
+    deadline: Annotated[
+        str | None,
+        typer.Option("--deadline", metavar="5m", help="After this time, return running tasks to the queue."),
+    ] = None,
+    wait: Annotated[bool, typer.Option("--wait/--no-wait", help="Wait until the nodes run no task.")] = True,
+) -> None:
+    """Give nodes no new tasks, and wait for the running ones.
+
+    Examples:
+      raftctl node drain n2
+      raftctl node drain n2 --deadline 5m
+    """
+    deadline_ms = parse_duration_ms(deadline) if deadline else 0
+    names = await all_named(client, nodes)
+    running = {
+        name: await client.admin.set_eligibility(name, "draining", deadline_ms=deadline_ms) for name in names
+    }
+    if wait and any(running.values()):
+        timeout_s = asked.timeout_s(math.inf)
+        try:
+            await _until_empty(asked, client, names, timeout_s)
+        except errors.WaitTimedOut:
+            raise errors.WaitTimedOut(
+                f"timed out after {timeout_s:g} s; tasks still run on {', '.join(names)}, and the drain continues",
+                f"raftctl node drain {' '.join(names)}",
+            ) from None
+        running = dict.fromkeys(names, 0)
+    _report(asked, "draining", running)
 
 
-async def _declare_dead(asked: Invocation, nodes: list[str]) -> None:
-    async with connect(asked) as client:
-        for node in nodes:
-            await client.admin.declare_node_dead(node)
-    output.emit(
-        asked, {"dead": nodes}, nodes, lambda: f"the tasks of {', '.join(nodes)} can start on other nodes now"
-    )
+@app.command()
+async def declare_dead(
+    asked: Invocation,
+    client: AsyncClient,
+    nodes: Annotated[list[str], typer.Argument(metavar="NODE", help="An unreachable node like n1.")],
+) -> None:
+    """Start the tasks of unreachable nodes elsewhere at once.
+
+    Tasks that have run for long wait up to 10 minutes for their node. Use this only if the machine is off or `raftd`
+    has ended there. Otherwise, these tasks run twice at the same time.
+
+    Examples:
+      raftctl node declare-dead n3
+      raftctl node declare-dead n3 n4
+    """
+    for node in nodes:
+        await client.admin.declare_node_dead(node)
+    text = f"the tasks of {', '.join(nodes)} can start on other nodes now"
+    output.emit(asked, {"dead": nodes}, nodes, lambda: text)
 
 
-def label(asked: Invocation, node: str, words: list[str]) -> None:
-    """Set labels (``K=V``) and remove them (``K-``)."""
+@app.command()
+async def label(
+    asked: Invocation,
+    client: AsyncClient,
+    node: Node,
+    labels: Annotated[
+        list[str], typer.Argument(metavar="K=V|K-", help="gpu=yes sets a label, gpu- removes it.")
+    ],
+) -> None:
+    """Set or remove labels of a node.
+
+    `submit --require gpu=yes` runs a task only on nodes with this label. Labels survive restarts.
+
+    Examples:
+      raftctl node label n3 gpu=yes zone=a
+      raftctl node label n3 gpu-
+    """
     set_: dict[str, str] = {}
     remove: list[str] = []
-    for word in words:
+    for word in labels:
         key, equals, value = word.partition("=")
         if equals and key:
             set_[key] = value
@@ -198,27 +158,63 @@ def label(asked: Invocation, node: str, words: list[str]) -> None:
                 f"{word!r} is not a label: write K=V to set one, K- to remove it",
                 f"raftctl node label {node} gpu=yes zone-",
             )
-    run(_label(asked, node, set_, remove))
+    name = await named(client, node)
+    after = await client.admin.set_labels(name, set_=set_, remove=remove)
+    shown = " ".join(f"{key}={value}" for key, value in sorted(after.items())) or "no labels"
+    output.emit(asked, {"node": name, "labels": after}, [name], lambda: f"{name}: {printable(shown)}")
 
 
-async def _label(asked: Invocation, node: str, set_: dict[str, str], remove: list[str]) -> None:
-    async with connect(asked) as client:
-        [name] = await _named(client, [node])
-        labels = await client.admin.set_labels(name, set_=set_, remove=remove)
-    shown = " ".join(f"{key}={value}" for key, value in sorted(labels.items())) or "no labels"
-    output.emit(asked, {"node": name, "labels": labels}, [name], lambda: f"{name}: {printable(shown)}")
+@asynccontextmanager
+async def drained(asked: Invocation, client: AsyncClient, name: str) -> AsyncIterator[None]:
+    """Wait until no task runs on a node. It gets new tasks again at the end, unless an operator had cordoned it."""
+    rows = (await client.status(recent_count=0)).nodes
+    was_ready = any(row.name == name and row.eligibility == "ready" for row in rows)
+    try:
+        if was_ready:
+            await client.admin.set_eligibility(name, "draining")
+        await _until_empty(asked, client, [name], math.inf)
+        yield
+    finally:
+        if was_ready:
+            await client.admin.set_eligibility(name, "ready")
 
 
-async def _named(client: AsyncClient, words: list[str]) -> list[str]:
-    """Return the names of these nodes, each once; ``leader`` becomes the leader's name."""
-    names = []
-    for word in words:
-        name = word
-        if word == LEADER:
-            leader = (await client.status(recent_count=0)).leader
-            if leader is None:
-                raise await client.admin.why_no_leader()
-            name = leader
-        if name not in names:
-            names.append(name)
-    return names
+async def _until_empty(
+    asked: Invocation, client: AsyncClient, names: Sequence[str], timeout_s: float
+) -> None:
+    """Wait until no task runs on these nodes or is reserved there. Print how many are left when that changes."""
+    before = ""
+
+    async def lacks() -> str:
+        nonlocal before
+        try:
+            status = await client.status(recent_count=0)
+        except errors.Unavailable as error:  # `Wait` would try again, and without --timeout forever
+            raise CliError(error.message, error.try_, error.exit_code) from error
+        left = {row.name: row.reserved for row in status.nodes if row.name in names}
+        for name in left:  # count tasks, not slots: one task may occupy several
+            left[name] += len({row.task_id for row in status.executing if row.node == name})
+        text = ", ".join(f"{name}: {count} left" for name, count in left.items() if count)
+        if text and before not in ("", text):
+            output.say(asked, text)
+        before = text
+        return text
+
+    await Wait(timeout_s).until(lacks, pause_s=DRAIN_POLL_S)
+
+
+def _report(asked: Invocation, eligibility: str, running: dict[str, int]) -> None:
+    """Print the new eligibility of nodes. `running` says how many tasks still run on each of them."""
+
+    def line(name: str, count: int) -> str:
+        if eligibility == "ready":
+            return f"{name} gets new tasks again"
+        if eligibility == "draining":
+            return f"{name} is draining: {count_of(count, 'task')} left" if count else f"{name} is drained"
+        return f"{name} gets no new tasks" + (
+            f", but finishes {count_of(count, 'running task')}" if count else ""
+        )
+
+    values = [{"node": name, "eligibility": eligibility, "running": count} for name, count in running.items()]
+    text = "\n".join(line(name, count) for name, count in running.items())
+    output.emit(asked, output.one_or_all(values), running, lambda: text)

@@ -1,14 +1,51 @@
-"""Prints the log files of nodes, for ``raftctl node logs``."""
+"""``raftctl node logs``: print the log file of a node of a local cluster."""
 
-from __future__ import annotations
-
+import asyncio
 import os
-from collections.abc import Callable, Iterator
 from pathlib import Path
+from typing import Annotated, BinaryIO
 
+import typer
+
+from raftctl.cli.commands import Commands
+from raftctl.cli.options import Invocation
 from raftctl.cli.output import show_log
+from raftctl.client.async_client import AsyncClient
+from raftctl.commands.node.names import Node, local_name
+from raftctl.discovery.cluster_files import ClusterDirectory
 
 FOLLOW_POLL_S = 0.1
+
+app = Commands()
+
+
+@app.command()
+async def logs(
+    asked: Invocation,
+    client: AsyncClient,
+    node: Node,
+    follow: Annotated[
+        bool, typer.Option("-f", "--follow", help="Continue with new lines until Ctrl-C.")
+    ] = False,
+    lines: Annotated[
+        int, typer.Option("-n", "--lines", metavar="N", min=0, help="Print only the last N lines; 0: all.")
+    ] = 0,
+) -> None:
+    """Print the log file of a node.
+
+    The output of a task is printed by `raftctl logs TASK`.
+
+    Examples:
+      raftctl node logs n1
+      raftctl node logs leader -n 100
+    """
+    directory = ClusterDirectory(asked.cluster_name())
+    name = await local_name(asked, client, directory.require(), node)
+    position = print_log(directory.log(name), lines)
+    if follow:
+        await follow_log(directory.log(name), position)
+    else:
+        print_log(directory.stderr(name), lines)
 
 
 def print_log(path: Path, lines: int) -> int:
@@ -22,24 +59,24 @@ def print_log(path: Path, lines: int) -> int:
     return len(text)
 
 
-def follow_log(path: Path, position: int, pause: Callable[[], None]) -> Iterator[str]:
-    """Yield what is appended to a log file after `position`. Continue with the new file after a rotation.
-
-    Args:
-        pause: called if there is nothing new.
-    """
+async def follow_log(path: Path, position: int) -> None:
+    """Print what is appended to a log file after `position`, until cancelled. After a rotation, print the new file."""
     while True:
         try:
-            with open(path, "rb") as file:
-                inode = os.fstat(file.fileno()).st_ino
+            with path.open("rb") as file:
                 file.seek(position)
-                while path.exists() and path.stat().st_ino == inode:
-                    chunk = file.read()
-                    if chunk:
-                        yield chunk.decode("utf-8", errors="replace")
-                    else:
-                        pause()
-                yield file.read().decode("utf-8", errors="replace")
+                while _is_at(path, file):
+                    await asyncio.sleep(FOLLOW_POLL_S)
+                    show_log(file.read().decode("utf-8", errors="replace"))
+                show_log(file.read().decode("utf-8", errors="replace"))
         except FileNotFoundError:
-            pause()
+            await asyncio.sleep(FOLLOW_POLL_S)
         position = 0
+
+
+def _is_at(path: Path, file: BinaryIO) -> bool:
+    """Return whether an open file still has this path. A rotation renames it."""
+    try:
+        return path.stat().st_ino == os.fstat(file.fileno()).st_ino
+    except FileNotFoundError:
+        return False

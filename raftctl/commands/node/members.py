@@ -1,0 +1,396 @@
+"""``raftctl node add``, ``replace``, ``promote`` and ``remove``: change which nodes a cluster has.
+
+`raftctl.cluster.membership` sends the requests. On a local cluster, the launcher also starts a new node before, and
+deletes a removed node afterwards. On other machines a person does that. Each command can be repeated after an
+interruption: it does what is left.
+"""
+
+import asyncio
+import re
+import shlex
+import time
+from collections.abc import AsyncIterator, Iterator
+from contextlib import asynccontextmanager, contextmanager
+from pathlib import Path
+from typing import Annotated
+
+import msgspec
+import typer
+
+from raftctl.cli import output
+from raftctl.cli.commands import Commands
+from raftctl.cli.options import Invocation
+from raftctl.cli.parsing import command_line
+from raftctl.client import errors
+from raftctl.client.async_client import AsyncClient
+from raftctl.client.nodes import Membership
+from raftctl.client.polling import Wait
+from raftctl.cluster import membership
+from raftctl.cluster.launcher import Launcher
+from raftctl.commands.cluster.join_files import member_words, used_file
+from raftctl.commands.cluster.local import launching, local_directory
+from raftctl.commands.node.names import Node
+from raftctl.discovery.cluster_files import NodeRecord
+from raftctl.discovery.find import find_endpoints
+from raftctl.errors import CliError, UsageError, naming_file
+from raftd.base.addresses import DEFAULT_PORT
+from raftd.errors import ExitCode
+from raftd.security import join_file
+
+TIMEOUT_S = 60.0
+BY_HAND_TIMEOUT_S = 600.0
+"""How long to wait for a node that a person starts."""
+
+KeepData = Annotated[bool, typer.Option("--keep-data", help="Keep the files of the removed node.")]
+At = Annotated[
+    str | None,
+    typer.Option(
+        "--at",
+        metavar="HOST:PORT",
+        help="The address of the new node, for clusters on other machines. [default: NAME:7411]",
+    ),
+]
+
+app = Commands()
+
+
+@app.command()
+async def add(
+    asked: Invocation,
+    client: AsyncClient,
+    name: Annotated[
+        str | None, typer.Argument(metavar="NAME", help="A new name, like n4. [default: the next number]")
+    ] = None,
+    worker: Annotated[
+        bool, typer.Option("--worker", help="A worker: it only runs tasks, and has no log.")
+    ] = False,
+    learner: Annotated[
+        bool, typer.Option("--learner", help="Add a learner, which gets the log but has no vote.")
+    ] = False,
+    replaced: Annotated[
+        str | None,
+        typer.Option("--replace", metavar="OLD", help="Remove OLD when the new node becomes a voter."),
+    ] = None,
+    at: At = None,
+    keep_data: KeepData = False,
+) -> None:
+    """Start a new node and add it to the cluster.
+
+    The node is a learner first, and becomes a voter when it has caught up with the log.
+
+    If the cluster runs on other machines, the command prints how to start the node there, and waits for it.
+
+    Examples:
+      raftctl node add
+      raftctl node add --worker
+    """
+    if worker and (learner or replaced is not None):
+        raise UsageError(
+            "--worker cannot be combined with --learner or --replace", "raftctl node add --worker"
+        )
+    if learner and replaced is not None:
+        raise UsageError("--learner and --replace cannot be combined", "only one of them")
+    words = f"node add{' --worker' * worker}" if replaced is None else f"node replace {replaced}"
+    _check_new_node(asked, name, at, words)
+    if worker:
+        await _add_worker(asked, client, name or "")
+    else:
+        await _add_member(asked, client, name or "", at, replaced, learner=learner, keep_data=keep_data)
+
+
+@app.command()
+async def replace(
+    asked: Invocation,
+    client: AsyncClient,
+    old: Annotated[
+        str, typer.Argument(metavar="OLD", help="The node to remove: a name, or the word 'leader'.")
+    ],
+    new: Annotated[str | None, typer.Argument(metavar="NEW", help="The name of the new node.")] = None,
+    at: At = None,
+    keep_data: KeepData = False,
+) -> None:
+    """Replace a node by a new one, in one step.
+
+    The old node may be down. It is removed when the new node becomes a voter.
+
+    If the cluster runs on other machines, the command prints how to start the new node there, and waits for it.
+
+    Examples:
+      raftctl node replace n2
+      raftctl node replace n2 n7
+    """
+    await add(asked, client, new, replaced=old, at=at, keep_data=keep_data)
+
+
+@app.command()
+async def promote(asked: Invocation, client: AsyncClient, node: Node) -> None:
+    """Make a learner a voter when it has caught up.
+
+    Examples:
+      raftctl node promote n6
+      raftctl node promote n6 --timeout 5m
+    """
+    name, members = await membership.named(client, node), await client.admin.members()
+    await membership.check_member(client, members, name)
+    promoted = [name] if membership.why_no_vote(members, name) else []
+    if promoted:
+        with _changing(asked, f"node promote {name}") as (_, wait):
+            members = await membership.promote_member(client, wait, name)
+    value = {"cluster": client.cluster, "promoted": promoted, "voters": _voters(members)}
+    text = f"{name} is a voter now; {_voters_text(members)}" if promoted else f"{name} is already a voter"
+    output.emit(asked, value, [name], lambda: text)
+    _note_even_voters(asked, members)
+
+
+@app.command()
+async def remove(
+    asked: Invocation,
+    client: AsyncClient,
+    node: Node,
+    force: Annotated[
+        bool,
+        typer.Option(
+            "--force",
+            help="Remove the node even if the quorum or some data is lost.",
+        ),
+    ] = False,
+    keep_data: KeepData = False,
+) -> None:
+    """Remove a node from the cluster, and delete its files.
+
+    The node may be down. If it is the leader, another node takes over first.
+
+    Examples:
+      raftctl node remove n2
+      raftctl node remove n2 --keep-data
+    """
+    local_nodes = _local_nodes(asked)
+    name, members = await membership.named(client, node), await client.admin.members()
+    local = local_nodes.get(name)
+    is_worker = local.worker if local else await membership.is_worker(client, name)
+    if not local and not is_worker:
+        await membership.check_member(client, members, name)
+    words = f"node remove {name}" + " --force" * force + " --keep-data" * keep_data
+    with _changing(asked, words) as (launcher, wait):
+        if not is_worker:
+            wake = find_endpoints(asked.cluster, asked.address).wake
+            members = await membership.remove_member(client, wait, name, force=force, wake=wake)
+        else:
+            if not members.leads and not force:
+                raise await client.admin.why_no_leader()
+            if launcher and local:
+                await launcher.stop([name])
+            elif info := await membership.answer_of(client, name):
+                advice = f"stop raftd there, then {_command(asked, words)}"
+                raise CliError(f"the worker {name} is running at {info.address}", advice, ExitCode.REJECTED)
+            await membership.remove_worker(client, wait, name, is_dead=local is not None)
+        kept = await launcher.remove(name, keep_data=keep_data) if launcher and local else None
+    value = {
+        "cluster": client.cluster,
+        "removed": [name],
+        "data_dir": kept and str(kept),
+        "voters": _voters(members),
+    }
+    by_hand = "" if local or is_worker else "; stop it now, and never start it again"
+    output.emit(asked, value, [name], lambda: f"removed {name}{by_hand}; {_voters_text(members)}")
+    _note_kept_files(asked, name, kept)
+    _note_even_voters(asked, members)
+
+
+# --- new nodes -------------------------------------------------------------------------------------------------------
+
+
+def _check_new_node(asked: Invocation, name: str | None, at: str | None, words: str) -> None:
+    """Raise UsageError if the name or the address of a new node is missing or wrong. `words` are the command."""
+    if name == "":  # usually from a shell variable that is not set
+        raise UsageError("the name of the new node is empty", command_line([*words.split(), "NAME"]))
+    if asked.address is None:
+        if at is not None:
+            raise UsageError("--at is only for clusters on other machines", "leave out --at")
+    elif name is None:
+        raise UsageError("a node on another machine needs a name", command_line([*words.split(), "NAME"]))
+    elif at is not None and not re.fullmatch(r"\S+:[0-9]+", at):
+        raise UsageError(f"--at {at} is not an address", "--at HOST:PORT")
+
+
+async def _add_member(
+    asked: Invocation,
+    client: AsyncClient,
+    name: str,
+    at: str | None,
+    replaced: str | None,
+    *,
+    learner: bool,
+    keep_data: bool,
+) -> None:
+    """Add a voter or a learner. Without a `name`, the launcher chooses one."""
+    began_s, local_nodes, members = time.monotonic(), _local_nodes(asked), await client.admin.members()
+    if local_nodes and name not in local_nodes:
+        membership.check_name_is_free(members, name)
+    old = ""
+    if replaced in local_nodes and not local_nodes[replaced].worker:
+        old = replaced  # if an interrupted command has removed it, its files are still to be deleted
+    elif replaced is not None and (members.member(replaced) or not members.member(name)):
+        old = await membership.named(client, replaced)
+        await membership.check_member(client, members, old)
+    words = (f"node replace {old} {name}" if old else f"node add {name}").strip()
+    words += " --learner" * learner + " --keep-data" * keep_data + (f" --at {at}" if at else "")
+    address = at or f"{name}:{DEFAULT_PORT}"
+    if not local_nodes and not members.member(name):
+        file = _write_join_file(asked, name, address, members)
+        if not await membership.answer_of(client, address):
+            output.say(
+                asked,
+                f"copy {file} to the machine of {name}, and type there:\n  raftd run --join-file {file}",
+            )
+    async with _starting(asked, words, name, old=old) as (launcher, wait, node):
+        name, address = (node.name, node.address) if node else (name, address)
+        added = await membership.add_member(client, wait, name, address, learner=learner, old=old)
+        kept = await launcher.remove(old, keep_data=keep_data) if launcher and old in local_nodes else None
+    role, took_s = "learner" if learner else "voter", time.monotonic() - began_s
+    value = {
+        "cluster": client.cluster,
+        "node": name,
+        "store_id": added.store_id,
+        "address": address,
+        "role": role,
+        "index": added.index,
+        "replaced": old or None,
+        "data_dir": kept and str(kept),
+        "voters": _voters(added.members),
+        "elapsed_ms": round(took_s * 1000),
+    }
+    instead = f" in place of {old}" if old else ""
+    text = f"added {name}{instead} as a {role} in {took_s:.1f} s; {_voters_text(added.members)}"
+    output.emit(asked, value, [name], lambda: text)
+    _note_kept_files(asked, old, kept)
+    if not learner:
+        _note_even_voters(asked, added.members)
+
+
+async def _add_worker(asked: Invocation, client: AsyncClient, name: str) -> None:
+    """Wait until a new worker can run tasks. Without a `name`, the launcher chooses one."""
+    began_s, local_nodes = time.monotonic(), _local_nodes(asked)
+    membership.check_name_is_free(await client.admin.members(), name)
+    if not local_nodes and not await membership.answer_of(client, name):
+        invite = _command(asked, "cluster invite workers --role worker")
+        output.say(
+            asked,
+            f"copy workers.join to the machine of {name} (to make it: {invite}), and type there:\n"
+            f"  raftd run --join-file workers.join --name {shlex.quote(name)}",
+        )
+    words = f"node add {name} --worker" if name else "node add --worker"
+    async with _starting(asked, words, name, worker=True) as (_, wait, node):
+        info = await membership.wait_for_worker(client, wait, node.name if node else name)
+    took_s = time.monotonic() - began_s
+    value = {
+        "cluster": client.cluster,
+        "node": info.name,
+        "store_id": info.store_id,
+        "address": info.address,
+        "role": "worker",
+        "elapsed_ms": round(took_s * 1000),
+    }
+    output.emit(asked, value, [info.name], lambda: f"added {info.name} as a worker in {took_s:.1f} s")
+
+
+@asynccontextmanager
+async def _starting(
+    asked: Invocation, words: str, name: str, *, worker: bool = False, old: str = ""
+) -> AsyncIterator[tuple[Launcher | None, Wait, NodeRecord | None]]:
+    """Do the same as `_changing`. On a local cluster, also start the new node first, and yield its record."""
+    timeout_s = TIMEOUT_S if asked.address is None else BY_HAND_TIMEOUT_S
+    with _changing(asked, words, timeout_s) as (launcher, wait):
+        if launcher is None:
+            yield None, wait, None
+            return
+        async with launcher.add(name, worker=worker, old=old) as node:
+
+            def progress(missing: str) -> None:
+                launcher.check_runs(node.name)  # do not wait for a node whose process has ended
+                launcher.progress(missing)
+
+            wait.progress = progress
+            yield launcher, wait, node
+
+
+def _write_join_file(asked: Invocation, name: str, address: str, members: Membership) -> Path:
+    """Write the join file of a new member, and return its path. If the command is repeated, the file exists already.
+
+    Raises:
+        UsageError: the command does not use the join file of a member.
+        CliError: there is another file with this name.
+    """
+    path, own_path = Path(f"{name}.join"), used_file(asked)
+    own = join_file.read(own_path)
+    if own.role != join_file.MEMBER:
+        problem = f"{own_path} has no key to sign the certificate of a new node"
+        raise UsageError(problem, "the join file of a member")
+    content = own.for_new_member(name, address, member_words(members))
+    if not path.exists():
+        with naming_file(path):
+            join_file.write(path, content)
+    elif msgspec.structs.replace(join_file.read(path), members=content.members) != content:
+        raise CliError(f"{path} exists already, and is not for this node", f"mv {path} another-name")
+    return path
+
+
+# --- what all changes have in common ---------------------------------------------------------------------------------
+
+
+@contextmanager
+def _changing(
+    asked: Invocation, words: str, timeout_s: float = TIMEOUT_S
+) -> Iterator[tuple[Launcher | None, Wait]]:
+    """Yield the launcher (None for other machines) and the time limit of a change. If it ends early, say how to go on.
+
+    Args:
+        words: the command that continues the change. It has a name in place of ``leader``, because another node may
+            lead then: repeating ``node remove leader`` would remove a second node.
+        timeout_s: the default of ``--timeout``.
+    """
+    again = _command(asked, words)
+    try:
+        if asked.address is None:
+            with launching(asked, timeout_s, again=again) as launcher:
+                yield launcher, Wait(asked.timeout_s(timeout_s), launcher.progress)
+        else:
+            with output.progress(asked) as progress:
+                yield None, Wait(asked.timeout_s(timeout_s), progress)
+    except (errors.WaitTimedOut, errors.OutcomeUnknown) as error:
+        error.try_ = again
+        raise
+    except asyncio.CancelledError:
+        if asked.address is not None:  # `launching` prints the same for a local cluster
+            output.say(asked, f"interrupted; to go on: {again}")
+        raise
+
+
+def _local_nodes(asked: Invocation) -> dict[str, NodeRecord]:
+    """Return the nodes of the local cluster by name; none if the command line has chosen addresses or a join file."""
+    nodes = local_directory(asked).require().nodes if asked.address is None else ()
+    return {node.name: node for node in nodes}
+
+
+def _command(asked: Invocation, words: str) -> str:
+    """Return a raftctl command to suggest, with the ``--address`` of this command. `output` adds ``-c`` if needed."""
+    return f"raftctl {words}" + (f" --address {asked.address}" if asked.address is not None else "")
+
+
+def _voters(members: Membership) -> list[str]:
+    return [member.name for member in members.voters]
+
+
+def _voters_text(members: Membership) -> str:
+    return f"{'voter' if len(members.voters) == 1 else 'voters'}: {', '.join(_voters(members))}"
+
+
+def _note_even_voters(asked: Invocation, members: Membership) -> None:
+    if (size := len(members.voters)) % 2 == 0:
+        survive = f"{size} voters survive the loss of {(size - 1) // 2}"
+        output.say(asked, f"note: {survive}, like a cluster of {size - 1}; use an odd number")
+
+
+def _note_kept_files(asked: Invocation, name: str, kept: Path | None) -> None:
+    if kept is not None:
+        output.say(asked, f"note: the files of {name} are still in {kept}; never start a node on them again")

@@ -1,0 +1,59 @@
+"""The arguments that name nodes, and their checks."""
+
+import shlex
+from collections.abc import Sequence
+from typing import Annotated
+
+import typer
+
+from raftctl.cli.options import Invocation
+from raftctl.client.async_client import AsyncClient
+from raftctl.cluster.membership import ANSWER_S, LEADER, all_named
+from raftctl.discovery.cluster_files import ClusterRecord
+from raftctl.errors import UsageError
+
+Node = Annotated[str, typer.Argument(metavar="NODE", help="A node like n1, or leader.")]
+Nodes = Annotated[list[str], typer.Argument(metavar="NODE", help="A node like n1, or leader.")]
+
+
+async def local_names(
+    asked: Invocation, client: AsyncClient, record: ClusterRecord, words: Sequence[str]
+) -> list[str]:
+    """Return the nodes of a local cluster that these words name. Raises CliError (exit code 3) for an unknown name."""
+    return [record.node(name).name for name in await all_named(client, words, asked.timeout_s(ANSWER_S))]
+
+
+async def local_name(asked: Invocation, client: AsyncClient, record: ClusterRecord, word: str) -> str:
+    """Return the one node of a local cluster that this word names. Raises UsageError if it names several."""
+    names = await local_names(asked, client, record, [word])
+    if len(names) > 1:
+        problem = f"{word} names {len(names)} nodes, but this command takes one"
+        raise UsageError(problem, "run it once for each node")
+    return names[0]
+
+
+def check_leader_is_meant(
+    words: Sequence[str], affected: Sequence[str], state: str, command: str, chosen: Sequence[str] = ()
+) -> None:
+    """Refuse the word ``leader`` if it does not name the node that the user probably means.
+
+    For example, ``node pause leader`` pauses n1, and then n2 leads. Now ``node resume leader`` would mean n2, which is
+    not paused.
+
+    Args:
+        words: the nodes as they were typed.
+        affected: the nodes that the command could change: for ``node resume``, the paused ones.
+        state: how the message describes these nodes, for example ``paused``.
+        command: the command to suggest, without names of nodes.
+        chosen: the nodes that `words` name, if known.
+
+    Raises:
+        UsageError: the leader is not in `affected`. The message names the nodes that are.
+    """
+    names_leader = any(LEADER in word.split(",") for word in words)
+    if names_leader and affected and set(affected).isdisjoint(chosen):
+        be = "is" if len(affected) == 1 else "are"
+        raise UsageError(
+            f"the leader is not {state}, but {', '.join(affected)} {be}",
+            shlex.join(["raftctl", *command.split(), *affected]),
+        )

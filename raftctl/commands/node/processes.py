@@ -1,0 +1,123 @@
+"""``raftctl node start``, ``stop``, ``restart``, ``kill``, ``pause`` and ``resume``, for nodes of a local cluster."""
+
+import signal
+from collections.abc import Sequence
+
+from raftctl.cli import output
+from raftctl.cli.commands import Commands
+from raftctl.cli.options import Invocation
+from raftctl.client.async_client import AsyncClient
+from raftctl.cluster.launcher import Launcher
+from raftctl.cluster.start_errors import NotStarted
+from raftctl.commands.cluster.local import Moved, launching
+from raftctl.commands.node.names import Nodes, check_leader_is_meant, local_names
+
+START_TIMEOUT_S = 30.0
+
+app = Commands()
+
+
+@app.command()
+async def start(asked: Invocation, client: AsyncClient, nodes: Nodes, moved: Moved = False) -> None:
+    """Start nodes that are down, and resume paused ones.
+
+    Examples:
+      raftctl node start n2
+      raftctl node start n2 n3
+    """
+    with launching(asked, START_TIMEOUT_S, moved=moved) as launcher:
+        check_leader_is_meant(nodes, _in_state(launcher, "down", "paused"), "down or paused", "node start")
+        names = await local_names(asked, client, launcher.directory.require(), nodes)
+        await _start(asked, launcher, names, "started")
+
+
+@app.command()
+async def stop(asked: Invocation, client: AsyncClient, nodes: Nodes) -> None:
+    """Stop nodes with SIGTERM; `node start` starts them again.
+
+    Examples:
+      raftctl node stop n2
+      raftctl node stop leader
+    """
+    with launching(asked) as launcher:
+        names = await local_names(asked, client, launcher.directory.require(), nodes)
+        _report(asked, names, await launcher.stop(names), "stopped", "already down")
+
+
+@app.command()
+async def restart(asked: Invocation, client: AsyncClient, nodes: Nodes) -> None:
+    """Stop nodes with SIGTERM, and start them again.
+
+    Examples:
+      raftctl node restart n2
+      raftctl node restart leader
+    """
+    with launching(asked, START_TIMEOUT_S) as launcher:
+        names = await local_names(asked, client, launcher.directory.require(), nodes)
+        await launcher.stop(names)
+        await _start(asked, launcher, names, "restarted")
+
+
+@app.command()
+async def kill(asked: Invocation, client: AsyncClient, nodes: Nodes) -> None:
+    """Kill nodes with SIGKILL; `node start` starts them again.
+
+    Examples:
+      raftctl kill leader
+      raftctl kill n1 n2
+    """
+    with launching(asked) as launcher:
+        names = await local_names(asked, client, launcher.directory.require(), nodes)
+        _report(asked, names, await launcher.signal(names, signal.SIGKILL), "killed", "already down")
+
+
+@app.command()
+async def pause(asked: Invocation, client: AsyncClient, nodes: Nodes) -> None:
+    """Pause nodes with SIGSTOP; `node resume` continues them.
+
+    Examples:
+      raftctl node pause leader
+      raftctl node pause n2 n3
+    """
+    with launching(asked) as launcher:
+        names = await local_names(asked, client, launcher.directory.require(), nodes)
+        _report(asked, names, await launcher.signal(names, signal.SIGSTOP), "paused", "already paused")
+
+
+@app.command()
+async def resume(asked: Invocation, client: AsyncClient, nodes: Nodes) -> None:
+    """Resume paused nodes with SIGCONT.
+
+    Examples:
+      raftctl node resume n1
+      raftctl node resume n2 n3
+    """
+    with launching(asked) as launcher:
+        check_leader_is_meant(nodes, _in_state(launcher, "paused"), "paused", "node resume")
+        names = await local_names(asked, client, launcher.directory.require(), nodes)
+        _report(asked, names, await launcher.signal(names, signal.SIGCONT), "resumed", "not paused")
+
+
+def _in_state(launcher: Launcher, *words: str) -> list[str]:
+    """Return the names of the nodes whose process is in one of these states."""
+    directory = launcher.directory
+    return [name for name in directory.require().names if directory.status(name).word in words]
+
+
+async def _start(asked: Invocation, launcher: Launcher, names: Sequence[str], verb: str) -> None:
+    """Start nodes, and print which have started even if others fail."""
+    outcome = await launcher.start_nodes(names)
+    failed = [failure.node for failure in outcome.failures]
+    if running := [name for name in names if name not in failed]:
+        _report(asked, running, outcome.started, verb, "already running")
+    if failed:
+        raise NotStarted(outcome.failures)
+
+
+def _report(asked: Invocation, names: Sequence[str], done: Sequence[str], verb: str, otherwise: str) -> None:
+    """Print which nodes were changed, and which were already in the wanted state. The latter is not an error."""
+    left = ", ".join(name for name in names if name not in done)
+    if left and done:
+        output.say(asked, f"{left}: {otherwise}")
+    text = f"{verb} {', '.join(done)}" if done else f"{left}: {otherwise}"
+    output.emit(asked, {"cluster": asked.cluster_name(), verb: list(done)}, done, lambda: text)
