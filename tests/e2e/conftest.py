@@ -306,7 +306,7 @@ def lend(request: pytest.FixtureRequest, shared: Cluster) -> Iterator[Cluster]:
     nodes = shared.nodes()
     if any(node["process"] == "paused" for node in nodes.values()):
         shared.run("node", "resume", *nodes, code=None)
-    if shared.json("chaos", "status")["cuts"]:
+    if (shared.directory / "cuts.json").exists():
         shared.run("heal")
     if any(node["process"] not in ("running", "paused") for node in nodes.values()):
         shared.run("cluster", "start")

@@ -284,23 +284,21 @@ def test_a_recycled_pid_is_never_signalled(cluster: ClusterFactory) -> None:
 def test_a_partition_is_created_shown_and_healed(three: Cluster) -> None:
     leader = three.leader()
     others = sorted({"n1", "n2", "n3"} - {leader})
-    assert "no cuts" in three.run("chaos", "status").stdout
-    three.run("isolate", leader)
-    found = three.json("chaos", "status")
+    found = three.json("isolate", leader)
     assert sorted(map(sorted, found["groups"])) == sorted([[leader], others])
     assert wait_until(lambda: three.leader() in others, 30, "a leader on the majority's side")
     three.run("heal")
-    assert three.json("chaos", "status")["cuts"] == []
+    assert three.json("status")["cuts"] == []
     wait_until(lambda: three.nodes()[leader]["raft_role"] == "follower", 30, f"{leader} to follow")
 
 
 def test_a_cut_has_one_direction_and_survives_a_restart(three: Cluster) -> None:
     three.run("chaos", "cut", "n2", "n3")
-    assert three.json("chaos", "status")["cuts"] == [{"from": "n2", "to": "n3"}]
+    assert three.json("status")["cuts"] == [{"from": "n2", "to": "n3"}]
     three.run("kill", "n2")
     three.run("kill", "n3")
     three.run("node", "start", "n2", "n3")
-    assert three.json("chaos", "status")["cuts"] == [{"from": "n2", "to": "n3"}]
+    assert three.json("status")["cuts"] == [{"from": "n2", "to": "n3"}]
 
 
 @pytest.mark.nightly  # tests/raftctl/cluster/test_command_line.py has a faster test of this, without raftd
@@ -309,7 +307,7 @@ def test_a_node_that_was_down_applies_a_heal_when_it_starts(three: Cluster) -> N
     three.run("kill", "n3")
     three.run("heal")
     three.run("node", "start", "n3")
-    assert three.json("chaos", "status")["cuts"] == []
+    assert three.json("status")["cuts"] == []
 
 
 def test_a_failed_up_prints_the_reason_and_leaves_no_files(cluster: ClusterFactory) -> None:

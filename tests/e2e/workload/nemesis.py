@@ -9,13 +9,12 @@ import json
 import signal
 import threading
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from dataclasses import dataclass
 from random import Random
 
-from raftctl.cluster import faults
+from raftctl.cluster import cuts
 from raftctl.cluster.cuts import Pair
-from raftctl.cluster.faults import FaultChange
 from raftctl.discovery.cluster_files import replace_file
 from raftctl.discovery.process import send_signal
 from tests.e2e.conftest import Cluster
@@ -126,27 +125,27 @@ class Nemesis:
 
     def _cut_one_way(self, victim: str, other: str) -> Fault:
         sender, receiver = self._random.sample((victim, other), 2)
-        return self._cut(f"cut {sender} -> {receiver}", (sender, receiver), faults.cut(sender, receiver))
+        return self._cut(f"cut {sender} -> {receiver}", (sender, receiver), self._cuts | {(sender, receiver)})
 
     def _isolate(self, victim: str, _: str) -> Fault:
-        return self._cut(f"isolate {victim}", (victim,), faults.isolate([victim], NODES))
+        return self._cut(f"isolate {victim}", (victim,), self._cuts | cuts.around([victim], NODES))
 
     def _part(self, victim: str, other: str) -> Fault:
         few = (victim, other)
-        return self._cut(f"part {victim} {other} from the rest", few, faults.partition([few], NODES))
+        return self._cut(f"part {victim} {other} from the rest", few, cuts.partition([few], NODES))
 
-    def _cut(self, words: str, touched: tuple[str, ...], change: FaultChange) -> Fault:
-        self._write_cuts(change)
-        return Fault(words, touched, lambda: self._write_cuts(FaultChange(heal=True)))
+    def _cut(self, words: str, touched: tuple[str, ...], pairs: Iterable[Pair]) -> Fault:
+        self._write_cuts(pairs)
+        return Fault(words, touched, lambda: self._write_cuts(()))
 
     # --- recovery -----------------------------------------------------------------------------------------------------
 
     def _start(self, *names: str) -> None:
         self._do("node", "start", *names)
 
-    def _write_cuts(self, change: FaultChange) -> None:
+    def _write_cuts(self, pairs: Iterable[Pair]) -> None:
         """Write the file of cuts directly, because a raftctl command would be slow on a busy machine."""
-        self._cuts = change.add if change.heal else self._cuts | change.add
+        self._cuts = frozenset(pairs)
         replace_file(self._cluster.directory / "cuts.json", json.dumps(sorted(self._cuts)))
 
     def _signal(self, number: int, *names: str) -> None:

@@ -11,14 +11,18 @@ import pytest
 from raftctl.client import errors
 from raftctl.client.async_client import AsyncClient
 from raftctl.client.routing import router as channel
+from raftctl.discovery.endpoints import Endpoints
 from raftd.pb.admin_pb2 import TransferLeadershipRequest
 from tests.raftctl.conftest import with_client
-from tests.raftctl.fake_server import CERTIFICATES, Failure, FakeCluster
+from tests.raftctl.harness.cluster import CERTIFICATES, Cluster
+from tests.raftctl.harness.faults import Failure
+
+pytestmark = pytest.mark.cluster(3)
 
 NEW = ("n4", "00000000000000d4", "127.0.0.1:9")
 
 
-def test_members_come_from_the_leader(cluster: FakeCluster) -> None:
+def test_members_come_from_the_leader(cluster: Cluster) -> None:
     cluster.lead("n2")
 
     async def use(client: AsyncClient) -> None:
@@ -29,7 +33,7 @@ def test_members_come_from_the_leader(cluster: FakeCluster) -> None:
     with_client(cluster, use)
 
 
-def test_without_a_leader_the_node_that_has_applied_most_answers(cluster: FakeCluster) -> None:
+def test_without_a_leader_the_node_that_has_applied_most_answers(cluster: Cluster) -> None:
     cluster.no_leader()
 
     async def use(client: AsyncClient) -> None:
@@ -38,12 +42,10 @@ def test_without_a_leader_the_node_that_has_applied_most_answers(cluster: FakeCl
     with_client(cluster, use)
 
 
-def test_one_address_is_enough_to_find_the_leader(cluster: FakeCluster) -> None:
+def test_one_address_is_enough_to_find_the_leader(cluster: Cluster) -> None:
     only = cluster.nodes["n3"]
 
     async def use(_: AsyncClient) -> None:
-        from raftctl.discovery.endpoints import Endpoints
-
         async with AsyncClient(Endpoints((("", only.address),), cluster.token, CERTIFICATES)) as client:
             found = await client.admin.members()
             assert (found.answered_by, found.leads) == ("n1", True)
@@ -51,7 +53,7 @@ def test_one_address_is_enough_to_find_the_leader(cluster: FakeCluster) -> None:
     with_client(cluster, use)
 
 
-def test_a_node_that_is_known_by_several_addresses_is_one_node(cluster: FakeCluster) -> None:
+def test_a_node_that_is_known_by_several_addresses_is_one_node(cluster: Cluster) -> None:
     """The node was restarted at another port, and the client still knows the old address."""
     before = (("n2", "127.0.0.1:1"), ("n2", "127.0.0.1:2"))
 
@@ -66,7 +68,7 @@ def test_a_node_that_is_known_by_several_addresses_is_one_node(cluster: FakeClus
     assert asyncio.run(silent()) == (("n2",), ("n2",))
 
 
-def test_a_replaced_member_in_an_old_join_file_is_not_missing(cluster: FakeCluster) -> None:
+def test_a_replaced_member_in_an_old_join_file_is_not_missing(cluster: Cluster) -> None:
     async def use() -> None:
         endpoints = replace(
             cluster.endpoints, addresses=(("old", "127.0.0.1:1"), *cluster.endpoints.addresses)
@@ -78,34 +80,20 @@ def test_a_replaced_member_in_an_old_join_file_is_not_missing(cluster: FakeClust
     asyncio.run(use())
 
 
-def test_a_member_is_added_promoted_and_removed(cluster: FakeCluster) -> None:
-    async def use(client: AsyncClient) -> None:
-        assert await client.admin.add_member(*NEW, learner=True) == 11
-        added = (await client.admin.members()).member("n4")
-        assert added is not None
-        assert (added.role, added.promote) == ("learner", False)
-        assert await client.admin.promote_member("n4") == 12
-        assert await client.admin.remove_member("n2") == 13
-        found = await client.admin.members()
-        assert [member.name for member in found.voters] == ["n1", "n3", "n4"]
-        assert len(found.removed_stores) == 1
-
-    with_client(cluster, use)
-
-
-def test_a_change_is_repeated_only_if_it_had_no_effect(cluster: FakeCluster) -> None:
+def test_a_change_is_repeated_only_if_it_had_no_effect(cluster: Cluster) -> None:
     for node in cluster.nodes.values():
         node.failures["RemoveMember"] = [Failure("no_leader"), Failure("not_leader")]
     cluster.nodes["n1"].failures["RemoveMember"] += [Failure("change_pending")]
 
     async def use(client: AsyncClient) -> None:
-        assert await client.admin.remove_member("n2") == 13
+        await client.admin.remove_member("n3")
+
+        assert (await client.admin.members()).member("n3") is None
 
     with_client(cluster, use)
-    assert "n2" not in cluster.membership.members
 
 
-def test_a_change_waits_for_the_one_before_until_its_timeout(cluster: FakeCluster) -> None:
+def test_a_change_waits_for_the_one_before_until_its_timeout(cluster: Cluster) -> None:
     for node in cluster.nodes.values():
         node.always["AddMember"] = Failure("change_pending", "n9 is being added")
 
@@ -118,7 +106,7 @@ def test_a_change_waits_for_the_one_before_until_its_timeout(cluster: FakeCluste
 
 
 @pytest.mark.parametrize("code", ["invalid_change", "name_taken", "store_removed", "transfer_failed"])
-def test_a_final_error_of_a_change_is_raised_at_once(cluster: FakeCluster, code: str) -> None:
+def test_a_final_error_of_a_change_is_raised_at_once(cluster: Cluster, code: str) -> None:
     cluster.nodes["n1"].always["TransferLeadership"] = Failure(code, "no")
 
     async def use(client: AsyncClient) -> None:
@@ -133,7 +121,7 @@ def test_a_final_error_of_a_change_is_raised_at_once(cluster: FakeCluster, code:
 @pytest.mark.parametrize(
     "failure", [Failure("outcome_unknown", after_applying=True), Failure("", after_applying=True)]
 )
-def test_a_change_whose_answer_is_lost_is_not_repeated(cluster: FakeCluster, failure: Failure) -> None:
+def test_a_change_whose_answer_is_lost_is_not_repeated(cluster: Cluster, failure: Failure) -> None:
     cluster.nodes["n1"].failures["RemoveMember"] = [failure]
 
     async def use(client: AsyncClient) -> None:
@@ -146,49 +134,39 @@ def test_a_change_whose_answer_is_lost_is_not_repeated(cluster: FakeCluster, fai
 
 
 @pytest.mark.usefixtures("_impatient")
-def test_a_change_is_not_sent_to_a_node_that_hangs(cluster: FakeCluster) -> None:
+def test_a_change_is_not_sent_to_a_node_that_hangs(cluster: Cluster) -> None:
     cluster.nodes["n1"].hangs.add("NodeInfo")
 
     async def use(client: AsyncClient) -> None:
-        assert await client.admin.remove_member("n2") == 13
+        await client.admin.remove_member("n3")
 
     with_client(cluster, use)
     assert cluster.nodes["n1"].calls["RemoveMember"] == 0
 
 
 @pytest.mark.usefixtures("_impatient")
-def test_a_change_without_a_quorum_raises_no_quorum(five: FakeCluster) -> None:
-    for name in ("n3", "n4", "n5"):
-        five.stop(name)
-    five.no_leader("n1", "n2")
+def test_a_change_without_a_quorum_raises_no_quorum(cluster: Cluster) -> None:
+    cluster.stop("n2", "n3")
+    cluster.no_leader()
 
     async def use(client: AsyncClient) -> None:
-        with pytest.raises(errors.NoQuorum, match="2 of 5 voters are up"):
+        with pytest.raises(errors.NoQuorum, match="1 of 3 voters are up"):
             await client.admin.add_member(*NEW)
 
-    with_client(five, use, timeout_s=0.5)
+    with_client(cluster, use, timeout_s=0.5)
 
 
-def test_leadership_is_transferred_to_a_given_or_any_voter(cluster: FakeCluster) -> None:
+def test_leadership_is_transferred_to_a_given_or_any_voter(cluster: Cluster) -> None:
     async def use(client: AsyncClient) -> None:
         assert (await client.admin.transfer_leadership("n3")).leader == "n3"
         found = await client.admin.transfer_leadership()
-        assert (found.leader, found.term > 1) == ("n1", True)
+        assert found.leader in ("n1", "n2")
 
     with_client(cluster, use)
-
-
-def test_a_snapshot_is_taken_by_the_node_that_is_asked(cluster: FakeCluster) -> None:
-    async def use(client: AsyncClient) -> None:
-        taken = await client.admin.take_snapshot("n2")
-        assert (taken.node, taken.index, taken.size_bytes, taken.first_index) == ("n2", 900, 4200, 401)
-
-    with_client(cluster, use)
-    assert cluster.nodes["n2"].calls["TakeSnapshot"] == 1
 
 
 def test_the_last_try_of_a_change_has_time_for_its_answer(
-    cluster: FakeCluster, monkeypatch: pytest.MonkeyPatch
+    cluster: Cluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """If a try timed out just because it began late, the error would say that the outcome is unknown."""
     limits_s: list[float] = []

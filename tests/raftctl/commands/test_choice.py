@@ -82,7 +82,7 @@ WITHOUT_CHANGES = """
     events; blob get; blob stat; blob locate; blob list; blob verify; kinds; cluster list; cluster info; cluster env;
     cluster invitations; cluster wait; cluster recover; node list; node info; node logs; raft status; raft timeline;
     raft members; raft log;
-    backup; record; replay; chaos status; doctor; completion; version
+    backup; record; replay; doctor; completion; version
 """
 OTHER = {
     **dict.fromkeys(("wait", "cancel", "retry", "result"), "another name of a command of `task`"),

@@ -1,4 +1,4 @@
-"""``raft members``, ``transfer-leader`` and ``snapshot``; ``node promote`` and ``remove`` with ``--address``."""
+"""``raft members``, ``transfer-leader`` and ``snapshot``, and the word ``leader``."""
 
 from __future__ import annotations
 
@@ -10,46 +10,59 @@ from raftctl.cli.dispatch import run
 from raftctl.client.routing import survey
 from raftd.errors import ExitCode
 from tests.raftctl.commands.conftest import Shell
-from tests.raftctl.fake_server import Failure, FakeCluster
+from tests.raftctl.harness.cluster import Cluster
+from tests.raftctl.harness.faults import Failure
+
+pytestmark = pytest.mark.cluster(3)
 
 
-def test_members_in_json(shell: Shell, cluster: FakeCluster) -> None:
+def test_members_in_json(shell: Shell, cluster: Cluster) -> None:
     shell("node", "remove", "n3")
     value = shell("raft", "members", "-o", "json").value
     assert (value["leader"], value["stale"], value["joint"]) == ("n1", False, False)
     assert [(one["id"], one["role"]) for one in value["members"]] == [("n1", "voter"), ("n2", "voter")]
     assert value["members"][0].keys() >= {"id", "store_id", "address", "role", "voter", "promote", "replaces"}
-    assert value["removed_stores"] == [f"{cluster.nodes['n3'].pid:016x}"]
+    assert value["removed_stores"] == [cluster.nodes["n3"].store_id]
     assert shell("raft", "members", "-o", "name").out == "n1\nn2\n"
 
 
-@pytest.mark.parametrize(
-    ("words", "said"),
-    [
-        (("raft", "members"), "n1\nn2\nn3\n"),
-        (("raft", "transfer-leader", "n2"), "n2\n"),
-        (("raft", "snapshot"), "n1\n"),
-        (("node", "remove", "n3"), "n3\n"),
-        (("node", "list"), "n1\nn2\nn3\n"),
-        (("task", "list"), "t1\n"),
-    ],
-)
-def test_quiet_prints_only_names(shell: Shell, words: tuple[str, ...], said: str) -> None:
+def test_quiet_prints_only_names(shell: Shell) -> None:
     shell("submit", "noop")
-    ran = shell("-q", *words)
-    assert (ran.out, ran.err) == (said, "")
+    for words, said in (
+        ("raft members", "n1\nn2\nn3\n"),
+        ("raft snapshot", "n1\n"),
+        ("raft transfer-leader n2", "n2\n"),
+        ("node list", "n1\nn2\nn3\n"),
+        ("node remove n3", "n3\n"),
+        ("task list", "t1\n"),
+    ):
+        ran = shell("-q", *words.split())
+        assert (ran.out, ran.err) == (said, "")
 
 
-@pytest.mark.usefixtures("_impatient")
-def test_members_without_a_leader_are_labelled(shell: Shell, cluster: FakeCluster) -> None:
+def test_a_snapshot_is_taken(shell: Shell, cluster: Cluster) -> None:
+    assert shell("raft", "snapshot").out.startswith("n1: snapshot of the entries up to ")
+    value = shell("raft", "snapshot", "n3", "-o", "json").value
+    assert value.keys() == {"cluster", "node", "index", "term", "size_bytes", "first_index"}
+    assert value["node"] == "n3"
+    assert shell("raft", "snapshot", "n9").code == ExitCode.NOT_FOUND
+    assert cluster.nodes["n3"].calls["TakeSnapshot"] == 1
+
+
+def test_one_address_is_enough_to_name_the_leader(cluster: Cluster, shell: Shell) -> None:
+    assert shell("--address", cluster.nodes["n3"].address, "raft", "log", "leader", "-q").out == "n1\n"
+
+
+def test_members_without_a_leader_are_labelled(shell: Shell, cluster: Cluster) -> None:
     cluster.no_leader()
     assert shell("raft", "members", "-o", "json").value["stale"]
     assert "STALE" in shell("raft", "members").out
 
 
-def test_the_leadership_is_transferred(shell: Shell, cluster: FakeCluster) -> None:
-    assert shell("raft", "transfer-leader", "n2").out == "n2 is the leader in term 2\n"
-    value = shell("raft", "transfer-leader", "-o", "json").value
+def test_the_leadership_is_transferred(shell: Shell, cluster: Cluster) -> None:
+    assert shell("raft", "transfer-leader", "n2").out.startswith("n2 is the leader in term ")
+    cluster.stop("n3")
+    value = shell("raft", "transfer-leader", "n1", "-o", "json").value
     assert value.keys() >= {"cluster", "leader", "term", "previous"}
     assert (value["leader"], value["previous"]) == ("n1", "n2")
     assert shell("raft", "transfer-leader", "leader").out == "n1 is already the leader\n"
@@ -58,15 +71,14 @@ def test_the_leadership_is_transferred(shell: Shell, cluster: FakeCluster) -> No
     assert shell("raft", "transfer-leader", "n2").code == ExitCode.UNAVAILABLE
 
 
-@pytest.mark.usefixtures("_impatient")
 def test_commands_that_need_the_leader_say_why_there_is_none(
-    shell: Shell, cluster: FakeCluster, monkeypatch: pytest.MonkeyPatch
+    shell: Shell, cluster: Cluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """If all nodes are cut off from each other, `heal` is suggested."""
     # Wait longer than usual for answers: on a busy machine, an answer can take more than a second.
     monkeypatch.setattr(survey, "NODE_ANSWERS_S", 20.0)
     cluster.no_leader()
-    cluster.nodes["n2"].cuts.append(("n1", "n2"))
+    cluster.nodes["n2"].lie("NodeInfo", cuts=[{"from_node": "n1", "to_node": "n2"}])
     for words in ("raft snapshot", "node info leader", "node remove leader", "node promote leader"):
         ran = shell(*words.split())
         assert ran.code == ExitCode.UNAVAILABLE
@@ -75,8 +87,8 @@ def test_commands_that_need_the_leader_say_why_there_is_none(
         )
 
 
-def test_a_node_that_cannot_lead_is_refused_with_the_reason(shell: Shell, cluster: FakeCluster) -> None:
-    cluster.others["w1"] = "worker"
+def test_a_node_that_cannot_lead_is_refused_with_the_reason(shell: Shell, cluster: Cluster) -> None:
+    cluster.start_worker("w1")
     for words in (("raft", "transfer-leader", "w1"), ("raft", "snapshot", "w1"), ("node", "promote", "w1")):
         ran = shell(*words)
         assert ran.code == ExitCode.REJECTED
@@ -90,57 +102,16 @@ def test_a_node_that_cannot_lead_is_refused_with_the_reason(shell: Shell, cluste
     assert cluster.nodes["n1"].calls["TransferLeadership"] == 0
 
 
-def test_a_snapshot_is_taken(shell: Shell, cluster: FakeCluster) -> None:
-    said = "n1: snapshot of the entries up to 900 (term 3, 4.1 KiB); the log begins at 401\n"
-    assert shell("raft", "snapshot").out == said
-    value = shell("raft", "snapshot", "n3", "-o", "json").value
-    assert value.keys() == {"cluster", "node", "index", "term", "size_bytes", "first_index"}
-    assert value["node"] == "n3"
-    assert shell("raft", "snapshot", "n9").code == ExitCode.NOT_FOUND
-    assert cluster.nodes["n3"].calls["TakeSnapshot"] == 1
-
-
-def test_a_learner_is_promoted_once(shell: Shell, cluster: FakeCluster) -> None:
-    member = cluster.membership.members["n3"]
-    member.voter = False
-    assert shell("node", "promote", "n3").out == "n3 is a voter now; voters: n1, n2, n3\n"
-    assert shell("node", "promote", "n3").out == "n3 is already a voter\n"
-    assert shell("node", "promote", "n3", "-o", "json").value["promoted"] == []
-    assert shell("node", "promote", "n9").code == ExitCode.NOT_FOUND
-
-
-def test_after_removing_a_remote_node_the_user_must_stop_it(shell: Shell, cluster: FakeCluster) -> None:
-    ran = shell("node", "remove", "leader")
-    assert ran.out == "removed n1; stop it now, and never start it again; voters: n2, n3\n"
-    assert "2 voters survive the loss of 0" in ran.err
-    assert "n1" not in cluster.membership.members
-
-
-@pytest.mark.usefixtures("_impatient")
-def test_a_removal_that_would_lose_the_quorum_is_refused(shell: Shell, cluster: FakeCluster) -> None:
-    cluster.stop("n3")
-    ran = shell("node", "remove", "n2")
-    assert ran.code == ExitCode.REJECTED
-    assert "removing n2 would lose the quorum: 1 of 2 other voters are up" in ran.err
-    cluster.no_leader()
-    assert "no leader: 2 of 3 voters are up" in shell("node", "remove", "n2", "--timeout", "300ms").err
-    cluster.lead("n1")
-    for node in cluster.nodes.values():
-        node.always.clear()
-    assert shell("node", "remove", "n2", "--force").code == ExitCode.OK
-    assert shell("node", "remove", "n3").code == ExitCode.OK
-
-
 def test_an_error_from_one_node_says_that_only_it_was_asked(
-    five: FakeCluster, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch, tmp_path: Path
+    cluster: Cluster, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
     # Wait longer than usual for answers: on a busy machine, an answer can take more than a second.
     monkeypatch.setattr(survey, "NODE_ANSWERS_S", 20.0)
-    monkeypatch.setenv("RAFTCTL_JOIN_FILE", five.write_join_file(tmp_path / "n1.join"))
-    five.no_leader("n2")
-    address = five.nodes["n2"].address
+    monkeypatch.setenv("RAFTCTL_JOIN_FILE", cluster.write_join_file(tmp_path / "n1.join"))
+    cluster.no_leader()
+    address = cluster.nodes["n2"].address
     assert run(["--address", address, "--timeout", "300ms", "submit", "noop"]) == ExitCode.UNAVAILABLE
     what, try_ = capsys.readouterr().err.splitlines()
-    others = ",".join(five.nodes[name].address for name in ("n1", "n3", "n4", "n5"))
+    others = ",".join(cluster.nodes[name].address for name in ("n1", "n3"))
     assert what == "error: n2 knows no leader; no other node was asked"
     assert try_.startswith(f"try: --address {address},{others}, then run it again with --request-id ")
