@@ -19,7 +19,8 @@ from raftctl.cli import root
 from raftctl.cli.options import Invocation, OutputFormat
 from raftctl.cluster.request import ALLOW_NONE
 from raftctl.discovery.choice import JOIN_FILE
-from raftctl.discovery.cluster_files import DEFAULT_ALLOW, ClusterDirectory, cluster_names
+from raftctl.discovery.cluster_files import ClusterDirectory, cluster_names
+from raftctl.discovery.cluster_record import DEFAULT_ALLOW
 from raftctl.discovery.endpoints import Endpoints
 from raftctl.discovery.find import find_endpoints
 
@@ -305,6 +306,6 @@ _SOURCES: dict[str, Source] = {
 }
 """Functions that return the possible values of parameters.
 
-A key is the name of a parameter, such as ``shell``. It can begin with a command, as in ``cluster up nodes``, and is then
-only valid for that command. Parameters that are not listed have no candidates.
+A key is the name of a parameter, such as ``shell``. It can begin with a command, as in ``cluster up nodes``, and is
+then only valid for that command. Parameters that are not listed have no candidates.
 """

@@ -58,7 +58,9 @@ def prepare(
         from raftd.backup.archive import Restoration
 
         source = str(Restoration(now_ms(), backup.checksum, Path(backup.path.name)))
-    files = {directory / f"{one.name}.join": one for one in join_file.prepare(cluster, addresses, allow, source)}
+    files = {
+        directory / f"{one.name}.join": one for one in join_file.prepare(cluster, addresses, allow, source)
+    }
     check_new(files, force=force)
     for path, content in files.items():
         with naming_file(path):

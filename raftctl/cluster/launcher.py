@@ -30,7 +30,14 @@ from raftctl.discovery import slow_elections
 from raftctl.discovery.cluster_files import MARK_VARIABLE, BrokenState, ClusterDirectory, utc_text
 from raftctl.discovery.cluster_record import HOST, ClusterRecord, NodeRecord
 from raftctl.discovery.locks import Busy, exclusive
-from raftctl.discovery.process import ProcessIdentity, ProcessState, marked_with, send_signal, state_of, wait_gone
+from raftctl.discovery.process import (
+    ProcessIdentity,
+    ProcessState,
+    marked_with,
+    send_signal,
+    state_of,
+    wait_gone,
+)
 from raftctl.errors import CliError, UsageError, reported_error_try
 from raftd.errors import ExitCode
 
@@ -95,7 +102,9 @@ class Launcher:
             record = self.directory.read()
             if record is not None and record.complete:
                 request.check_met_by(record if request.backup else self.directory.require())
-                return await self._start(record, record.names, _Until.READY if wait else _Until.LAUNCHED, self._wait())
+                return await self._start(
+                    record, record.names, _Until.READY if wait else _Until.LAUNCHED, self._wait()
+                )
             attempt = 1
             while True:
                 await self._delete(self.directory.read())  # what a killed command has left
@@ -137,8 +146,12 @@ class Launcher:
             backup = Backup(directory.backup_link, backup.checksum)
         with ports.chosen_ports(size + worker_count, self.timeout_s) as chosen:
             addresses = [f"{HOST}:{port}" for port in chosen[:size]]
-            files = list(join_files.prepare(directory.path, directory.name, addresses, options.allow, backup).values())
-            record = ClusterRecord(directory.name, files[0].cluster_id, utc_text(time.time()), options, (), False)
+            files = list(
+                join_files.prepare(directory.path, directory.name, addresses, options.allow, backup).values()
+            )
+            record = ClusterRecord(
+                directory.name, files[0].cluster_id, utc_text(time.time()), options, (), False
+            )
             for file, port in zip(files, chosen[:size], strict=True):
                 record = record.with_node(NodeRecord(file.name, f"{file.store_id:016x}", port))
             for number, port in enumerate(chosen[size:], 1):
@@ -164,16 +177,16 @@ class Launcher:
         """
         async with self._locked():
             record = self.directory.require()
-            return await self._start(record, record.names, _Until.READY if wait else _Until.LAUNCHED, self._wait())
+            return await self._start(
+                record, record.names, _Until.READY if wait else _Until.LAUNCHED, self._wait()
+            )
 
     async def start_nodes(self, names: Sequence[str]) -> Outcome:
         """Do the same as `start` for some nodes, but wait only until they answer: too few may run for a leader."""
         async with self._locked():
             return await self._start(self.directory.require(), names, _Until.SERVING, self._wait())
 
-    async def _start(
-        self, record: ClusterRecord, names: Sequence[str], until: _Until, wait: Wait
-    ) -> Outcome:
+    async def _start(self, record: ClusterRecord, names: Sequence[str], until: _Until, wait: Wait) -> Outcome:
         record.check_names(names)
         self.directory.check_here(names)
         paused = [name for name in names if self.directory.state(name) is ProcessState.PAUSED]
@@ -281,7 +294,9 @@ class Launcher:
                 targets[name] = process
             elif wanted is not ProcessState.GONE:
                 raise CliError(f"{name} is down", f"raftctl node start {name}", ExitCode.UNAVAILABLE)
-        changed = [name for name, one in targets.items() if state_of(one) is not wanted and send_signal(one, number)]
+        changed = [
+            name for name, one in targets.items() if state_of(one) is not wanted and send_signal(one, number)
+        ]
         await _until_state([targets[name] for name in changed], wanted, SIGNAL_TIMEOUT_S)
         return changed
 
@@ -402,7 +417,10 @@ class Launcher:
         """Delete a node that the cluster has certainly never added. Its number can be used again."""
         await self.remove(name)
         async with self._locked():
-            numbers = {"numbers_given": before.numbers_given, "worker_numbers_given": before.worker_numbers_given}
+            numbers = {
+                "numbers_given": before.numbers_given,
+                "worker_numbers_given": before.worker_numbers_given,
+            }
             self.directory.write(replace(self.directory.require(), **numbers))
 
     def check_runs(self, name: str) -> None:
@@ -481,10 +499,16 @@ async def _kill_after(processes: Collection[ProcessIdentity], grace_s: float) ->
     await _until_state(processes, ProcessState.GONE, SIGNAL_TIMEOUT_S)
 
 
-def _name_to_add(directory: ClusterDirectory, record: ClusterRecord, name: str, worker: bool, old: str) -> str:
+def _name_to_add(
+    directory: ClusterDirectory, record: ClusterRecord, name: str, worker: bool, old: str
+) -> str:
     """Return the name of the node to add: that of an interrupted command, or a new one. Raises CliError."""
     for node in record.nodes:
-        if not node.joined and node.worker == worker and (name == node.name if name else old == node.replaces):
+        if (
+            not node.joined
+            and node.worker == worker
+            and (name == node.name if name else old == node.replaces)
+        ):
             return node.name
     limit, have = (MAX_WORKERS, record.workers) if worker else (MAX_SIZE, record.members)
     if len(have) >= limit:
@@ -498,7 +522,9 @@ def _name_to_add(directory: ClusterDirectory, record: ClusterRecord, name: str, 
     if name == LEADER:  # in commands, this word means the current leader
         raise UsageError(f"{name!r} is reserved and cannot be the name of a node", "choose another name")
     if not _NODE_NAME.fullmatch(name):
-        raise UsageError(f"{name!r} is not a valid node name", "up to 40 lower-case letters, digits and dashes")
+        raise UsageError(
+            f"{name!r} is not a valid node name", "up to 40 lower-case letters, digits and dashes"
+        )
     if name in record.names:
         raise CliError(f"there is already a node {name}", "choose another name", ExitCode.REJECTED)
     if (files := directory.node(name)).exists():

@@ -111,7 +111,9 @@ class LocalCluster:
 
 def _run(coroutine: Coroutine[Any, Any, T]) -> T:
     """Run a coroutine, and return its result. Ctrl-C cancels it."""
-    if not _has_running_loop():  # always so at the exit of the program, when no thread can be started any more
+    if (
+        not _has_running_loop()
+    ):  # always so at the exit of the program, when no thread can be started any more
         with asyncio.Runner(loop_factory=asyncio.new_event_loop) as runner:
             return runner.run(coroutine)
     thread = LoopThread()  # in a notebook, this thread has an event loop already

@@ -22,7 +22,9 @@ async def ask_nodes(client: AsyncClient, nodes: Iterable[NodeRecord]) -> dict[st
 
     async def ask(node: NodeRecord) -> None:
         with suppress(RaftdError):  # the node is missing in the result
-            info = await client.admin.node_info(node.name if node.worker else node.address, timeout_s=ANSWER_S)
+            info = await client.admin.node_info(
+                node.name if node.worker else node.address, timeout_s=ANSWER_S
+            )
             infos[info.name] = info
 
     # Skip closed ports: after a failed connection, gRPC would pause before it tries again.

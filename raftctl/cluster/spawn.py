@@ -43,7 +43,9 @@ def spawn(
         run: ``raftd run``, with the options that the join file does not contain.
         directory: where the node runs, and where it keeps its data and its logs.
     """
-    command = run[f"--join-file={join_file}", f"--data-dir={directory / DATA}", f"--log-file={directory / LOG}"]
+    command = run[
+        f"--join-file={join_file}", f"--data-dir={directory / DATA}", f"--log-file={directory / LOG}"
+    ]
     directory.mkdir(mode=0o700, exist_ok=True)
     with open(directory / STDERR, "wb") as output:
         return subprocess.Popen(

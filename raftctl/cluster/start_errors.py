@@ -63,7 +63,9 @@ class NotReady(NotStarted):
         self, directory: ClusterDirectory, missing: Mapping[str, str], failures: Sequence[StartFailed]
     ) -> None:
         super().__init__([*failures, *(late(directory, name, lack) for name, lack in missing.items())])
-        self.message = "; ".join((f"not ready in time: {sentence(missing)}", *(one.message for one in failures)))
+        self.message = "; ".join(
+            (f"not ready in time: {sentence(missing)}", *(one.message for one in failures))
+        )
         self.exit_code = ExitCode.WAIT_TIMED_OUT
         self.try_ = "run the same command again, with a longer --timeout"
         if silent := [name for name, lack in missing.items() if lack == SILENT]:

@@ -75,7 +75,9 @@ class Starting:
         """Return what has happened. `resumed` are nodes that count as started, too."""
         names, failures = self._record.names, self._failures
         started = [name for name in names if name in (*resumed, *self._processes) and name not in failures]
-        return Outcome(started, [failures[name] for name in names if name in failures], self._leader, self._cut_off)
+        return Outcome(
+            started, [failures[name] for name in names if name in failures], self._leader, self._cut_off
+        )
 
     def release(self) -> None:
         """Let the nodes continue without this process."""
@@ -108,8 +110,8 @@ class Starting:
         excuse_at_s = time.monotonic() + EXCUSE_AFTER_S
 
         async def look(left: Sequence[NodeRecord]) -> dict[str, str]:
-            self._leader = None
             if not self._record.has_quorum_without(self._failures):
+                self._leader = None
                 return await _silent(client, left)
             missing = await self._lacks_of(client, [node for node in left if node.joined])
             if self._leader is not None and time.monotonic() >= excuse_at_s:
@@ -119,7 +121,9 @@ class Starting:
             return missing | await _silent(client, [node for node in left if not node.joined])
 
         late = await self._until(nodes, look)
-        if late and (not self._record.complete or not self._record.has_quorum_without({*self._failures, *late})):
+        if late and (
+            not self._record.complete or not self._record.has_quorum_without({*self._failures, *late})
+        ):
             raise self._not_ready(late)
         self._failures |= {name: start_errors.late(self._directory, name, late[name]) for name in late}
 
@@ -134,7 +138,11 @@ class Starting:
             waiting = self._launch(nodes)
             left = [node for node in nodes if node.name not in self._failures]
             missing = dict.fromkeys(waiting, "is not started yet") or await look(left)
-            return f"{len(left) - len(missing)} of {len(left)} nodes ready; {sentence(missing)}" if missing else ""
+            return (
+                f"{len(left) - len(missing)} of {len(left)} nodes ready; {sentence(missing)}"
+                if missing
+                else ""
+            )
 
         with suppress(WaitTimedOut):
             await self._wait.until(lacks)
@@ -144,8 +152,9 @@ class Starting:
         """Return the nodes that are not ready, and what they lack."""
         # A node that has not joined may be the leader, if `node add` was interrupted.
         infos = await ask_nodes(client, dict.fromkeys((*self._record.possible_members, *nodes)))
-        if (leader := leading(infos.values())) is not None:
-            self._leader = leader.name
+        leader = leading(infos.values())
+        self._leader = None if leader is None else leader.name
+        if leader is not None:
             # While clients submit tasks, followers never have all entries. So wait only for those of the first look.
             self._index = min(self._index or leader.commit_index, leader.commit_index)
         lacks = {node.name: why_not_ready(infos.get(node.name), leader, self._index) for node in nodes}
@@ -191,7 +200,9 @@ class Starting:
         run = spawn.raftd()["run", *spawn.run_options(directory, record, node), *["--moved"] * self._moved]
         environment = spawn.node_environment(directory.mark(record, name))
         try:
-            directory.forget_process(name)  # if this command is killed now, the next one finds the node by its lock
+            directory.forget_process(
+                name
+            )  # if this command is killed now, the next one finds the node by its lock
             process = spawn.spawn(run, directory.join_file(node), directory.node(name), environment)
             self._processes[name] = process
             if (identity := identify(process.pid)) is not None:
@@ -217,5 +228,7 @@ async def _silent(client: AsyncClient, nodes: Sequence[NodeRecord]) -> dict[str,
     """Return the nodes that do not serve yet. A worker only has to listen: it answers through a member, if one runs."""
     infos = await ask_nodes(client, [node for node in nodes if not node.worker])
     return {
-        node.name: SILENT for node in nodes if not (is_listening(node.port) if node.worker else node.name in infos)
+        node.name: SILENT
+        for node in nodes
+        if not (is_listening(node.port) if node.worker else node.name in infos)
     }

@@ -36,16 +36,16 @@ from raftctl.client.nodes import NodeInfo
 from raftctl.client.progress import rough_time
 from raftctl.client.reads.cluster_view import ClusterView, with_lost_entries
 from raftctl.cluster import ports
-from raftctl.cluster.spawn import MARK_VARIABLE, mark_of
 from raftctl.commands.bench.measurements import LATE_MS, SLOW_FSYNC_MS
 from raftctl.discovery.choice import state_home
 from raftctl.discovery.cluster_files import (
+    MARK_VARIABLE,
     BrokenState,
     ClusterDirectory,
-    ClusterRecord,
     OldCluster,
     cluster_names,
 )
+from raftctl.discovery.cluster_record import ClusterRecord
 from raftctl.discovery.endpoints import NO_FILES
 from raftctl.discovery.process import ProcessState, started_with
 from raftctl.views.raft import size
@@ -277,7 +277,7 @@ def check_leftovers() -> Iterator[Finding]:
             return  # without the record, it is not known which processes belong to running nodes
         if record is not None:
             alive = [node for node in record.names if directory.state(node) is not ProcessState.GONE]
-            known |= {mark_of(directory, record, node) for node in alive}
+            known |= {directory.mark(record, node) for node in alive}
     left = [
         str(identity.pid)
         for identity, environment in started_with(MARK_VARIABLE)

@@ -14,10 +14,10 @@ import os
 import re
 import shlex
 import time
-from collections.abc import Collection, Iterable, Mapping
+from collections.abc import Collection, Iterable
 from datetime import UTC, datetime
 from pathlib import Path
-from typing import Any, Final, NoReturn
+from typing import Final, NoReturn
 
 import msgspec
 
@@ -34,7 +34,16 @@ from raftctl.discovery.endpoints import (
     start_command,
 )
 from raftctl.discovery.locks import trying
-from raftctl.discovery.process import ProcessIdentity, ProcessState, environment_of, identify, is_alive, is_of_this_boot, state_of, LINUX
+from raftctl.discovery.process import (
+    LINUX,
+    ProcessIdentity,
+    ProcessState,
+    environment_of,
+    identify,
+    is_alive,
+    is_of_this_boot,
+    state_of,
+)
 from raftctl.errors import CliError
 from raftd.base.replacing import replacing
 from raftd.errors import ExitCode
@@ -222,6 +231,8 @@ class ClusterDirectory:
             found = json.loads(text)
             if found["format"] not in (OLD_FORMAT, FORMAT):
                 self._refuse(f"has format {found['format']}, but this raftctl reads format {FORMAT}")
+            for node in found["nodes"]:
+                node.pop("leaving", None)  # earlier versions wrote this key
             return msgspec.convert(found, ClusterRecord, strict=False)
         except msgspec.ValidationError as error:
             self._refuse(f"cannot be read: {error}")
@@ -305,7 +316,9 @@ class ClusterDirectory:
         if not pid.isdigit() or (identity := identify(int(pid))) is None:
             return None
         # The pid may be one of another machine. Only Linux shows the environment, which proves that it is not.
-        if LINUX and not environment_of(identity.pid).get(MARK_VARIABLE, "").endswith(f"/{name}/{self.inode}"):
+        if LINUX and not environment_of(identity.pid).get(MARK_VARIABLE, "").endswith(
+            f"/{name}/{self.inode}"
+        ):
             return None
         return NodeProcess(identity.pid, identity.started, utc_text(lock.stat().st_mtime))
 
@@ -316,7 +329,9 @@ class ClusterDirectory:
 
     def write_process(self, name: str, identity: ProcessIdentity) -> None:
         """Store which process was started for a node."""
-        process = NodeProcess(identity.pid, identity.started, utc_text(time.time()), self.inode, os.uname().nodename)
+        process = NodeProcess(
+            identity.pid, identity.started, utc_text(time.time()), self.inode, os.uname().nodename
+        )
         _write_json(self._pid_file(name), process)
 
     def wake_command(self, name: str) -> str:

@@ -49,7 +49,6 @@ class NodeRecord(Record, omit_defaults=True, forbid_unknown_fields=True):
         port: on the loopback address.
         joined: False from the beginning of ``node add`` until its end. The node may be a member already.
         replaces: the member that this node replaces, while it has not joined.
-        leaving: whether its removal was requested. The node ends by itself when it is removed.
     """
 
     name: str
@@ -58,7 +57,6 @@ class NodeRecord(Record, omit_defaults=True, forbid_unknown_fields=True):
     joined: bool = True
     worker: bool = False
     replaces: str = ""
-    leaving: bool = False
 
     @property
     def address(self) -> str:
@@ -132,11 +130,6 @@ class ClusterRecord(Record, forbid_unknown_fields=True):
         """Return the workers: nodes that run tasks and have no log."""
         return tuple(node for node in self.nodes if node.worker)
 
-    @property
-    def expected(self) -> tuple[NodeRecord, ...]:
-        """Return the nodes that should run: all except those that the cluster has not added yet."""
-        return (*self.members, *self.workers)
-
     def has_quorum_without(self, lost: Collection[str]) -> bool:
         """Return whether the other members are still a majority if these nodes are lost."""
         left = sum(node.name not in lost for node in self.members)
@@ -154,7 +147,3 @@ class ClusterRecord(Record, forbid_unknown_fields=True):
     def without_node(self, name: str) -> "ClusterRecord":
         """Return the record without this node."""
         return replace(self, nodes=tuple(node for node in self.nodes if node.name != name))
-
-    def completed(self) -> "ClusterRecord":
-        """Return the record of the same cluster with `complete` = True."""
-        return replace(self, complete=True)

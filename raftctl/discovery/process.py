@@ -6,7 +6,6 @@ one. The functions of this module never signal such a new process. This module d
 
 import contextlib
 import os
-import select
 import signal
 import subprocess
 import sys
@@ -107,46 +106,13 @@ def send_signal(identity: ProcessIdentity, signal_number: int) -> bool:
 def wait_gone(identities: Iterable[ProcessIdentity], timeout_s: float) -> tuple[ProcessIdentity, ...]:
     """Wait until all of these processes have ended, at most `timeout_s`. Return those that still run."""
     awaited = tuple(identities)
-    left = [identity for identity in awaited if is_alive(identity)]
     deadline = time.monotonic() + timeout_s
-    while left:
-        remaining_s = deadline - time.monotonic()
-        if remaining_s <= 0:
-            break
-        _pause_until_exit(left[0], min(remaining_s, 1.0))
-        left = [identity for identity in left if is_alive(identity)]
+    while (left := tuple(filter(is_alive, awaited))) and time.monotonic() < deadline:
+        time.sleep(POLL_S)
     for identity in awaited:
         if identity not in left:
             _reap(identity)
-    return tuple(left)
-
-
-def wait_state(identity: ProcessIdentity, wanted: ProcessState, timeout_s: float) -> bool:
-    """Wait until a process is in this state or has ended. Return False after `timeout_s`."""
-    deadline = time.monotonic() + timeout_s
-    while state_of(identity) not in (wanted, ProcessState.GONE):
-        if time.monotonic() >= deadline:
-            return False
-        time.sleep(POLL_S / 4)
-    return True
-
-
-def stop_all(
-    identities: Iterable[ProcessIdentity], grace_s: float, signal_number: int = signal.SIGTERM
-) -> tuple[ProcessIdentity, ...]:
-    """Send SIGTERM (or `signal_number`) to all, and after `grace_s` SIGKILL to the rest. Return those that were killed.
-
-    Paused processes are resumed, because they would not handle the signal.
-    """
-    targets = tuple(identities)
-    for identity in targets:
-        send_signal(identity, signal_number)
-        send_signal(identity, signal.SIGCONT)
-    stubborn = wait_gone(targets, grace_s)
-    for identity in stubborn:
-        send_signal(identity, signal.SIGKILL)
-    wait_gone(stubborn, 10.0)
-    return stubborn
+    return left
 
 
 def marked_with(variable: str, values: Iterable[str]) -> tuple[ProcessIdentity, ...]:
@@ -177,15 +143,6 @@ def environment_of(pid: int) -> dict[str, str]:
     except OSError:  # the process has ended, or belongs to another user
         return {}
     return dict(one.split("=", 1) for one in text.split("\0") if "=" in one)
-
-
-def has_variable(identity: ProcessIdentity, variable: str, value: str) -> bool:
-    """Whether a process was started with `variable` set to `value`. Only Linux shows this; elsewhere return True."""
-    try:
-        environment = Path(f"/proc/{identity.pid}/environ").read_bytes().split(b"\0")
-    except OSError:
-        return not LINUX
-    return f"{variable}={value}".encode() in environment
 
 
 _ENDING = "E"
@@ -248,16 +205,6 @@ def _open_pidfd(pid: int, stack: contextlib.ExitStack) -> int | None:
         return None
     stack.callback(os.close, pidfd)
     return pidfd
-
-
-def _pause_until_exit(identity: ProcessIdentity, timeout_s: float) -> None:
-    """Wait until the process has ended, at most `timeout_s`."""
-    with contextlib.ExitStack() as stack:
-        pidfd = _open_pidfd(identity.pid, stack)
-        if pidfd is None:
-            time.sleep(min(POLL_S, timeout_s))
-        else:
-            select.select([pidfd], [], [], timeout_s)
 
 
 def _reap(identity: ProcessIdentity) -> None:

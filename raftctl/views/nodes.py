@@ -6,7 +6,8 @@ from typing import Any
 from rich.console import Group, RenderableType
 
 from raftctl.client.reads.cluster_view import ClusterView
-from raftctl.discovery.cluster_files import ClusterDirectory, NodeRecord
+from raftctl.discovery.cluster_files import ClusterDirectory
+from raftctl.discovery.cluster_record import NodeRecord
 from raftctl.views import data, status, style
 from raftctl.views.data import Data
 

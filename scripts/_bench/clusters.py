@@ -20,7 +20,6 @@ from pathlib import Path
 
 from raftctl import AsyncClient
 from raftctl.cluster.launcher import Launcher
-from raftctl.cluster.nodes import LocalNodes
 from raftctl.cluster.ports import free_ports
 from raftctl.commands.bench.measurements import Workbench, kill_leader
 from raftctl.commands.bench.timing import percentile
@@ -85,8 +84,7 @@ def failover() -> None:
     """Time from killing the leader to the next acknowledged command."""
 
     async def measure() -> list[float]:
-        directory = ClusterDirectory("default")
-        launcher = Launcher(directory, LocalNodes(directory))
+        launcher = Launcher(ClusterDirectory("default"))
         async with AsyncClient() as client:
             return [await kill_leader(Workbench(client), launcher) for _ in range(KILLS)]
 

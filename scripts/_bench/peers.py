@@ -11,6 +11,7 @@ import json
 import os
 import platform
 import shutil
+import signal
 import subprocess
 import sys
 import tempfile
@@ -26,7 +27,7 @@ from pathlib import Path
 from typing import Any
 
 from raftctl.commands.bench.timing import percentile
-from raftctl.discovery.process import marked_with, stop_all
+from raftctl.discovery.process import marked_with, send_signal, wait_gone
 from scripts._bench import report
 
 ROOT = Path(__file__).parent.parent.parent
@@ -222,7 +223,8 @@ def marked() -> Iterator[str]:
     try:
         yield mark
     finally:
-        stop_all(marked_with(MARK, [mark]), grace_s=5.0)
+        for number in (signal.SIGTERM, signal.SIGKILL):
+            wait_gone([one for one in marked_with(MARK, [mark]) if send_signal(one, number)], 5.0)
 
 
 # --- the machine -----------------------------------------------------------------------------------------------------

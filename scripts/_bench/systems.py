@@ -106,19 +106,17 @@ class RaftScheduler(CallSystem, ProgramSystem, StoreSystem):
     async def start(self) -> None:
         from raftctl import AsyncClient
         from raftctl.cluster.launcher import Launcher
-        from raftctl.cluster.nodes import LocalNodes
         from raftctl.cluster.request import UpRequest
         from raftctl.commands.bench.measurements import Workbench
         from raftctl.discovery.cluster_files import ClusterDirectory
 
-        directory = ClusterDirectory("default")
-        self._launcher = Launcher(directory, LocalNodes(directory))
-        self._launcher.up(UpRequest(3), wait=True, timeout_s=START_TIMEOUT_S)
+        self._launcher = Launcher(ClusterDirectory("default"), START_TIMEOUT_S)
+        await self._launcher.up(UpRequest(3))
         self._bench = Workbench(AsyncClient())
 
     async def stop(self) -> None:
         await self._bench.client.close()
-        self._launcher.down(purge=True)
+        await self._launcher.down(purge=True)
 
     def version(self) -> str:
         return f"raft-scheduler {version('raft-scheduler')}"

@@ -317,8 +317,6 @@ def test_a_failed_up_prints_the_reason_and_leaves_no_files(cluster: ClusterFacto
     failed = made.run("cluster", "up", "-n", "2", "--config", str(config), code=1)
     assert "no_such_setting" in failed.stderr
     assert not made.directory.exists()
-    made.run("cluster", "up", "-n", "2", "--config", str(config), "--keep-on-failure", code=1)
-    assert made.directory.exists()
 
 
 @pytest.mark.nightly  # tests/raftctl/commands/test_choice.py has a faster test of this, without raftd
@@ -333,7 +331,6 @@ def test_two_clusters_can_run_and_use_selects_the_default_one(cluster: ClusterFa
         assert bare.json("cluster", "info")["cluster"] == chosen.name
     one.run("cluster", "down")
     assert other.status()["leader"] == "n1"
-    assert "export RAFTCTL_CLUSTER=other" in other.run("cluster", "env").stdout
 
 
 def test_cluster_wait_waits_for_a_condition(three: Cluster) -> None:

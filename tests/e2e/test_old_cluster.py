@@ -17,7 +17,7 @@ def test_commands_say_what_to_do_and_neither_connect_nor_change_anything(cluster
         record["nodes"][0]["port"] = listener.getsockname()[1]
         (directory / "cluster.json").write_text(json.dumps(record))
         before = tree_of(directory)
-        for command in ("status", "cluster up", "cluster up --dry-run", "node start n1"):
+        for command in ("status", "cluster up", "node start n1"):
             assert "raftctl cluster recover default" in old.run(*command.split(), code=1).stderr
         assert "raftctl cluster recover default" in old.run("doctor", code=1).stdout
         assert [(row["state"], row["old_version"]) for row in old.json("cluster", "list")] == [

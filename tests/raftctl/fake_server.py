@@ -21,7 +21,8 @@ from typing import Any, NoReturn, Self
 
 import grpc
 
-from raftctl.discovery.cluster_files import ClusterDirectory, ClusterOptions, ClusterRecord, NodeRecord
+from raftctl.discovery.cluster_files import ClusterDirectory
+from raftctl.discovery.cluster_record import ClusterOptions, ClusterRecord, NodeRecord
 from raftctl.discovery.endpoints import Endpoints
 from raftd import __version__
 from raftd.codec.api import decode_submission

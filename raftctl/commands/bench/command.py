@@ -21,8 +21,8 @@ from raftd.errors import ExitCode
 
 if TYPE_CHECKING:
     from raftctl.client.models import Status
+    from raftctl.cluster.launcher import Launcher
     from raftctl.commands.bench.measurements import Conditions, Figure, Finding, Workbench
-    from raftctl.commands.cluster.local import LocalCluster
 
 
 app = typer.Typer(add_completion=False)
@@ -69,12 +69,12 @@ async def _bench(asked: Invocation, names: Sequence[str], duration_s: float, *, 
     from raftctl.cli.running import connect
     from raftctl.commands.bench import measurements
     from raftctl.commands.bench.measurements import MEASUREMENTS, Workbench
-    from raftctl.commands.cluster.local import local_cluster
+    from raftctl.commands.cluster.local import launching
 
-    with local_cluster(asked) if kill_leader else nullcontext() as cluster, progress(asked) as show:
+    with launching(asked) if kill_leader else nullcontext() as launcher, progress(asked) as show:
         async with connect(asked) as client:
             status = await client.status(recent_count=0)
-            if cluster is not None:
+            if launcher is not None:
                 _check_failover(status)
             if status.pending or status.running:
                 say(asked, f"note: the figures are lower than usual, because of {_others(status)}")
@@ -90,8 +90,8 @@ async def _bench(asked: Invocation, names: Sequence[str], duration_s: float, *, 
                 show(f"{name}: {one.what} ({len(rows) + 1} of {len(chosen) + kill_leader})")
                 figures[name] = await one.run(bench, share_s)
                 rows.append(_row(name, one.what, figures[name]))
-            if cluster is not None:
-                figure = await _failovers(bench, cluster, share_s, show)
+            if launcher is not None:
+                figure = await _failovers(bench, launcher, share_s, show)
                 rows.append(_row(FAILOVER, "from the leader's death to the next submission", figure))
             name = client.cluster
     said = measurements.findings(found, figures.get("commit"))
@@ -150,7 +150,7 @@ def _check_failover(status: Status) -> None:
 
 
 async def _failovers(
-    bench: Workbench, cluster: LocalCluster, duration_s: float, show: Callable[[str], None]
+    bench: Workbench, launcher: Launcher, duration_s: float, show: Callable[[str], None]
 ) -> Figure:
     """Kill the leader, and measure how long the cluster accepts no tasks. Repeat this for `duration_s` seconds."""
     import time
@@ -161,7 +161,7 @@ async def _failovers(
     end_s = time.monotonic() + duration_s
     while not figure.times_ms or time.monotonic() < end_s:
         show(f"{FAILOVER}: killing the leader (kill {len(figure.times_ms) + 1})")
-        figure.times_ms.append(await kill_leader(bench, cluster.launcher))
+        figure.times_ms.append(await kill_leader(bench, launcher))
     await bench.clean()
     return figure
 

@@ -5,7 +5,6 @@ A measurement consists of rounds of about a second. `Workbench` submits the task
 
 from __future__ import annotations
 
-import asyncio
 import os
 import secrets
 import signal
@@ -318,9 +317,6 @@ def _limit(fsync_ms: float, commit_ms: float) -> Finding:
     return Finding("limit", text, "a faster disk would help little")
 
 
-START_TIMEOUT_S = 60.0
-
-
 async def kill_leader(bench: Workbench, launcher: Launcher) -> float:
     """Kill the leader. Return how long it takes until the cluster accepts a task again, in milliseconds.
 
@@ -338,7 +334,7 @@ async def kill_leader(bench: Workbench, launcher: Launcher) -> float:
     send_signal(process.identity, signal.SIGKILL)
     await bench.store()
     took_ms = 1000 * (time.monotonic() - began_s)
-    outcome = await asyncio.to_thread(launcher.start, wait=True, timeout_s=START_TIMEOUT_S)
+    outcome = await launcher.start()
     if outcome.failures:
-        raise NotStarted(outcome.started, outcome.failures)
+        raise NotStarted(outcome.failures)
     return took_ms

@@ -120,11 +120,18 @@ async def up(
     """
     check_kinds(allow or ())
     kinds = tuple(allow) if allow else None
-    if cluster_name and cluster_name.isdecimal() and nodes is None and not ClusterDirectory(cluster_name).exists():
+    if (
+        cluster_name
+        and cluster_name.isdecimal()
+        and nodes is None
+        and not ClusterDirectory(cluster_name).exists()
+    ):
         problem = f"{cluster_name} would be the name of the new cluster"
         raise UsageError(problem, f"raftctl cluster up -n {cluster_name}")
     backup = join_files.checked_backup(asked, from_, elsewhere=False)
-    request = UpRequest(nodes, slots, kinds, fault_injection, config, workers, slow, metrics, log_format, backup)
+    request = UpRequest(
+        nodes, slots, kinds, fault_injection, config, workers, slow, metrics, log_format, backup
+    )
     restore_s = 0.0 if from_ is None else from_.stat().st_size / RESTORED_BYTES_PER_S
     with launching(asked, TIMEOUT_S + WORKER_TIMEOUT_S * (workers or 0) + restore_s) as launcher:
         await _report(asked, launcher, launcher.up(request, wait=wait))
@@ -194,7 +201,9 @@ async def stop(asked: Invocation, cluster_name: Name = None) -> None:
 
 
 @app.command()
-async def start(asked: Invocation, cluster_name: Name = None, wait: Wait = True, moved: Moved = False) -> None:
+async def start(
+    asked: Invocation, cluster_name: Name = None, wait: Wait = True, moved: Moved = False
+) -> None:
     """Start all nodes that are down, and resume paused ones.
 
     Examples:
@@ -318,7 +327,11 @@ def _warnings(record: ClusterRecord, outcome: Outcome) -> Iterator[str]:
         yield f"{size} nodes survive the loss of {(size - 1) // 2}, like a cluster of {size - 1}; use an odd number"
     for node in record.nodes:
         if not node.joined:
-            words = f"replace {node.replaces}" if node.replaces in record.names else "add" + " --worker" * node.worker
+            words = (
+                f"replace {node.replaces}"
+                if node.replaces in record.names
+                else "add" + " --worker" * node.worker
+            )
             yield (
                 f"{node.name} has not joined yet; to continue: raftctl node {words} {node.name}; "
                 f"to undo: raftctl node remove {node.name}"

@@ -18,7 +18,8 @@ ANSWER_S = 1.0
 
 
 async def wait(
-    asked: Invocation, client: AsyncClient,
+    asked: Invocation,
+    client: AsyncClient,
     cluster_name: Name = None,
     for_: Annotated[
         str, typer.Option("--for", metavar="STATE", help="leader, healthy or idle (no tasks left).")
@@ -44,7 +45,13 @@ async def wait(
         await Wait(asked.timeout_s(TIMEOUT_S), lambda lack: show(f"waiting: {lack}")).until(lacks)
     status = seen[0].status
     cluster = asked.cluster_name() if asked.address is None else status.cluster_id
-    found = {"cluster": cluster, "condition": for_, "leader": status.leader, "pending": status.pending, "running": status.running}
+    found = {
+        "cluster": cluster,
+        "condition": for_,
+        "leader": status.leader,
+        "pending": status.pending,
+        "running": status.running,
+    }
     emit(asked, found, [cluster], lambda: f"{cluster}: {for_}, {status.leader or 'no node'} leads")
 
 

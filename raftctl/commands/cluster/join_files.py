@@ -99,7 +99,8 @@ def checked_backup(asked: Invocation, path: Path | None, *, elsewhere: bool) -> 
 
 
 async def invite(
-    asked: Invocation, client: AsyncClient,
+    asked: Invocation,
+    client: AsyncClient,
     name: Invited,
     role: Annotated[str, typer.Option(metavar="ROLE", help="worker, submitter, viewer or operator.")],
     expires: Annotated[

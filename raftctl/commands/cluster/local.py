@@ -56,7 +56,9 @@ def launching(
     directory = local_directory(asked)
     try:
         with progress(asked) as show:
-            yield Launcher(directory, asked.timeout_s(timeout_s), show, lambda text: say(asked, f"note: {text}"), moved)
+            yield Launcher(
+                directory, asked.timeout_s(timeout_s), show, lambda text: say(asked, f"note: {text}"), moved
+            )
     except StartFailed as failure:
         for one in [one for one in failure.failures if one.log_lines][:SHOWN_LOGS]:
             print_error("\n  ".join((f"last log lines of {one.node}:", *one.log_lines)))

@@ -75,7 +75,9 @@ def _directories(directory: ClusterDirectory, record: ClusterRecord, lost: Colle
     record.check_names(lost)
     running = [name for name in record.names if directory.state(name) is not ProcessState.GONE]
     if running:
-        raise CliError(f"these nodes still run: {', '.join(running)}", f"raftctl cluster stop {directory.name}")
+        raise CliError(
+            f"these nodes still run: {', '.join(running)}", f"raftctl cluster stop {directory.name}"
+        )
     found = []
     for node in record.nodes:
         if node.name in lost:

@@ -2,19 +2,20 @@
 
 from __future__ import annotations
 
-import asyncio
-from collections.abc import Callable, Mapping
+import signal
+from collections.abc import Mapping
+from functools import partial
 from typing import TYPE_CHECKING
 
 import typer
-from msgspec.structs import replace
 
 from raftctl.cli.options import Invocation, invocation
 from raftctl.cli.running import run
-from raftctl.cluster import faults
-from raftctl.commands.cluster.local import LocalCluster, change_cuts, local_cluster
+from raftctl.cluster import cuts
+from raftctl.cluster.launcher import Launcher
+from raftctl.cluster.start_errors import NotStarted
 from raftctl.commands.dashboard.page_server import OpenOption, PortOption, check_packages, serve_page
-from raftctl.discovery.cluster_files import ClusterDirectory, NodeRecord
+from raftctl.discovery.cluster_files import ClusterDirectory
 
 if TYPE_CHECKING:
     from raftctl.dashboard.server import NodeAction
@@ -54,41 +55,27 @@ def _node_actions(asked: Invocation) -> Mapping[str, NodeAction]:
     record = ClusterDirectory(asked.cluster_name()).read() if asked.address is None else None
     if record is None:
         return {}
-    changes = {"kill": _kill, "start": _start, "pause": _pause, "resume": _resume}
-    if record.options.fault_injection:
-        changes |= {"isolate": _isolate, "heal": _heal}
+    launcher = Launcher(ClusterDirectory(asked.cluster_name()), START_TIMEOUT_S)
+    directory = launcher.directory
 
-    def action(change: Callable[[LocalCluster, NodeRecord], None]) -> NodeAction:
-        def apply(name: str) -> None:
-            with local_cluster(replace(asked, quiet=True)) as cluster:
-                change(cluster, cluster.record().node(name))
+    async def send(number: int, name: str) -> None:
+        await launcher.signal([name], number)
 
-        return lambda name: asyncio.to_thread(apply, name)
+    async def start(name: str) -> None:
+        if failures := (await launcher.start_nodes([name])).failures:
+            raise NotStarted(failures)
 
-    return {name: action(change) for name, change in changes.items()}
+    def around(name: str) -> set[cuts.Pair]:
+        now = directory.require()
+        return cuts.around([now.node(name).name], now.names)
 
+    async def isolate(name: str) -> None:
+        cuts.write(directory, add=around(name))
 
-def _kill(cluster: LocalCluster, node: NodeRecord) -> None:
-    faults.kill_nodes(cluster.directory, [node])
+    async def heal(name: str) -> None:
+        cuts.write(directory, remove=around(name))
 
-
-def _start(cluster: LocalCluster, node: NodeRecord) -> None:
-    cluster.launcher.start_nodes([node.name], START_TIMEOUT_S)
-
-
-def _pause(cluster: LocalCluster, node: NodeRecord) -> None:
-    faults.pause_nodes(cluster.directory, [node])
-
-
-def _resume(cluster: LocalCluster, node: NodeRecord) -> None:
-    faults.resume_nodes(cluster.directory, [node])
-
-
-def _isolate(cluster: LocalCluster, node: NodeRecord) -> None:
-    record = cluster.record()
-    change_cuts(cluster, record, faults.isolate([node.name], record.names))
-
-
-def _heal(cluster: LocalCluster, node: NodeRecord) -> None:
-    record = cluster.record()
-    change_cuts(cluster, record, faults.heal([node.name], record.names))
+    signals = {"kill": signal.SIGKILL, "pause": signal.SIGSTOP, "resume": signal.SIGCONT}
+    actions: dict[str, NodeAction] = {word: partial(send, number) for word, number in signals.items()}
+    actions["start"] = start
+    return actions | {"isolate": isolate, "heal": heal} if record.options.fault_injection else actions

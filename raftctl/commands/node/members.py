@@ -30,7 +30,7 @@ from raftctl.cluster.launcher import Launcher
 from raftctl.commands.cluster.join_files import member_words, used_file
 from raftctl.commands.cluster.local import launching, local_directory
 from raftctl.commands.node.names import Node
-from raftctl.discovery.cluster_files import NodeRecord
+from raftctl.discovery.cluster_record import NodeRecord
 from raftctl.discovery.find import find_endpoints
 from raftctl.errors import CliError, UsageError, naming_file
 from raftd.base.addresses import DEFAULT_PORT

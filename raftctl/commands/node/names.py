@@ -9,7 +9,7 @@ import typer
 from raftctl.cli.options import Invocation
 from raftctl.client.async_client import AsyncClient
 from raftctl.cluster.membership import ANSWER_S, LEADER, all_named
-from raftctl.discovery.cluster_files import ClusterRecord
+from raftctl.discovery.cluster_record import ClusterRecord
 from raftctl.errors import UsageError
 
 Node = Annotated[str, typer.Argument(metavar="NODE", help="A node like n1, or leader.")]

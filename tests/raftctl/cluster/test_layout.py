@@ -14,13 +14,8 @@ from msgspec.structs import replace
 
 from raftctl.cluster import join_files, ports
 from raftctl.discovery import cluster_files, locks
-from raftctl.discovery.cluster_files import (
-    BrokenState,
-    ClusterDirectory,
-    ClusterOptions,
-    ClusterRecord,
-    NodeRecord,
-)
+from raftctl.discovery.cluster_files import BrokenState, ClusterDirectory
+from raftctl.discovery.cluster_record import FORMAT, ClusterOptions, ClusterRecord, NodeRecord
 from raftctl.discovery.process import ProcessIdentity
 from raftctl.errors import CliError
 from raftd.errors import ExitCode
@@ -33,7 +28,9 @@ RECORD = ClusterRecord(
     created_at="2026-11-24T00:00:00.000000Z",
     options=ClusterOptions(slots=2, allow=("shell",)),
     nodes=(NodeRecord("n1", "0000000000000001", 4001), NodeRecord("n2", "0000000000000002", 4002)),
+    complete=False,
 )
+COMPLETE = replace(RECORD, complete=True)
 
 
 @pytest.fixture
@@ -46,7 +43,7 @@ def test_a_cluster_reads_back_as_it_was_written(directory: ClusterDirectory) -> 
     assert directory.read() is None
     directory.create(RECORD)
     assert directory.read() == RECORD
-    directory.write(RECORD.completed())
+    directory.write(COMPLETE)
     assert directory.require() == replace(RECORD, complete=True)
 
 
@@ -58,10 +55,8 @@ def test_a_cluster_of_version_020_can_be_read_and_recognised(directory: ClusterD
 
 def found(directory: ClusterDirectory) -> Sequence[join_file.JoinFile]:
     """Create the files of a cluster, and return the join files of its members."""
-    founders = join_file.prepare("c", ["127.0.0.1:4001", "127.0.0.1:4005"])
-    directory.create(RECORD.completed())
-    join_files.write_founders(directory, RECORD, founders)
-    return founders
+    directory.create(COMPLETE)
+    return list(join_files.prepare(directory.path, "c", ["127.0.0.1:4001", "127.0.0.1:4005"], None).values())
 
 
 def test_only_the_owner_can_read_the_files(directory: ClusterDirectory) -> None:
@@ -82,7 +77,9 @@ def test_clients_and_workers_get_a_new_signing_key_that_one_member_has_missed(
     directory: ClusterDirectory,
 ) -> None:
     _, second = found(directory)
-    join_files.write_invitation(directory, RECORD, "invited")
+    join_file.write(
+        directory.invitation_file, second.for_invitation("w", "worker", "invited", second.members)
+    )
     os.utime(directory.join_file(RECORD.nodes[0]), (1, 1))
     new = create_signer(1)
     renewed = replace(second, signing_key=new.key.decode(), signing_certificates=new.certificate.decode())
@@ -136,7 +133,7 @@ def test_an_unknown_node_is_refused_with_the_known_names() -> None:
         "\x00\xff",
         "[" * 99_999,
         '{"format": 99}',
-        json.dumps({"format": cluster_files.FORMAT, "nodes": []}),
+        json.dumps({"format": FORMAT, "nodes": []}),
     ],
 )
 def test_the_error_for_a_damaged_record_suggests_purge(directory: ClusterDirectory, text: str) -> None:
@@ -208,22 +205,23 @@ def test_a_full_disk_is_reported_with_the_file(
 
     monkeypatch.setattr(os, "fsync", fsync)
     with pytest.raises(OSError, match="No space left") as caught:
-        directory.write(RECORD.completed())
+        directory.write(COMPLETE)
     assert caught.value.filename == str(directory.path / "cluster.json")
     assert directory.read() == RECORD
     assert not list(directory.path.glob(".cluster.json.*"))
 
 
-def test_a_node_that_joins_is_not_a_member_until_the_cluster_has_added_it(
+def test_a_node_that_has_not_joined_is_not_counted_but_clients_ask_it(
     directory: ClusterDirectory,
 ) -> None:
     joining = NodeRecord("n7", "0000000000000007", 4007, joined=False)
-    grown = RECORD.completed().with_node(joining)
+    grown = COMPLETE.with_node(joining)
     assert (grown.names, grown.numbers_given) == (("n1", "n2", "n7"), 7)
     found(directory)
     directory.write(grown)
     assert directory.read() == grown
-    assert [name for name, _ in cluster_files.load_endpoints("c").addresses] == ["n1", "n2"]
+    assert [name for name, _ in cluster_files.load_endpoints("c").addresses] == ["n1", "n2", "n7"]
+    assert [node.name for node in grown.members] == ["n1", "n2"]
     settled = grown.with_node(replace(joining, joined=True))
     assert [node.name for node in settled.members] == ["n1", "n2", "n7"]
     left = settled.without_node("n7").with_node(NodeRecord("blue", "0000000000000008", 4008))

@@ -7,12 +7,13 @@ import subprocess
 import sys
 import time
 from collections.abc import Iterator
+from contextlib import contextmanager
+from pathlib import Path
 
 import pytest
 
 from raftctl.discovery import process
 from raftctl.discovery.process import ProcessState
-from tests.raftctl.cluster.conftest import half_ended_process
 from tests.support import wait_until
 
 SLEEPER = (sys.executable, "-S", "-c", "import signal; signal.pause()")
@@ -53,6 +54,29 @@ def test_a_zombie_is_gone(child: "subprocess.Popen[bytes]", identity: process.Pr
     assert not process.send_signal(identity, signal.SIGTERM)
 
 
+@contextmanager
+def half_ended_process() -> Iterator[process.ProcessIdentity]:
+    """Yield a process whose main thread has ended, while another thread still runs until it is killed.
+
+    A node that was killed is in this state for a moment.
+    """
+    main_thread_ends = (
+        "import ctypes, threading, time\n"
+        "threading.Thread(target=time.sleep, args=(600,)).start()\n"
+        "ctypes.CDLL(None).pthread_exit(None)\n"
+    )
+    with subprocess.Popen([sys.executable, "-c", main_thread_ends]) as child:
+        try:
+            if process.LINUX:
+                stat = Path(f"/proc/{child.pid}/stat")
+                wait_until(lambda: ") Z " in stat.read_text(), 20, "the end of the main thread")
+            found = process.identify(child.pid)
+            assert found is not None
+            yield found
+        finally:
+            child.kill()
+
+
 def test_a_process_is_not_gone_before_its_last_thread_has_ended() -> None:
     """A killed node holds its port until its last thread has ended. ``raftctl kill`` must not return before that."""
     with half_ended_process() as found:
@@ -76,7 +100,6 @@ def test_another_process_with_the_same_pid_is_not_signalled(
     earlier = dataclasses.replace(identity, started=identity.started + "1")
     assert process.state_of(earlier) is ProcessState.GONE
     assert not process.send_signal(earlier, signal.SIGKILL)
-    assert process.stop_all([earlier], grace_s=5) == ()
     assert process.is_alive(identity)
 
 
@@ -107,26 +130,6 @@ def test_waiting_gives_up_when_its_time_is_over(identity: process.ProcessIdentit
     before = time.monotonic()
     assert process.wait_gone([identity], 0.1) == (identity,)
     assert time.monotonic() - before >= 0.1
-
-
-def test_stopping_resumes_a_paused_process_first(
-    child: "subprocess.Popen[bytes]", identity: process.ProcessIdentity
-) -> None:
-    process.send_signal(identity, signal.SIGSTOP)
-    wait_until(lambda: process.state_of(identity) is ProcessState.PAUSED, 30, "the child to be paused")
-    assert process.stop_all([identity], grace_s=10) == ()
-    assert not process.is_alive(identity)
-
-
-def test_a_process_that_ignores_signals_is_killed() -> None:
-    code = "import signal; signal.signal(15, signal.SIG_IGN); print(flush=True); signal.pause()"
-    with subprocess.Popen([sys.executable, "-S", "-c", code], stdout=subprocess.PIPE) as deaf:
-        assert deaf.stdout is not None
-        deaf.stdout.readline()
-        identity = process.identify(deaf.pid)
-        assert identity is not None
-        assert process.stop_all([identity], grace_s=0.2) == (identity,)
-        assert not process.is_alive(identity)
 
 
 @pytest.mark.usefixtures("child")

@@ -2,18 +2,16 @@
 
 from __future__ import annotations
 
-import functools
 import os
 from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
+from plumbum import local
 
 from raftctl.cli import root
 from raftctl.cli.dispatch import run
-from raftctl.cluster.launcher import Launcher
-from raftctl.cluster.spawn import RaftdCommand
-from raftctl.commands.cluster import local
+from raftctl.cluster import spawn
 from raftctl.discovery import defaults
 from raftctl.discovery.cluster_files import ClusterDirectory
 from raftd.errors import ExitCode
@@ -79,7 +77,7 @@ READS = ("node list", "status", "raft members", "cluster wait --for leader")
 
 WITHOUT_CHANGES = """
     status; task list; task info; task wait; task result; task explain; task logs; job list; job info; job wait; logs;
-    events; blob get; blob stat; blob locate; blob list; blob verify; kinds; cluster list; cluster info; cluster env;
+    events; blob get; blob stat; blob locate; blob list; blob verify; kinds; cluster list; cluster info;
     cluster invitations; cluster wait; cluster recover; node list; node info; node logs; raft status; raft timeline;
     raft members; raft log;
     backup; record; replay; doctor; completion; version
@@ -153,7 +151,7 @@ def test_a_command_uses_only_the_chosen_cluster(
     monkeypatch.setenv("XDG_CONFIG_HOME", str(tmp_path))
     for name in [name for name in os.environ if name.startswith("RAFTCTL_")]:
         monkeypatch.delenv(name)
-    monkeypatch.setattr(local, "Launcher", functools.partial(Launcher, command=RaftdCommand(("false",))))
+    monkeypatch.setattr(spawn, "raftd", lambda: local["false"])
     default, meant = servers
     other = default.register("default")
     chosen = meant.register("meant")

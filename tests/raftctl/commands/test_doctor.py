@@ -14,10 +14,9 @@ import pytest
 
 from raftctl import __version__
 from raftctl.cli.dispatch import run
-from raftctl.cluster.spawn import MARK_VARIABLE, mark_of
 from raftctl.commands import doctor
 from raftctl.commands.doctor import Situation
-from raftctl.discovery.cluster_files import ClusterDirectory
+from raftctl.discovery.cluster_files import MARK_VARIABLE, ClusterDirectory
 from raftctl.discovery.process import identify
 from raftd.errors import ExitCode
 from tests.operations import rows, shape
@@ -183,7 +182,7 @@ def test_the_processes_of_a_paused_node_are_not_left_over(
         "-c",
         "import os, signal; print(flush=True); os.kill(os.getpid(), signal.SIGSTOP)",
     ]
-    mark = mark_of(local, local.require(), "n1")
+    mark = local.mark(local.require(), "n1")
     with subprocess.Popen(program, env={**os.environ, MARK_VARIABLE: mark}, stdout=subprocess.PIPE) as node:
         try:
             identity = identify(node.pid)

@@ -14,7 +14,8 @@ from msgspec.structs import replace
 
 from raftctl.cli.dispatch import run
 from raftctl.commands.node.logs import follow_log
-from raftctl.discovery.cluster_files import ClusterDirectory, ClusterOptions
+from raftctl.discovery.cluster_files import ClusterDirectory
+from raftctl.discovery.cluster_record import ClusterOptions
 from raftctl.discovery.process import identify
 from raftd.errors import ExitCode
 from tests.raftctl.commands.conftest import Ran

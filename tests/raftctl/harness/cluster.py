@@ -17,7 +17,8 @@ from typing import Any, Self, TypeVar
 import pytest
 from msgspec.structs import replace
 
-from raftctl.discovery.cluster_files import ClusterDirectory, ClusterOptions, ClusterRecord, NodeRecord
+from raftctl.discovery.cluster_files import ClusterDirectory
+from raftctl.discovery.cluster_record import ClusterOptions, ClusterRecord, NodeRecord
 from raftctl.discovery.endpoints import Endpoints
 from raftd.app.credentials import accept_invitation
 from raftd.app.founding import create_founder_dir, create_joining_dir, create_worker_dir
