@@ -23,8 +23,8 @@ from tests.backup.test_archive import ABOUT
 from tests.backups import Source
 from tests.blobs.fakes import local_blobs
 from tests.kills import in_new_process, kill_before_each_change
-from tests.raftctl.fake_server import decoded
 from tests.scheduler.world import World, submission
+from tests.tasks.surroundings import decoded
 
 SEGMENT_BYTES = 256 * 1024
 MEMBERS = ("n1=b1@127.0.0.1:7001", "n2=b2@127.0.0.1:7002")

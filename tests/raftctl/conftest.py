@@ -15,6 +15,7 @@ from raftctl.commands import kinds
 from raftctl.commands.waiting import messages
 from tests.raftctl.fake_server import FakeCluster
 from tests.raftctl.harness.cluster import Cluster
+from tests.raftctl.harness.functions import Functions
 
 
 def _is_converted(request: pytest.FixtureRequest) -> bool:
@@ -33,6 +34,13 @@ def cluster(request: pytest.FixtureRequest) -> Iterator[Cluster | FakeCluster]:
 def five() -> Iterator[FakeCluster]:
     """Return a cluster of five nodes with the leader n1."""
     with FakeCluster(5) as made:
+        yield made
+
+
+@pytest.fixture
+def slots(cluster: Cluster) -> Iterator[Functions]:
+    """Let the cluster run its tasks, until the test calls ``cluster.hold()``."""
+    with Functions(cluster) as made:
         yield made
 
 

@@ -11,49 +11,51 @@ import pytest
 
 from raftctl.client import errors
 from raftctl.client.async_client import AsyncClient
-from raftd.backup.archive import complete, create_backup, encode_about
+from raftd.backup.archive import check_backup, complete, create_backup, encode_about
 from raftd.errors import StorageError
 from tests.backup.test_archive import ABOUT, WHOLE, content
 from tests.kills import in_new_process, kill_before_each_change
 from tests.raftctl.conftest import with_client
-from tests.raftctl.fake_server import Failure, FakeCluster
+from tests.raftctl.harness.cluster import CLUSTER_ID, Cluster
+from tests.raftctl.harness.faults import Failure
 
 
-def make(cluster: FakeCluster, path: Path, *, force: bool = False) -> None:
+def is_whole(path: Path) -> bool:
+    """Return whether a file is a complete backup of the cluster."""
+    return check_backup(path).about.cluster_id == f"{CLUSTER_ID:016x}"
+
+
+def make(cluster: Cluster, path: Path, *, force: bool = False) -> None:
     async def use(client: AsyncClient) -> None:
         await client.admin.backup(path, force=force)
 
     with_client(cluster, use)
 
 
-def test_it_comes_from_a_follower_and_only_its_owner_can_read_it(
-    cluster: FakeCluster, tmp_path: Path
-) -> None:
-    cluster.backup = WHOLE
-    cluster.lead("n1")
+@pytest.mark.cluster(3)
+def test_it_comes_from_a_follower_and_only_its_owner_can_read_it(cluster: Cluster, tmp_path: Path) -> None:
     make(cluster, tmp_path / "a.backup")
-    assert (tmp_path / "a.backup").read_bytes() == WHOLE
+    assert is_whole(tmp_path / "a.backup")
     assert (tmp_path / "a.backup").stat().st_mode & 0o777 == 0o600
     assert [node.name for node in cluster.nodes.values() if node.calls["Backup"]] == ["n2"]
 
 
-def test_another_node_is_asked_if_one_breaks_off(cluster: FakeCluster, tmp_path: Path) -> None:
-    cluster.backup = WHOLE
-    cluster.lead("n1")
-    cluster.nodes["n2"].always["Backup"] = Failure("unavailable")
+@pytest.mark.cluster(3)
+def test_another_node_is_asked_if_one_breaks_off(cluster: Cluster, tmp_path: Path) -> None:
+    cluster.nodes["n2"].always["Backup"] = Failure("unavailable", after_messages=1)
     make(cluster, tmp_path / "a.backup")
-    assert (tmp_path / "a.backup").read_bytes() == WHOLE
+    assert is_whole(tmp_path / "a.backup")
     assert cluster.nodes["n3"].calls["Backup"] == 1
 
 
 @pytest.mark.parametrize("damaged", [False, True])
 def test_an_earlier_backup_stays_if_the_new_one_is_not_complete(
-    cluster: FakeCluster, tmp_path: Path, damaged: bool
+    cluster: Cluster, tmp_path: Path, damaged: bool
 ) -> None:
-    cluster.backup = WHOLE[:-1] if damaged else WHOLE
-    if not damaged:
-        for node in cluster.nodes.values():
-            node.always["Backup"] = Failure("unavailable")
+    if damaged:
+        cluster.nodes["n1"].lie("Backup", data=WHOLE[:-1])
+    else:
+        cluster.refuse("Backup", Failure("unavailable", after_messages=1))
     (tmp_path / "a.backup").write_bytes(b"earlier")
     with pytest.raises(StorageError if damaged else errors.Unavailable):
         make(cluster, tmp_path / "a.backup", force=True)
@@ -67,21 +69,21 @@ def test_an_earlier_backup_stays_if_the_new_one_is_not_complete(
     ids=["empty", "text", "another cluster"],
 )
 def test_without_force_only_a_backup_of_the_same_cluster_is_replaced(
-    cluster: FakeCluster, tmp_path: Path, before: bytes
+    cluster: Cluster, tmp_path: Path, before: bytes
 ) -> None:
-    cluster.backup, path = WHOLE, tmp_path / "thesis.tex"
+    path = tmp_path / "thesis.tex"
     path.write_bytes(before)
     with pytest.raises(errors.Rejected, match="exists already"):
         make(cluster, path)
     assert path.read_bytes() == before
     make(cluster, path, force=True)
-    assert path.read_bytes() == WHOLE
+    assert is_whole(path)
     path.write_bytes(content(encode_about(ABOUT)))
     make(cluster, path)
-    assert path.read_bytes() == WHOLE
+    assert is_whole(path)
 
 
-def test_a_pipe_is_never_replaced(cluster: FakeCluster, tmp_path: Path) -> None:
+def test_a_pipe_is_never_replaced(cluster: Cluster, tmp_path: Path) -> None:
     os.mkfifo(tmp_path / "pipe")
     for force in (False, True):
         with pytest.raises((errors.Rejected, OSError)):
@@ -89,8 +91,8 @@ def test_a_pipe_is_never_replaced(cluster: FakeCluster, tmp_path: Path) -> None:
     assert (tmp_path / "pipe").is_fifo()
 
 
-def test_a_failed_write_names_the_file(cluster: FakeCluster, tmp_path: Path) -> None:
-    cluster.backup, path = WHOLE, tmp_path / "file"
+def test_a_failed_write_names_the_file(cluster: Cluster, tmp_path: Path) -> None:
+    path = tmp_path / "file"
 
     async def use(client: AsyncClient) -> None:
         digest = (await client.blob_put(WHOLE)).digest

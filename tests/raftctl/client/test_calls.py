@@ -67,12 +67,6 @@ class Unpicklable:
 
 
 @pytest.fixture
-def slots(cluster: Cluster) -> Iterator[Functions]:
-    with Functions(cluster) as made:
-        yield made
-
-
-@pytest.fixture
 def client(cluster: Cluster, slots: Functions) -> Iterator[Client]:
     with Client(cluster.endpoints) as made:
         yield made

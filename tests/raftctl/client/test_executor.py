@@ -10,7 +10,6 @@ import signal
 import subprocess
 import sys
 import threading
-from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
@@ -20,8 +19,9 @@ import raftctl
 from raftctl.client import errors
 from raftctl.client.executor import RaftExecutor
 from raftctl.client.sync_client import Client
-from tests.raftctl.fake_server import Failure, FakeCluster
-from tests.raftctl.fake_slots import FakeSlots
+from tests.raftctl.harness.cluster import Cluster
+from tests.raftctl.harness.faults import Failure
+from tests.raftctl.harness.functions import Functions
 from tests.raftctl.terminal import on_terminal
 from tests.support import wait_until
 
@@ -29,17 +29,11 @@ DEADLINE_S = 20
 ROOT = Path(__file__).parents[3]
 
 
-@pytest.fixture
-def slots(cluster: FakeCluster) -> Iterator[FakeSlots]:
-    with FakeSlots(cluster) as made:
-        yield made
-
-
 def square(x: int) -> int:
     return x * x
 
 
-def test_a_program_for_a_process_pool_runs_unchanged(cluster: FakeCluster, slots: FakeSlots) -> None:
+def test_a_program_for_a_process_pool_runs_unchanged(cluster: Cluster, slots: Functions) -> None:
     with RaftExecutor(4, cluster=cluster.endpoints) as executor:
         futures = {executor.submit(square, n): n for n in range(10)}
         for future in concurrent.futures.as_completed(futures):
@@ -49,7 +43,7 @@ def test_a_program_for_a_process_pool_runs_unchanged(cluster: FakeCluster, slots
         executor.submit(square, 2)
 
 
-def test_map_calls_submit_as_in_other_executors(cluster: FakeCluster, slots: FakeSlots) -> None:
+def test_map_calls_submit_as_in_other_executors(cluster: Cluster, slots: Functions) -> None:
     class Counting(RaftExecutor):
         count = 0
 
@@ -63,13 +57,13 @@ def test_map_calls_submit_as_in_other_executors(cluster: FakeCluster, slots: Fak
 
 
 @pytest.mark.parametrize("size", [1, 3, 10, 50])
-def test_map_in_chunks_returns_the_same(cluster: FakeCluster, slots: FakeSlots, size: int) -> None:
+def test_map_in_chunks_returns_the_same(cluster: Cluster, slots: Functions, size: int) -> None:
     with RaftExecutor(cluster=cluster.endpoints) as executor:
         assert list(executor.map(square, range(20), chunksize=size)) == [n * n for n in range(20)]
         assert len(cluster.tasks) == -(-20 // size)
 
 
-def test_invalid_arguments_are_refused(cluster: FakeCluster) -> None:
+def test_invalid_arguments_are_refused(cluster: Cluster) -> None:
     with pytest.raises(ValueError, match="max_workers must be greater than 0"):
         RaftExecutor(0, cluster=cluster.endpoints)
     with pytest.raises(TypeError, match="colour"):
@@ -80,24 +74,24 @@ def test_invalid_arguments_are_refused(cluster: FakeCluster) -> None:
         executor.map(square, [1], chunksize=0)
 
 
-def test_objects_describe_themselves(cluster: FakeCluster, slots: FakeSlots) -> None:
+def test_objects_describe_themselves(cluster: Cluster, slots: Functions) -> None:
     gate.clear()
     with RaftExecutor(cluster=cluster.endpoints) as executor, Client(cluster.endpoints) as client:
         futures = [executor.submit(wait_for_gate, n) for n in range(5)]
         wait_until(lambda: sum(future.running() for future in futures) == 2, DEADLINE_S, "both slots work")
-        assert repr(executor) == "<RaftExecutor 'fake', 3 nodes: 2 running, 3 waiting>"
-        assert repr(client) == "<Client 'fake', 3 nodes: 0 calls under way>"
+        assert repr(executor) == "<RaftExecutor 'farm', 1 node: 2 running, 3 waiting>"
+        assert repr(client) == "<Client 'farm', 1 node: 0 calls under way>"
         first = next(future for future in futures if future.running())
         gate.set()
         assert first.result(DEADLINE_S) in range(5)
         assert repr(first) == f"<Future of {first.task_id} state=finished returned int>"  # type: ignore[attr-defined]  # a `raftctl.Future`
-    assert repr(client) == "<Client 'fake', 3 nodes: closed>"
-    assert repr(executor) == "<RaftExecutor 'fake', 3 nodes: 0 running, 0 waiting, shut down>"
+    assert repr(client) == "<Client 'farm', 1 node: closed>"
+    assert repr(executor) == "<RaftExecutor 'farm', 1 node: 0 running, 0 waiting, shut down>"
     assert cluster.token not in repr(client) + repr(executor)
 
 
 def test_progress_is_shown_on_a_terminal(
-    cluster: FakeCluster, slots: FakeSlots, monkeypatch: pytest.MonkeyPatch
+    cluster: Cluster, slots: Functions, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("rich._console", None)  # rich then creates a console for this terminal
     gate.clear()
@@ -123,23 +117,23 @@ def test_tab_completion_offers_the_public_names() -> None:
     assert all(getattr(raftctl, name) for name in dir(raftctl))
 
 
-def test_options_are_those_of_a_submission(cluster: FakeCluster, slots: FakeSlots) -> None:
+def test_options_are_those_of_a_submission(cluster: Cluster, slots: Functions) -> None:
     with RaftExecutor(cluster=cluster.endpoints, priority=7, retries=2) as executor:
         executor.submit(square, 3).result(DEADLINE_S)
     assert (cluster.tasks["t1"].priority, cluster.tasks["t1"].retries) == (7, 2)
 
 
-def test_max_workers_bounds_what_is_in_the_cluster(cluster: FakeCluster, slots: FakeSlots) -> None:
-    slots.hold()
+def test_max_workers_bounds_what_is_in_the_cluster(cluster: Cluster, slots: Functions) -> None:
+    cluster.hold()
     with RaftExecutor(cluster=cluster.endpoints, max_workers=2) as executor:
         futures = [executor.submit(square, n) for n in range(6)]
         wait_until(lambda: len(cluster.tasks) == 2, DEADLINE_S, "two are sent")
-        slots.hold(held=False)
+        cluster.hold(held=False)
     assert [future.result() for future in futures] == [n * n for n in range(6)]
 
 
-def test_shutdown_can_cancel_calls_that_have_not_started(cluster: FakeCluster, slots: FakeSlots) -> None:
-    slots.hold()
+def test_shutdown_can_cancel_calls_that_have_not_started(cluster: Cluster, slots: Functions) -> None:
+    cluster.hold()
     for node in cluster.nodes.values():
         node.failures["Cancel"] = [Failure("no_leader")]  # only the first try fails
     executor = RaftExecutor(cluster=cluster.endpoints, max_workers=2)
@@ -159,7 +153,7 @@ def wait_for_gate(x: int) -> int:
 gate = threading.Event()
 
 
-def test_shutdown_does_not_cancel_calls_that_have_started(cluster: FakeCluster, slots: FakeSlots) -> None:
+def test_shutdown_does_not_cancel_calls_that_have_started(cluster: Cluster, slots: Functions) -> None:
     gate.clear()
     executor = RaftExecutor(cluster=cluster.endpoints, max_workers=5)
     futures = [executor.submit(wait_for_gate, n) for n in range(50)]
@@ -171,12 +165,12 @@ def test_shutdown_does_not_cancel_calls_that_have_started(cluster: FakeCluster, 
     assert [future.result() for future in futures if not future.cancelled()] == [0, 1]
 
 
-def test_shutdown_without_waiting_lets_everything_end(cluster: FakeCluster, slots: FakeSlots) -> None:
-    slots.hold()
+def test_shutdown_without_waiting_lets_everything_end(cluster: Cluster, slots: Functions) -> None:
+    cluster.hold()
     executor = RaftExecutor(cluster=cluster.endpoints)
     futures = [executor.submit(square, n) for n in range(6)]
     executor.shutdown(wait=False)
-    slots.hold(held=False)
+    cluster.hold(held=False)
     assert [future.result(DEADLINE_S) for future in futures] == [n * n for n in range(6)]
     wait_until(
         lambda: not [one for one in threading.enumerate() if one.name.startswith("raftctl")],
@@ -185,13 +179,13 @@ def test_shutdown_without_waiting_lets_everything_end(cluster: FakeCluster, slot
     )
 
 
-def test_calls_end_after_their_executor_is_collected(cluster: FakeCluster, slots: FakeSlots) -> None:
-    slots.hold()
+def test_calls_end_after_their_executor_is_collected(cluster: Cluster, slots: Functions) -> None:
+    cluster.hold()
     executor = RaftExecutor(cluster=cluster.endpoints)
     results = executor.map(square, range(6))
     del executor
     gc.collect()
-    slots.hold(held=False)
+    cluster.hold(held=False)
     assert list(results) == [n * n for n in range(6)]
     wait_until(
         lambda: not [one for one in threading.enumerate() if one.name.startswith("raftctl")],
@@ -201,11 +195,10 @@ def test_calls_end_after_their_executor_is_collected(cluster: FakeCluster, slots
 
 
 @pytest.mark.usefixtures("_impatient")
-def test_an_executor_is_broken_when_its_cluster_is_lost(cluster: FakeCluster, slots: FakeSlots) -> None:
+def test_an_executor_is_broken_when_its_cluster_is_lost(cluster: Cluster, slots: Functions) -> None:
     with RaftExecutor(cluster=cluster.endpoints, unreachable_timeout_s=0.5) as executor:
         executor.submit(square, 2).result(DEADLINE_S)
-        for name in cluster.nodes:
-            cluster.stop(name)
+        cluster.stop(*cluster.nodes)
         with pytest.raises(concurrent.futures.BrokenExecutor):
             executor.submit(square, 2).result(60)
         with pytest.raises(errors.ClusterLost):
@@ -216,7 +209,7 @@ def test_an_executor_is_broken_when_its_cluster_is_lost(cluster: FakeCluster, sl
 
 
 def test_ctrl_c_cancels_what_has_not_started_and_names_what_runs(
-    cluster: FakeCluster, slots: FakeSlots, caplog: pytest.LogCaptureFixture
+    cluster: Cluster, slots: Functions, caplog: pytest.LogCaptureFixture
 ) -> None:
     gate.clear()
     executor = RaftExecutor(cluster=cluster.endpoints, max_workers=4)
@@ -228,16 +221,17 @@ def test_ctrl_c_cancels_what_has_not_started_and_names_what_runs(
     running = {task.task_id for task in cluster.tasks.values() if str(task.state) == "2"}
     assert len(running) == 2
     [message] = caplog.messages
-    first, _, command = message.partition("\ntry: raftctl -c fake task cancel ")
+    first, _, command = message.partition("\ntry: raftctl -c farm task cancel ")
     assert first == "2 calls are still running on the cluster"
     assert set(command.split()) == running
     gate.set()
 
 
 def test_an_executor_that_cancels_on_disconnect_reports_that_it_runs(
-    cluster: FakeCluster, slots: FakeSlots
+    cluster: Cluster, slots: Functions
 ) -> None:
     gate.clear()
+    cluster.nodes["n1"].lie("KeepAlive", timeout_ms=20)
     reports = cluster.nodes["n1"].calls
     executor = RaftExecutor(cluster=cluster.endpoints, cancel_on_disconnect=True)
     futures = [executor.submit(wait_for_gate, n) for n in range(3)]
@@ -252,7 +246,7 @@ def test_an_executor_that_cancels_on_disconnect_reports_that_it_runs(
 
 
 def test_the_files_of_a_project_are_kept_while_the_executor_exists(
-    cluster: FakeCluster, slots: FakeSlots, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    cluster: Cluster, slots: Functions, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("raftctl.client.executor.KEEP_EVERY_S", 0.01)
     (tmp_path / "requirements.txt").write_text("")
@@ -262,16 +256,16 @@ def test_the_files_of_a_project_are_kept_while_the_executor_exists(
         assert cluster.blobs[task.files["project:/"]]
 
         def kept() -> bool:
-            return sum(node.calls["BlobRecord"] for node in cluster.nodes.values()) >= 3
+            return cluster.asked("BlobRecord") >= 3
 
         wait_until(kept, DEADLINE_S, "the executor says regularly that it needs the files")
 
 
 def test_ctrl_c_says_if_the_cluster_has_not_cancelled_the_calls_yet(
-    cluster: FakeCluster, slots: FakeSlots, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
+    cluster: Cluster, slots: Functions, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("raftctl.client.executor.INTERRUPT_S", 0.0)
-    slots.hold()
+    cluster.hold()
     for node in cluster.nodes.values():
         # The client repeats the call after a pause, so the calls are not cancelled yet when the executor closes.
         node.failures["Cancel"] = [Failure("no_leader")]
@@ -282,7 +276,7 @@ def test_ctrl_c_says_if_the_cluster_has_not_cancelled_the_calls_yet(
         raise KeyboardInterrupt
     assert future.cancelled()
     assert caplog.messages == [
-        "the cluster has not confirmed yet which calls it has cancelled\ntry: raftctl -c fake task list"
+        "the cluster has not confirmed yet which calls it has cancelled\ntry: raftctl -c farm task list"
     ]
     wait_until(lambda: str(cluster.tasks["t1"].state) == "5", DEADLINE_S, "it is cancelled")
 
@@ -310,7 +304,7 @@ threading.Thread(target=tell, daemon=True).start()
     "then", ["executor.shutdown()", "running.result()", ""], ids=["shutdown", "result", "at exit"]
 )
 def test_ctrl_c_ends_a_program_that_waits_for_a_call(
-    cluster: FakeCluster, slots: FakeSlots, tmp_path: Path, then: str
+    cluster: Cluster, slots: Functions, tmp_path: Path, then: str
 ) -> None:
     os.mkfifo(tmp_path / "pipe")  # a task that reads this pipe ends when the test writes to it
     packed = pickle.dumps(cluster.endpoints).hex()
@@ -327,7 +321,7 @@ def test_ctrl_c_ends_a_program_that_waits_for_a_call(
             assert program.stdout.readline() == "waiting\n"
             program.send_signal(signal.SIGINT)
             _, messages = program.communicate(timeout=60)
-        assert "try: raftctl -c fake task cancel t1\n" in messages
+        assert "try: raftctl -c farm task cancel t1\n" in messages
     finally:
         os.close(os.open(tmp_path / "pipe", os.O_RDWR))  # the call reads the pipe, and now ends
 
@@ -356,7 +350,7 @@ for x in (-1, -2):
 
 
 @pytest.mark.parametrize("then", ["", "executor.shutdown(wait=False)", "sys.exit(0)"])
-def test_the_interpreter_waits_for_submitted_calls(cluster: FakeCluster, slots: FakeSlots, then: str) -> None:
+def test_the_interpreter_waits_for_submitted_calls(cluster: Cluster, slots: Functions, then: str) -> None:
     packed = pickle.dumps(cluster.endpoints).hex()
     ended = subprocess.run(
         [sys.executable, "-W", "error", "-c", PROGRAM.format(then=then), packed],
@@ -399,11 +393,11 @@ executor.shutdown()
 """
 
 
-def test_a_client_cannot_be_used_after_fork(cluster: FakeCluster, slots: FakeSlots) -> None:
+def test_a_client_cannot_be_used_after_fork(cluster: Cluster, slots: Functions) -> None:
     """A forked child has none of the client's threads. So the client must raise an error there, and the child must be
     able to exit.
     """
-    slots.hold()
+    cluster.hold()
     packed = pickle.dumps(cluster.endpoints).hex()
     ended = subprocess.run(
         [sys.executable, "-W", "ignore", "-c", FORKING_PROGRAM, packed],

@@ -6,70 +6,57 @@ import pytest
 
 from raftctl.client import errors
 from raftctl.client.async_client import AsyncClient
-from raftctl.client.models import AttemptOutcome
+from raftctl.client.models import ArrayRange, AttemptOutcome, Submission
 from raftctl.client.reads import history
 from raftctl.client.reads.history import AttemptRow
-from raftd.pb import scheduler_pb2 as pb
+from raftctl.client.sync_client import Client
+from raftd.services import attempt_list
 from tests.raftctl.conftest import with_client
-from tests.raftctl.fake_server import FakeCluster
+from tests.raftctl.harness.cluster import Cluster
+
+pytestmark = pytest.mark.cluster(2)
 
 
 @pytest.fixture
-def ran(cluster: FakeCluster) -> FakeCluster:
-    """Return a cluster with two attempts of one task, in two messages."""
-    lost = pb.ListAttemptsResponse(
-        task_ids=[17],
-        numbers=[1],
-        nodes=[0],
-        slots=[3],
-        started_at_ms=[1_000],
-        ended_at_ms=[2_000],
-        outcomes=[pb.ATTEMPT_OUTCOME_LOST],
-        job_ids=[4],
-        array_indexes=[0],
-        names=[1],
-        new_texts=["n1", "train"],
-        next_index=9,
-    )
-    running = pb.ListAttemptsResponse(
-        task_ids=[17],
-        numbers=[2],
-        nodes=[2],
-        slots=[0],
-        started_at_ms=[3_000],
-        ended_at_ms=[0],
-        outcomes=[pb.ATTEMPT_OUTCOME_UNSPECIFIED],
-        job_ids=[0],
-        array_indexes=[-1],
-        names=[1],
-        new_texts=["n2"],
-        next_index=9,
-    )
-    cluster.history = [lost, running]
+def ran(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> Cluster:
+    """Return a cluster with three attempts. The ids of the tasks are far apart, so there are several messages."""
+    monkeypatch.setattr(attempt_list, "ATTEMPTS_PER_MESSAGE", 1)
+    cluster.start_worker("w1")
+    with Client(cluster.endpoints) as client:
+        client.submit(Submission("noop", name="train", array=ArrayRange(7, 1030)))
+        client.submit(Submission("noop"))
+    cluster.start("t1", on="w1")
+    cluster.lose("w1")
+    cluster.start("t1", on="n2")
+    cluster.start("t1025", on="n2")
     return cluster
 
 
-def test_the_history_is_read_from_a_follower(ran: FakeCluster) -> None:
+def test_the_history_is_read_from_a_follower(ran: Cluster) -> None:
     async def use(client: AsyncClient) -> None:
         found = await client.attempts()
-        assert (len(found), found.next_index) == (2, 9)
-        lost, running = AttemptOutcome.LOST, AttemptOutcome.RUNNING
-        assert found.row(0) == AttemptRow("t17", 1, "n1", 3, 1_000, 2_000, lost, "j4", 0, "train")
-        assert found.row(1) == AttemptRow("t17", 2, "n2", 0, 3_000, None, running, None, None, "train")
+        lost, again, single = (found.row(number) for number in range(len(found)))
+        first, running = (await client.task("t1")).attempts[0], AttemptOutcome.RUNNING
+        times = lost.started_at_ms, first.ended_at_ms
+        assert lost == AttemptRow("t1", 1, "w1", 0, *times, AttemptOutcome.LOST, "j1", 7, "train")
+        assert again == AttemptRow("t1", 2, "n2", 0, again.started_at_ms, None, running, "j1", 7, "train")
+        assert single == AttemptRow(
+            "t1025", 1, "n2", 1, single.started_at_ms, None, running, None, None, "noop"
+        )
+        assert found.next_index == ran.index + 1
 
     with_client(ran, use)
     assert ran.nodes["n1"].calls["ListAttempts"] == 0, "n1 leads"
 
 
 def test_another_node_sends_the_history_if_one_does_not_answer(
-    ran: FakeCluster, monkeypatch: pytest.MonkeyPatch
+    ran: Cluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(history, "PAUSE_S", 0.01)
     ran.stop("n2")
-    ran.stop("n3")
 
     async def use(client: AsyncClient) -> None:
-        assert len(await client.attempts()) == 2
+        assert len(await client.attempts()) == 3
         ran.stop("n1")
         with pytest.raises(errors.NodeUnreachable):
             await client.attempts(timeout_s=0.1)

@@ -11,28 +11,29 @@ from raftctl.client.home_process import program_name
 from raftctl.client.models import ArrayRange, Submission
 from raftctl.client.sync_client import Client
 from raftd.tasks import surroundings
-from tests.raftctl.fake_server import FakeCluster
-from tests.raftctl.fake_slots import FakeSlots
+from tests.raftctl.harness.cluster import Cluster
+from tests.raftctl.harness.functions import Functions
 
 DEADLINE_S = 20
 
 
-def test_every_submission_names_the_program(cluster: FakeCluster, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_every_submission_names_the_program(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
     def submit() -> set[str]:
         """Submit tasks in every way. Return the names of their programs."""
-        cluster.programs.clear()
+        earlier = cluster.tasks.keys()
         client.submit(Submission("noop"))
         client.submit(Submission("sleep", ("1",), array=ArrayRange(1, 2)))
-        client.submit_many([Submission("noop"), Submission("noop", env={"A": "1"})])
+        client.submit_many([Submission("noop"), Submission("shell", ("true",), env={"A": "1"})])
         client.call(abs, -1).result(DEADLINE_S)
-        assert len(cluster.programs) == 6
-        return {*cluster.programs.values()}
+        programs = [cluster.spec(task_id).program for task_id in cluster.tasks.keys() - earlier]
+        assert len(programs) == 6
+        return set(programs)
 
-    with FakeSlots(cluster), Client(cluster.endpoints) as client:
+    with Functions(cluster), Client(cluster.endpoints) as client:
         assert submit() == {program_name()}
     # In a slot, functions belong to the program that has submitted the function which calls them.
     monkeypatch.setattr(surroundings._program, "name", "program.7")
-    with FakeSlots(cluster), Client(cluster.endpoints) as client:
+    with Functions(cluster), Client(cluster.endpoints) as client:
         assert submit() == {"program.7"}
 
 

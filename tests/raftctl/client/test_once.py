@@ -2,20 +2,16 @@
 
 from __future__ import annotations
 
-import asyncio
-from collections import Counter
-from collections.abc import Awaitable, Callable, Iterator
-from concurrent.futures import ThreadPoolExecutor
-from typing import Any
+from collections.abc import Awaitable, Callable
 
-import grpc
 import pytest
 
 from raftctl.client import errors
 from raftctl.client.async_client import AsyncClient
-from raftctl.discovery.endpoints import Endpoints
 from raftd.pb import admin_pb2, blobs_pb2, scheduler_pb2
-from tests.raftctl.fake_server import CERTIFICATES, listen_encrypted
+from tests.raftctl.conftest import with_client
+from tests.raftctl.harness.cluster import Cluster
+from tests.raftctl.harness.faults import Failure
 
 DIGEST = "ab" * 32
 
@@ -73,54 +69,14 @@ def test_every_request_is_known_here() -> None:
     assert found == {*SENT_ONCE, *REPEATED, *READS.split()}
 
 
-class LosesAnswers(grpc.GenericRpcHandler):
-    """A node that receives every request, and whose connection breaks before the answer."""
-
-    def __init__(self, name: str, received: Counter[str]) -> None:
-        self._name = name
-        self._received = received
-
-    def service(self, call: grpc.HandlerCallDetails) -> grpc.RpcMethodHandler[Any, Any]:
-        method = call.method.rpartition("/")[2]
-
-        def answer(request: bytes, context: grpc.ServicerContext) -> bytes:
-            if method == "NodeInfo":
-                return admin_pb2.NodeInfoResponse(
-                    name=self._name, leader="n1", role="leader"
-                ).SerializeToString()
-            self._received[method] += 1
-            context.abort(grpc.StatusCode.UNAVAILABLE, "connection reset")
-            raise AssertionError("abort raises")
-
-        return grpc.unary_unary_rpc_method_handler(answer)
-
-
-@pytest.fixture
-def received() -> Iterator[tuple[Endpoints, Counter[str]]]:
-    """Start two nodes. Return their addresses, and how often they have received each request."""
-    counter: Counter[str] = Counter()
-    with ThreadPoolExecutor() as threads:
-        servers, addresses = [], []
-        for name in ("n1", "n2"):
-            server = grpc.server(threads, handlers=[LosesAnswers(name, counter)])
-            addresses.append((name, f"127.0.0.1:{listen_encrypted(server)}"))
-            server.start()
-            servers.append(server)
-        yield Endpoints(tuple(addresses), "", CERTIFICATES), counter
-        for server in servers:
-            server.stop(0).wait()
-
-
-@pytest.mark.parametrize("method", SENT_ONCE)
-def test_a_change_is_not_sent_again_if_its_answer_is_lost(
-    received: tuple[Endpoints, Counter[str]], method: str
-) -> None:
-    endpoints, counter = received
-
-    async def use() -> None:
-        async with AsyncClient(endpoints, timeout_s=2) as client:
+@pytest.mark.cluster(2)
+def test_a_change_is_not_sent_again_if_its_answer_is_lost(cluster: Cluster) -> None:
+    async def use(client: AsyncClient) -> None:
+        for name, send in SENT_ONCE.items():
+            method = f"Blob{name}" if name in ("Name", "Remove") else name
+            cluster.refuse(method, Failure("", "connection reset"))
             with pytest.raises(errors.Unavailable):
-                await SENT_ONCE[method](client)
+                await send(client)
+            assert cluster.asked(method) == 1, method
 
-    asyncio.run(use())
-    assert counter[method] == 1
+    with_client(cluster, use)

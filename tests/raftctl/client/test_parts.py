@@ -12,10 +12,12 @@ import pytest
 
 from raftctl.client.parts import pickle_call
 from raftctl.client.sync_client import Client
+from raftd.scheduler.commands import ForgetBlobs
 from raftd.scheduler.file_names import INLINE_BYTES
 from raftd.scheduler.model import MAX_FILES
-from tests.raftctl.fake_server import Failure, FakeCluster
-from tests.raftctl.fake_slots import FakeSlots
+from tests.raftctl.harness.cluster import Cluster
+from tests.raftctl.harness.faults import Failure
+from tests.raftctl.harness.functions import Functions
 from tests.support import wait_until
 
 DEADLINE_S = 20
@@ -56,28 +58,23 @@ def closure() -> Callable[[int], object]:
 
 
 @pytest.fixture
-def slots(cluster: FakeCluster) -> Iterator[FakeSlots]:
-    with FakeSlots(cluster) as made:
-        yield made
-
-
-@pytest.fixture
-def client(cluster: FakeCluster, slots: FakeSlots) -> Iterator[Client]:
+def client(cluster: Cluster, slots: Functions) -> Iterator[Client]:
     with Client(cluster.endpoints) as made:
         made.call(len, b"").result(DEADLINE_S)  # stores the modules of this program
         yield made
 
 
-def stored_bytes(cluster: FakeCluster) -> int:
+def stored_bytes(cluster: Cluster) -> int:
     """Return the size of all payloads and blobs, except the modules of this program."""
     modules = set(cluster.tasks["t1"].files.values())
     blobs = (data for digest, data in cluster.blobs.items() if digest not in modules)
-    return sum(map(len, (*blobs, *cluster.payloads.values())))
+    payloads = (cluster.spec(task_id).payload for task_id in cluster.tasks)
+    return sum(map(len, (*blobs, *payloads)))
 
 
 @pytest.mark.parametrize("make", [global_table, bound_method, partial_function, closure])
 def test_equal_parts_of_calls_are_stored_once(
-    cluster: FakeCluster, client: Client, make: Callable[[], Callable[[int], object]]
+    cluster: Cluster, client: Client, make: Callable[[], Callable[[int], object]]
 ) -> None:
     function = make()
     numbers = [0, 5, 199_999, 1_000, 77_777]
@@ -89,13 +86,13 @@ def test_equal_parts_of_calls_are_stored_once(
     assert stored_bytes(cluster) - first_bytes < TABLE_BYTES // 4
 
 
-def test_an_argument_of_many_calls_is_stored_once(cluster: FakeCluster, client: Client) -> None:
+def test_an_argument_of_many_calls_is_stored_once(cluster: Cluster, client: Client) -> None:
     found = client.gather(client.map(pick, [TABLE] * 10, range(10)), timeout_s=DEADLINE_S)
     assert found == list(range(10))
     assert TABLE_BYTES < stored_bytes(cluster) < 1.5 * TABLE_BYTES
 
 
-def test_a_large_result_that_many_calls_get_is_stored_once(cluster: FakeCluster, client: Client) -> None:
+def test_a_large_result_that_many_calls_get_is_stored_once(cluster: Cluster, client: Client) -> None:
     def add(table: bytes, number: int) -> int:
         return len(table) + TABLE[number]
 
@@ -153,17 +150,16 @@ def test_the_task_of_a_large_call_is_small(argument: list[object]) -> None:
 
 
 def test_a_call_whose_blobs_were_deleted_while_it_waited_is_sent_again(
-    cluster: FakeCluster, client: Client
+    cluster: Cluster, client: Client
 ) -> None:
     node = cluster.nodes["n1"]
     node.always["Submit"] = Failure("queue_full")
     earlier = node.calls["Submit"]
     future = client.call(pick, TABLE, 3)
     wait_until(lambda: node.calls["Submit"] > earlier, DEADLINE_S, "the call waits for room in the queue")
-    with cluster.changed:
-        cluster.blobs.clear()
-        client.calls._shared._stored_at_s.clear()  # as if much time had passed
-        del node.always["Submit"]
+    cluster.propose(ForgetBlobs(tuple(cluster.blobs), at_once=True))
+    client.calls._shared._stored_at_s.clear()  # as if much time had passed
+    del node.always["Submit"]
     assert future.result(DEADLINE_S) == 3
 
 

@@ -23,8 +23,9 @@ from raftd import __version__
 from raftd.pb import scheduler_pb2 as pb
 from raftd.scheduler.file_names import PROJECT, SURROUNDINGS, SURROUNDINGS_VARIABLE
 from raftd.tasks.surroundings import Surroundings
-from tests.raftctl.fake_server import FakeCluster, decoded
-from tests.raftctl.fake_slots import FakeSlots
+from tests.raftctl.harness.cluster import Cluster
+from tests.raftctl.harness.functions import Functions
+from tests.tasks.surroundings import decoded
 
 DEADLINE_S = 20
 
@@ -212,18 +213,18 @@ def test_modules_that_are_too_large_are_refused(directory: Path, monkeypatch: py
 
 
 def test_calls_share_the_blobs_with_their_surroundings(
-    cluster: FakeCluster, directory: Path, monkeypatch: pytest.MonkeyPatch
+    cluster: Cluster, directory: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("TZ", "UTC")
-    with FakeSlots(cluster), Client(cluster.endpoints) as client:
+    with Functions(cluster), Client(cluster.endpoints) as client:
         client.gather(client.map(abs, range(20)), timeout_s=DEADLINE_S)
         [files] = {frozenset(task.files.items()) for task in cluster.tasks.values()}
         assert {digest for _, digest in files} == cluster.blobs.keys()
         assert len(files) == 2
-        assert sum(node.calls["BlobPut"] for node in cluster.nodes.values()) == 2
+        assert cluster.asked("BlobPut") == 2
 
         monkeypatch.setenv("TZ", "CET")
-        future = client.with_options(files={PROJECT: "0" * 64}).call(abs, 1)
+        future = client.with_options(files={PROJECT: cluster.put_blob(b"a project")}).call(abs, 1)
         assert future.result(DEADLINE_S) == 1
         task = cluster.tasks[future.task_id or ""]
         assert task.files.keys() == {SURROUNDINGS, PROJECT}, "the functions import the modules of the project"
@@ -232,11 +233,10 @@ def test_calls_share_the_blobs_with_their_surroundings(
 
 
 def test_submissions_with_equal_surroundings_share_one_blob(
-    cluster: FakeCluster, monkeypatch: pytest.MonkeyPatch
+    cluster: Cluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The environment is encrypted with a new key only if it has changed."""
     monkeypatch.setenv("TZ", "UTC")
-    cluster.kinds.add("shell")
     program = Submission("shell", ("true",), env={"SECRET": "tiger"})
     with Client(cluster.endpoints) as client:
         client.submit_many([program, Submission("noop"), program])
@@ -257,11 +257,10 @@ def test_submissions_with_equal_surroundings_share_one_blob(
 
 
 def test_tasks_that_are_submitted_together_share_one_blob_for_all_their_variables(
-    cluster: FakeCluster,
+    cluster: Cluster,
 ) -> None:
-    cluster.kinds.add("shell")
     submissions = [Submission("shell", ("true",), env={"SEED": str(seed)}) for seed in (1, 2, 3, 2)]
-    submissions += [Submission("noop", cwd="/"), Submission("shell"), Submission("noop")]
+    submissions += [Submission("noop", cwd="/"), Submission("shell", ("true",)), Submission("noop")]
     with Client(cluster.endpoints) as client:
         replies = client.submit_many(submissions)
     assert [type(reply) for reply in replies] == [Accepted] * 4 + [InvalidRequest] + [Accepted] * 2
@@ -269,4 +268,4 @@ def test_tasks_that_are_submitted_together_share_one_blob_for_all_their_variable
     seeds = [cluster.surroundings(f"t{number}").env.get(b"SEED") for number in range(1, 6)]
     assert seeds == [b"1", b"2", b"3", b"2", None]
     assert [list(cluster.tasks[task_id].env_names) for task_id in ("t1", "t5", "t6")] == [["SEED"], [], []]
-    assert not cluster.env["t6"]
+    assert not cluster.spec("t6").env

@@ -22,7 +22,7 @@ from raftctl.client.nodes import Membership
 from raftctl.client.sync_client import BlockingAdministration, Client
 from raftctl.discovery.endpoints import Endpoints
 from tests.raftctl.conftest import with_client
-from tests.raftctl.fake_server import CERTIFICATES, FakeCluster
+from tests.raftctl.harness.cluster import CERTIFICATES, Cluster
 from tests.support import eventually, wait_until
 
 DEADLINE_S = 20
@@ -45,11 +45,7 @@ def test_nothing_is_left_on_its_loop_when_it_is_closed() -> None:
     assert [task.cancelled() for task in left] == [True]
 
 
-def asked(cluster: FakeCluster, method: str) -> int:
-    return sum(node.calls[method] for node in cluster.nodes.values())
-
-
-def test_a_closed_client_raises_client_closed(cluster: FakeCluster) -> None:
+def test_a_closed_client_raises_client_closed(cluster: Cluster) -> None:
     client = Client(cluster.endpoints)
     client.close()
     with pytest.raises(errors.ClientClosed):
@@ -89,25 +85,25 @@ def test_harmless_errors_of_grpc_in_an_event_loop_are_not_printed(caplog: pytest
 
 ASKS: dict[str, Callable[[Client], Any]] = {
     "Status": lambda client: client.status(),
-    "Watch": lambda client: next(client.watch(from_index=1_000)),
+    "Watch": lambda client: list(client.watch()),
     "BlobPut": lambda client: client.blob_put(b"data"),
 }
 
 
 @pytest.mark.parametrize("method", ASKS)
-def test_closing_ends_the_requests_of_other_threads(cluster: FakeCluster, method: str) -> None:
+def test_closing_ends_the_requests_of_other_threads(cluster: Cluster, method: str) -> None:
     for node in cluster.nodes.values():
         node.hangs.add(method)
     client = Client(cluster.endpoints)
     with concurrent.futures.ThreadPoolExecutor(1) as other:
         asking = other.submit(ASKS[method], client)
-        wait_until(lambda: asked(cluster, method), DEADLINE_S, "it is asked")
+        wait_until(lambda: cluster.asked(method), DEADLINE_S, "it is asked")
         client.close()
         with pytest.raises(errors.ClientClosed):
             asking.result(DEADLINE_S)
 
 
-def test_closing_ends_the_requests_of_other_tasks(cluster: FakeCluster) -> None:
+def test_closing_ends_the_requests_of_other_tasks(cluster: Cluster) -> None:
     for node in cluster.nodes.values():
         node.hangs |= {"Status", "Watch", "BlobPut"}
 
@@ -116,7 +112,7 @@ def test_closing_ends_the_requests_of_other_tasks(cluster: FakeCluster) -> None:
         asking = [asyncio.create_task(client.status()), asyncio.create_task(client.blob_put(b"data"))]
         asking.append(asyncio.ensure_future(anext(watch)))
         for method in ("Status", "Watch", "BlobPut"):
-            await eventually(partial(asked, cluster, method), DEADLINE_S, "it is asked")
+            await eventually(partial(cluster.asked, method), DEADLINE_S, "it is asked")
         await client.close()
         async with asyncio.timeout(DEADLINE_S):
             outcomes = await asyncio.gather(*asking, return_exceptions=True)
@@ -127,7 +123,7 @@ def test_closing_ends_the_requests_of_other_tasks(cluster: FakeCluster) -> None:
     with_client(cluster, use)
 
 
-def test_an_iterator_collected_on_the_clients_thread_is_closed(cluster: FakeCluster) -> None:
+def test_an_iterator_collected_on_the_clients_thread_is_closed(cluster: Cluster) -> None:
     """The garbage collector can run on any thread."""
     client = Client(cluster.endpoints)
     client.submit(Submission("noop"))
@@ -159,22 +155,20 @@ def ctrl_c_when(condition: Callable[[], object]) -> Iterator[None]:
         signal.signal(signal.SIGINT, before)
 
 
-def test_ctrl_c_ends_an_iterator_that_waits(cluster: FakeCluster) -> None:
+def test_ctrl_c_ends_an_iterator_that_waits(cluster: Cluster) -> None:
     with Client(cluster.endpoints) as client:
         with ctrl_c_when(cluster.all_watched), pytest.raises(KeyboardInterrupt):
-            next(client.watch(from_index=1_000))
+            list(client.watch())
         wait_until(lambda: not cluster.all_watched(), DEADLINE_S, "there is no watch any more")
 
 
-def test_ctrl_c_while_a_client_is_closed_leaves_no_future_behind(cluster: FakeCluster) -> None:
-    cluster.kinds.add("python")  # calls are accepted, but no slot runs them
-    for node in cluster.nodes.values():
-        node.hangs.add("Cancel")
+def test_ctrl_c_while_a_client_is_closed_leaves_no_future_behind(cluster: Cluster) -> None:
+    cluster.nodes["n1"].hangs.add("Cancel")
     client = Client(cluster.endpoints)
     cancelled, left = client.map(len, ["a", "b"])
     wait_until(lambda: cancelled.task_id and left.task_id, DEADLINE_S, "both are accepted")
     assert cancelled.cancel()
-    wait_until(lambda: asked(cluster, "Cancel"), DEADLINE_S, "the task is being cancelled")
+    wait_until(lambda: cluster.asked("Cancel"), DEADLINE_S, "the task is being cancelled")
     with ctrl_c_when(lambda: client.calls._closed), pytest.raises(KeyboardInterrupt):
         client.close()
     with pytest.raises(errors.ClientClosed):
@@ -203,7 +197,7 @@ def test_it_has_every_method_with_its_arguments_and_docstring(blocking: type, or
         assert found[name].__doc__ == expected[name].__doc__, name
 
 
-def test_its_methods_have_types(cluster: FakeCluster) -> None:
+def test_its_methods_have_types(cluster: Cluster) -> None:
     """mypy checks this test: it also reports an ``ignore`` on a line that has no error."""
     with Client(cluster.endpoints) as client:
         accepted = assert_type(client.submit(Submission("noop")), Accepted)

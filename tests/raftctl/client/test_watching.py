@@ -80,16 +80,10 @@ def test_a_watch_leaves_a_silent_node(cluster: Cluster) -> None:
     with_client(cluster, use)
 
 
-def forget_changes(cluster: Cluster) -> None:
-    """Let n1 forget all changes so far, as it does when it has too many."""
-    member = cluster.nodes["n1"].member
-    cluster.call(lambda: member.history.restart(member.state.applied_index))
-
-
 def test_a_gap_is_reported(cluster: Cluster) -> None:
     async def use(client: AsyncClient) -> None:
         await client.submit(NOOP)
-        forget_changes(cluster)
+        cluster.forget_changes()
         await client.submit(NOOP)
         async with aclosing(client.watch(from_index=2)) as batches:
             gap = await anext(batch async for batch in batches if batch.gap)
@@ -133,7 +127,7 @@ def test_a_wait_reads_again_after_a_gap(cluster: Cluster) -> None:
         waiting = asyncio.create_task(client.wait(["t1"]))
         await eventually(lambda: cluster.nodes["n1"].calls["Watch"] > 0, 30, "the first stream was refused")
         cluster.end("t1")
-        forget_changes(cluster)
+        cluster.forget_changes()
         cluster.refuse("Watch", None)
         [task] = await waiting
         assert task.state == "succeeded"

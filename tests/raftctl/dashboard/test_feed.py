@@ -1,4 +1,4 @@
-"""The messages that pages get, from a fake cluster."""
+"""The messages that pages get, from a cluster."""
 
 from __future__ import annotations
 
@@ -14,10 +14,10 @@ from raftctl.client.async_client import AsyncClient
 from raftctl.client.reads import follower_reads
 from raftctl.dashboard import feed as feeds
 from raftctl.dashboard.feed import Feed
-from raftd.pb import admin_pb2
 from raftd.pb import scheduler_pb2 as pb
+from raftd.scheduler.commands import Purge
 from tests.raftctl.conftest import with_client
-from tests.raftctl.fake_server import FakeCluster
+from tests.raftctl.harness.cluster import Cluster
 from tests.support import eventually
 
 TIMEOUT_S = 30.0
@@ -98,17 +98,15 @@ class Page:
                 self.ended[task] = self.ended.get(task, 0) + 1
 
 
-def submit(cluster: FakeCluster, count: int) -> list[str]:
+def submit(cluster: Cluster, count: int) -> list[str]:
     """Submit tasks, and return their ids."""
     first = len(cluster.tasks) + 1
-    ids = [f"t{first + number}" for number in range(count)]
-    cluster.accept(pb.SubmitRequest(submissions=[pb.Submission(kind="noop", request_id=one) for one in ids]))
-    return ids
+    cluster.submit(count=count)
+    return [f"t{first + number}" for number in range(count)]
 
 
-def with_feed(cluster: FakeCluster, use: Callable[[Feed, Callable[[], Page]], Awaitable[None]]) -> None:
+def with_feed(cluster: Cluster, use: Callable[[Feed, Callable[[], Page]], Awaitable[None]]) -> None:
     """Run `use` with a feed of the cluster, and with a function that opens a page."""
-    cluster.history = [pb.ListAttemptsResponse(next_index=1)]
 
     async def main(client: AsyncClient) -> None:
         feed = Feed(client, "fake")
@@ -124,7 +122,7 @@ def with_feed(cluster: FakeCluster, use: Callable[[Feed, Callable[[], Page]], Aw
     with_client(cluster, main)
 
 
-def test_pages_that_open_during_changes_miss_nothing_and_see_nothing_twice(cluster: FakeCluster) -> None:
+def test_pages_that_open_during_changes_miss_nothing_and_see_nothing_twice(cluster: Cluster) -> None:
     async def use(_: Feed, open_page: Callable[[], Page]) -> None:
         ids = submit(cluster, 40)
         first = open_page()
@@ -146,7 +144,8 @@ def test_pages_that_open_during_changes_miss_nothing_and_see_nothing_twice(clust
     with_feed(cluster, use)
 
 
-def test_all_pages_share_one_watch_of_a_follower(cluster: FakeCluster) -> None:
+@pytest.mark.cluster(2)
+def test_all_pages_share_one_watch_of_a_follower(cluster: Cluster) -> None:
     async def use(_: Feed, open_page: Callable[[], Page]) -> None:
         pages = [open_page() for _ in range(3)]
         [task_id] = submit(cluster, 1)
@@ -167,14 +166,15 @@ def test_all_pages_share_one_watch_of_a_follower(cluster: FakeCluster) -> None:
     with_feed(cluster, use)
 
 
-def test_pages_continue_when_the_follower_is_lost(cluster: FakeCluster) -> None:
+@pytest.mark.cluster(3)
+def test_pages_continue_when_the_follower_is_lost(cluster: Cluster) -> None:
     async def use(_: Feed, open_page: Callable[[], Page]) -> None:
         ids = submit(cluster, 2)
         page = open_page()
         await page.read_starts(2)
         cluster.end(ids[0])
         await page.read_ends(1)
-        [watched] = [node.name for node in cluster.nodes.values() if node.watches]
+        [watched] = [node.name for node in cluster.nodes.values() if node.open["Watch"]]
         cluster.stop(watched)
         cluster.end(ids[1])
         await page.read_ends(2)
@@ -183,14 +183,13 @@ def test_pages_continue_when_the_follower_is_lost(cluster: FakeCluster) -> None:
     with_feed(cluster, use)
 
 
-def test_pages_continue_when_the_followers_are_cut_off(
-    cluster: FakeCluster, monkeypatch: pytest.MonkeyPatch
+@pytest.mark.cluster(2)
+def test_pages_continue_when_the_follower_seems_cut_off(
+    cluster: Cluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Such a node answers, but gets no changes from the leader."""
     monkeypatch.setattr(follower_reads, "SILENCE_S", 0.3)
-    cluster.no_leader("n2", "n3")
-    for name in ("n2", "n3"):
-        cluster.nodes[name].silent_watch = True
+    cluster.nodes["n2"].lie("Watch", changes=[pb.Change(change="leader")], next_index=0)
 
     async def use(_: Feed, open_page: Callable[[], Page]) -> None:
         [task_id] = submit(cluster, 1)
@@ -202,19 +201,18 @@ def test_pages_continue_when_the_followers_are_cut_off(
     with_feed(cluster, use)
 
 
-def test_pages_get_everything_again_if_changes_are_missing(cluster: FakeCluster) -> None:
+def test_pages_get_everything_again_if_changes_are_missing(cluster: Cluster) -> None:
     async def use(_: Feed, open_page: Callable[[], Page]) -> None:
         submit(cluster, 3)
-        cluster.forgotten_before = 3
+        cluster.nodes["n1"].lie("ListAttempts", next_index=2)
+        cluster.forget_changes()
         page = open_page()
         await page.read_starts(3)
 
     with_feed(cluster, use)
 
 
-def test_attempts_of_deleted_tasks_are_forgotten(
-    cluster: FakeCluster, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_attempts_of_deleted_tasks_are_forgotten(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(feeds, "ATTEMPTS_KEPT", 3)
 
     async def use(_: Feed, open_page: Callable[[], Page]) -> None:
@@ -223,16 +221,16 @@ def test_attempts_of_deleted_tasks_are_forgotten(
         for task_id in submit(cluster, 3):
             cluster.end(task_id)
         await page.read_ends(3)
-        cluster.history = [pb.ListAttemptsResponse(next_index=cluster.index + 1)]  # all of them were deleted
-        [task_id] = submit(cluster, 1)
-        cluster.end(task_id)
-        await page.read_until(lambda: page.starts == 3 and not page.ended, "an empty history")
+        cluster.propose(Purge(task_ids=(1, 2, 3)))
+        cluster.submit()
+        cluster.end("t4")
+        await page.read_until(lambda: page.starts == 3 and list(page.ended) == [4], "a history with one task")
 
     with_feed(cluster, use)
 
 
 def test_a_page_that_does_not_read_gets_everything_later(
-    cluster: FakeCluster, monkeypatch: pytest.MonkeyPatch
+    cluster: Cluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(feeds, "MESSAGES_WAITING", 2)
     monkeypatch.setattr(feeds, "COLLECT_S", 0.0)
@@ -252,7 +250,7 @@ def test_a_page_that_does_not_read_gets_everything_later(
 
 
 def test_a_page_that_does_not_read_takes_no_names_from_the_others(
-    cluster: FakeCluster, monkeypatch: pytest.MonkeyPatch
+    cluster: Cluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(feeds, "MESSAGES_WAITING", 2)
     monkeypatch.setattr(feeds, "COLLECT_S", 2 * TIMEOUT_S)  # only the other page's new start sends the row
@@ -267,7 +265,8 @@ def test_a_page_that_does_not_read_takes_no_names_from_the_others(
         def is_named() -> bool:
             """Send one more message to both pages, unless the row has arrived."""
             if not reads.names:
-                cluster.raft_event("n2", "n2 votes", 1_000_000)
+                member = cluster.nodes["n1"].member
+                cluster.call(lambda: member.raft_events.on_peer_ended(2))
             return bool(reads.names)
 
         await reads.read_until(is_named, "the row")
@@ -276,37 +275,34 @@ def test_a_page_that_does_not_read_takes_no_names_from_the_others(
     with_feed(cluster, use)
 
 
-def test_elections_are_sent_once(cluster: FakeCluster) -> None:
+@pytest.mark.cluster(2)
+def test_elections_are_sent_once(cluster: Cluster) -> None:
     async def use(_: Feed, open_page: Callable[[], Page]) -> None:
-        cluster.raft_event("n2", "n2 votes for n3", 1_000_000)
         early = open_page()
-        await early.read_until(lambda: len(early.raft) == 1, "the first event")
-        cluster.raft_event("n3", "n3 leads", 2_000_000, event="leads")
-        await early.read_until(lambda: len(early.raft) == 2, "the second event")
+        await early.read_until(lambda: early.leaders == ["n1"], "the first election")
+        cluster.lead("n2")
+        await early.read_until(lambda: early.leaders == ["n1", "n2"], "the second election")
         late = open_page()
         await late.read_starts(1)
-        assert early.raft == late.raft == ["n2 votes for n3", "n3 leads"]
-        assert early.leaders == late.leaders == ["n3"]
+        await early.read_until(lambda: len(early.raft) >= len(late.raft), "all events")
+        assert len(set(early.raft)) == len(early.raft)
+        assert (sorted(late.raft), late.leaders) == (sorted(early.raft), ["n1", "n2"])
 
     with_feed(cluster, use)
 
 
-def test_pages_get_the_logs_and_keep_that_of_a_lost_node(cluster: FakeCluster) -> None:
-    for name, terms in (("n1", (2, 3)), ("n2", (2, 3)), ("n3", (2, 2, 2))):
-        entries = [admin_pb2.LogRow(index=index, term=term) for index, term in enumerate(terms, 7)]
-        cluster.nodes[name].log = admin_pb2.ReadLogResponse(
-            entries=entries, commit_index=7, last_index=6 + len(terms)
-        )
-
+@pytest.mark.cluster(3)
+def test_pages_get_the_logs_and_keep_that_of_a_lost_node(cluster: Cluster) -> None:
     async def use(_: Feed, open_page: Callable[[], Page]) -> None:
         page = open_page()
         await page.read_until(lambda: len(page.logs) == 3, "the logs")
-        known = page.logs["n3"]
+        known, last = page.logs["n3"], cluster.index
+        terms = [1] + [2] * (last - 1)
         assert known == {
             "node": "n3",
-            "terms": [2, 2, 2],
-            "last_index": 9,
-            "commit_index": 7,
+            "terms": terms,
+            "last_index": last,
+            "commit_index": last,
             "known_at_ms": None,
         }
         cluster.stop("n3")
@@ -320,11 +316,10 @@ def test_pages_get_the_logs_and_keep_that_of_a_lost_node(cluster: FakeCluster) -
     with_feed(cluster, use)
 
 
-def test_pages_say_that_no_node_answers(cluster: FakeCluster) -> None:
+def test_pages_say_that_no_node_answers(cluster: Cluster) -> None:
     async def use(_: Feed, open_page: Callable[[], Page]) -> None:
-        for name in ("n1", "n2", "n3"):
-            cluster.stop(name)
+        cluster.stop("n1")
         page = open_page()
-        await page.read_until(lambda: "no node answers" in page.problem, "the problem")
+        await page.read_until(lambda: "does not answer" in page.problem, "the problem")
 
     with_feed(cluster, use)

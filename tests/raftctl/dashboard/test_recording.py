@@ -1,4 +1,4 @@
-"""Recordings of a fake cluster. tests/e2e/test_dashboard.py plays one in a browser."""
+"""Recordings of a cluster. tests/e2e/test_dashboard.py plays one in a browser."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from raftctl.dashboard.recording import read_messages, write_messages
 from raftctl.dashboard.server import recording_app
 from tests.raftctl.dashboard.test_feed import Page, submit, with_feed
 from tests.raftctl.dashboard.test_server import HOST, PORT, TOKEN, Browser
-from tests.raftctl.fake_server import FakeCluster
+from tests.raftctl.harness.cluster import Cluster
 from tests.support import eventually
 
 TIMEOUT_S = 30.0
@@ -44,7 +44,8 @@ def known(page: Page) -> dict[str, Any]:
     return {name: value for name, value in vars(page).items() if name not in ("_messages", "starts")}
 
 
-def test_a_recording_has_the_same_tasks_elections_and_state(cluster: FakeCluster, tmp_path: Path) -> None:
+@pytest.mark.cluster(2)
+def test_a_recording_has_the_same_tasks_elections_and_state(cluster: Cluster, tmp_path: Path) -> None:
     path = tmp_path / "run.gz"
 
     async def use(feed: Feed, open_page: Callable[[], Page]) -> None:
@@ -54,11 +55,10 @@ def test_a_recording_has_the_same_tasks_elections_and_state(cluster: FakeCluster
             recording = asyncio.create_task(write_messages(feed.messages(), file))
             for task_id in submit(cluster, 3):
                 cluster.end(task_id)
-            cluster.raft_event("n2", "n2 votes for n3", 1_000_000)
-            cluster.lead("n3")
+            cluster.lead("n2")
             await live.read_until(
                 lambda: bool(
-                    len(live.ended) == 3 and live.raft and live.state and live.state["leader"] == "n3"
+                    len(live.ended) == 3 and live.raft and live.state and live.state["leader"] == "n2"
                 ),
                 "the last change",
             )

@@ -16,7 +16,8 @@ from raftctl.client.async_client import AsyncClient
 from raftctl.dashboard.server import PAGE, Dashboard
 from raftd.pb import scheduler_pb2 as pb
 from tests.raftctl.conftest import with_client
-from tests.raftctl.fake_server import Failure, FakeCluster
+from tests.raftctl.harness.cluster import Cluster
+from tests.raftctl.harness.faults import Failure
 
 PORT = 8420
 HOST = f"127.0.0.1:{PORT}"
@@ -69,7 +70,7 @@ class Browser:
         return Answer(sent[0]["status"], answered, b"".join(one.get("body", b"") for one in sent[1:]))
 
 
-def with_browser(cluster: FakeCluster, use: Callable[[Browser, list[str]], Awaitable[None]]) -> None:
+def with_browser(cluster: Cluster, use: Callable[[Browser, list[str]], Awaitable[None]]) -> None:
     """Run `use` with a browser, and with the list of nodes that it has killed."""
 
     async def main(client: AsyncClient) -> None:
@@ -97,7 +98,7 @@ def with_browser(cluster: FakeCluster, use: Callable[[Browser, list[str]], Await
     ],
     ids=str,
 )
-def test_requests_of_others_get_403(cluster: FakeCluster, headers: dict[str, str]) -> None:
+def test_requests_of_others_get_403(cluster: Cluster, headers: dict[str, str]) -> None:
     async def use(browser: Browser, killed: list[str]) -> None:
         for answer in (
             await browser.get("/messages", OWN | headers),
@@ -112,7 +113,7 @@ def test_requests_of_others_get_403(cluster: FakeCluster, headers: dict[str, str
     with_browser(cluster, use)
 
 
-def test_the_files_of_the_page_need_no_token_but_the_right_host(cluster: FakeCluster) -> None:
+def test_the_files_of_the_page_need_no_token_but_the_right_host(cluster: Cluster) -> None:
     async def use(browser: Browser, _: list[str]) -> None:
         for path in ("/", *(f"/page/{file.name}" for file in PAGE.iterdir())):
             answer = await browser.get(path, {"host": HOST})
@@ -124,10 +125,8 @@ def test_the_files_of_the_page_need_no_token_but_the_right_host(cluster: FakeClu
     with_browser(cluster, use)
 
 
-def test_pages_cancel_and_retry_work(cluster: FakeCluster) -> None:
-    cluster.accept(
-        pb.SubmitRequest(submissions=[pb.Submission(kind="noop", request_id=f"{n}") for n in range(3)])
-    )
+def test_pages_cancel_and_retry_work(cluster: Cluster) -> None:
+    cluster.submit(count=3)
     cluster.end("t3", pb.TASK_STATE_FAILED, reason="exit code 3")
 
     async def use(browser: Browser, _: list[str]) -> None:
@@ -142,10 +141,8 @@ def test_pages_cancel_and_retry_work(cluster: FakeCluster) -> None:
     with_browser(cluster, use)
 
 
-def test_a_refused_retry_does_not_stop_the_others(cluster: FakeCluster) -> None:
-    cluster.accept(
-        pb.SubmitRequest(submissions=[pb.Submission(kind="noop", request_id=f"{n}") for n in range(3)])
-    )
+def test_a_refused_retry_does_not_stop_the_others(cluster: Cluster) -> None:
+    cluster.submit(count=3)
     for task_id in ("t1", "t3"):
         cluster.end(task_id, pb.TASK_STATE_FAILED, reason="exit code 3")
 
@@ -157,11 +154,12 @@ def test_a_refused_retry_does_not_stop_the_others(cluster: FakeCluster) -> None:
     with_browser(cluster, use)
 
 
-def test_output_that_cannot_be_read_ends_with_the_reason(cluster: FakeCluster) -> None:
-    cluster.accept(pb.SubmitRequest(submissions=[pb.Submission(kind="noop", request_id="one")]))
-    cluster.logs["t1"] = [(False, b"epoch 1"), (False, b"epoch 2")]
-    for node in cluster.nodes.values():
-        node.always["Logs"] = Failure("not_found", "n2 has lost it", grpc.StatusCode.NOT_FOUND)
+def test_output_that_cannot_be_read_ends_with_the_reason(cluster: Cluster) -> None:
+    cluster.submit()
+    cluster.write("t1", b"epoch 1")
+    cluster.refuse(
+        "Logs", Failure("not_found", "n2 has lost it", grpc.StatusCode.NOT_FOUND, after_messages=1)
+    )
 
     async def use(browser: Browser, _: list[str]) -> None:
         answer = await browser.get("/tasks/t1/output")
@@ -171,7 +169,7 @@ def test_output_that_cannot_be_read_ends_with_the_reason(cluster: FakeCluster) -
     with_browser(cluster, use)
 
 
-def test_pages_show_why_a_request_has_failed(cluster: FakeCluster) -> None:
+def test_pages_show_why_a_request_has_failed(cluster: Cluster) -> None:
     async def use(browser: Browser, _: list[str]) -> None:
         for answer, words in (
             (await browser.get("/tasks/t99"), "t99"),

@@ -366,20 +366,25 @@ class Cluster:
         assert found is not None
         return found
 
-    def propose(self, command: commands.Command) -> None:
-        """Append a command to the log. It must not be refused."""
-        self.run(self._propose(command))
+    def forget_changes(self) -> None:
+        """Let all members forget the changes so far, as they do when they have too many. Watches then have a gap."""
+        self.call(lambda: [node.member.history.restart(self.index) for node in self._members()])
 
-    async def _propose(self, command: commands.Command) -> None:
-        (reply,) = await self._leading.member.node.propose((command,), timeout=TIMEOUT_S)
-        assert not isinstance(reply, Refused), reply
+    def propose(self, *wanted: commands.Command) -> None:
+        """Append commands to the log, in one entry. They must not be refused."""
+        self.run(self._propose(*wanted))
+
+    async def _propose(self, *wanted: commands.Command) -> None:
+        for reply in await self._leading.member.node.propose(wanted, timeout=TIMEOUT_S):
+            assert not isinstance(reply, Refused), reply
         await self._catch_up()
 
     # --- tasks ------------------------------------------------------------------------------------------------------
 
-    def submit(self, kind: str = "noop", *args: str) -> None:
-        """Submit a task without a client."""
-        self.propose(commands.Submit(f"request-{self.index}", bytes(16), 0, TaskSpec(kind, args)))
+    def submit(self, kind: str = "noop", *args: str, count: int = 1) -> None:
+        """Submit tasks without a client."""
+        spec = TaskSpec(kind, args)
+        self.propose(*(commands.Submit(f"{self.index}-{n}", bytes(16), 0, spec) for n in range(count)))
 
     def hold(self, *, held: bool = True) -> None:
         """Choose whether pending tasks stay in the queue. If not, the leader gives them to nodes as usual."""

@@ -27,7 +27,7 @@ from raftd.transport.caller import ERROR_KEY, LEADER_KEY, TRY_KEY, CallFailed
 T = TypeVar("T")
 
 EVERYTHING = "*"
-"""An element of `Faults.hangs` that stands for every method."""
+"""Stands for every method in `Faults.hangs` and `Faults.always`."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -92,7 +92,11 @@ class Faults:
     async def answer(self, method: str, handle: Callable[[Call], Awaitable[T]]) -> T:
         """Let the node handle a call, unless the call must hang or fail. Raises ``CallFailed``."""
         self.calls[method] += 1
-        failure = self.failures[method].pop(0) if self.failures[method] else self.always.get(method)
+        failure = (
+            self.failures[method].pop(0)
+            if self.failures[method]
+            else self.always.get(method, self.always.get(EVERYTHING))
+        )
         call = Call(self, method, failure)
         self.open[method] += 1
         try:

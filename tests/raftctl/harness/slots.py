@@ -46,7 +46,9 @@ class PlayedSlots(SlotPool):
         attempt = self.running.get(task_id)
         if attempt is not None and attempt.token_text == report.token:
             del self.running[task_id]
-            report.started_at_ms, report.ended_at_ms = attempt.started_at_ms, self.now_ms()
+            report.started_at_ms = report.ended_at_ms = (
+                self.now_ms()
+            )  # so that commands always print the same time
             self.core.on_report(attempt.assignment.slot, report)
 
     # --- called by the core -----------------------------------------------------------------------------------------
