@@ -1,7 +1,7 @@
 """``raftctl job``: list, wait for and cancel arrays and graphs of tasks."""
 
 from collections.abc import Sequence
-from typing import Annotated
+from typing import Annotated, Any
 
 import typer
 
@@ -61,7 +61,8 @@ async def info(asked: Invocation, client: AsyncClient, ids: Ids) -> None:
 
 async def _emit(asked: Invocation, client: AsyncClient, ids: list[str], found: Sequence[Task | Job]) -> None:
     """Print the details of jobs, and of tasks that are not part of a job."""
-    values, details = [], []
+    values = []
+    details: list[Any] = []
     for one in found:
         if isinstance(one, Task):
             values.append(views.data.task(one))

@@ -37,6 +37,34 @@ _LOST_NODE_S = 60.0
 """How long to wait for the rest of the output of an attempt that has ended. Its node may be restarting."""
 
 
+_PRINTING = ThreadPoolExecutor(1, "output")
+"""The thread that prints output. There is only one: if it still writes the output of a lost attempt to a slow reader,
+the output of the next attempt must wait."""
+
+
+class Printer:
+    """Prints the output of a task in another thread, because a program such as `less` may read it slowly.
+
+    Meanwhile, Ctrl-C must work. The thread may still wait for the reader when raftctl ends.
+
+    Args:
+        transcript: leaves out what earlier attempts have written; None prints everything.
+    """
+
+    def __init__(self, transcript: Transcript | None) -> None:
+        self.transcript = transcript
+        self._writer = LogWriter()
+
+    async def write(self, chunk: LogChunk) -> None:
+        """Print a part of the output. Returns when it is written."""
+        await asyncio.get_running_loop().run_in_executor(_PRINTING, self._write, chunk)
+
+    def _write(self, chunk: LogChunk) -> None:
+        new = chunk if self.transcript is None else self.transcript.take(chunk)
+        if new is not None:
+            self._writer.write(new)
+
+
 class TaskWatch:
     """The latest record of a task, which `watching` keeps up to date."""
 
@@ -122,7 +150,7 @@ async def follow_several(
             output.say(asked, f"==> {task_id} <==")
         async with watching(asked, client, task_id) as watch:
             if attempt:
-                await follow_attempt(asked, client, watch, attempt, tail=tail)
+                await _follow_attempt(asked, client, watch, attempt, tail, Printer(None))
             else:
                 await follow_task(asked, client, watch, tail=tail)
 
@@ -156,7 +184,7 @@ async def follow_task(
             transcript.begin_attempt()
         shown = attempt.number
         try:
-            await follow_attempt(asked, client, watch, shown, tail=tail, transcript=transcript)
+            await _follow_attempt(asked, client, watch, shown, tail, Printer(transcript))
         except BaseException:  # includes the cancellation after a signal or a closed pipe
             if transcript is not None:
                 await _release(client, task.task_id, shown)
@@ -205,17 +233,11 @@ async def _until_begun(asked: Invocation, client: AsyncClient, watch: TaskWatch,
     return await watch.until(begun)
 
 
-async def follow_attempt(
-    asked: Invocation,
-    client: AsyncClient,
-    watch: TaskWatch,
-    number: int,
-    *,
-    tail: int | None = None,
-    transcript: Transcript | None = None,
+async def _follow_attempt(
+    asked: Invocation, client: AsyncClient, watch: TaskWatch, number: int, tail: int | None, printer: Printer
 ) -> None:
-    """Print the output of an attempt until it has ended or its node is lost. The options are those of `follow_task`."""
-    ends = [asyncio.create_task(_print_attempt(asked, client, watch, number, tail, transcript))]
+    """Print the output of an attempt until it has ended or its node is lost."""
+    ends = [asyncio.create_task(_print_attempt(asked, client, watch, number, tail, printer))]
     if watch.outcome(number) is AttemptOutcome.RUNNING:
         # The client would try for a long time to read the rest of the output from a lost node.
         ends.append(asyncio.create_task(watch.until_lost(number)))
@@ -230,15 +252,10 @@ async def follow_attempt(
 
 
 async def _print_attempt(
-    asked: Invocation,
-    client: AsyncClient,
-    watch: TaskWatch,
-    number: int,
-    tail: int | None,
-    transcript: Transcript | None,
+    asked: Invocation, client: AsyncClient, watch: TaskWatch, number: int, tail: int | None, printer: Printer
 ) -> None:
     """Print the output of an attempt until it has ended. Reconnect if the stream is lost."""
-    task_id, seen, printer = watch.task.task_id, Seen(), Printer(transcript)
+    task_id, seen, transcript = watch.task.task_id, Seen(), printer.transcript
     if tail is not None:
         with contextlib.suppress(errors.LogsGone):  # the attempt has not written anything yet
             existing = [chunk async for chunk in client.logs(task_id, attempt=number)]
@@ -284,31 +301,3 @@ async def _print_attempt(
             transcript.miss(missing)
         else:
             output.say(asked, f"the rest of the output cannot be read: {missing}")
-
-
-_PRINTING = ThreadPoolExecutor(1, "output")
-"""The thread that prints output. There is only one: if it still writes the output of a lost attempt to a slow reader,
-the output of the next attempt must wait."""
-
-
-class Printer:
-    """Prints the output of a task in another thread, because a program such as `less` may read it slowly.
-
-    Meanwhile, Ctrl-C must work. The thread may still wait for the reader when raftctl ends.
-
-    Args:
-        transcript: leaves out what earlier attempts have written; None prints everything.
-    """
-
-    def __init__(self, transcript: Transcript | None) -> None:
-        self._transcript = transcript
-        self._writer = LogWriter()
-
-    async def write(self, chunk: LogChunk) -> None:
-        """Print a part of the output. Returns when it is written."""
-        await asyncio.get_running_loop().run_in_executor(_PRINTING, self._write, chunk)
-
-    def _write(self, chunk: LogChunk) -> None:
-        new = chunk if self._transcript is None else self._transcript.take(chunk)
-        if new is not None:
-            self._writer.write(new)

@@ -5,6 +5,7 @@ What a task wrote to stdout goes to stdout, and what it wrote to stderr to stder
 
 import asyncio
 import sys
+from collections import Counter
 from collections.abc import Sequence
 
 from msgspec.structs import replace
@@ -108,42 +109,30 @@ async def print_several(
             tasks = [task async for task in client.tasks(states=states, job_id=ident)]
         else:
             tasks = [await client.task(ident)]
-        repeated = _RepeatedReasons()
+        reasons = Counter[tuple[TaskState, str]]()
         for task in tasks:
-            if (not failed_only or task.state is TaskState.FAILED) and not repeated.leaves_out(task):
+            if (not failed_only or task.state is TaskState.FAILED) and not _is_repeated(task, reasons):
                 is_empty = False
-                await print_with_reason(asked, client, task, attempt, tail)
-        if repeated.count:
-            text = f"{count_of(repeated.count, 'more task')} ended in the same way without running"
+                await _print_with_reason(asked, client, task, attempt, tail)
+        if left_out := reasons.total() - len(reasons):
+            text = f"{count_of(left_out, 'more task')} ended in the same way without running"
             output.say(asked, f"{text}; to see all: raftctl task list --job {ident}")
     if is_empty and failed_only:
         output.say(asked, "none of these tasks has failed")
 
 
-class _RepeatedReasons:
-    """Finds tasks of a job that have ended without running, for the same reason as an earlier one.
+def _is_repeated(task: Task, reasons: Counter[tuple[TaskState, str]]) -> bool:
+    """Return whether a task has ended without running, for the same reason as an earlier one. Count it in `reasons`.
 
-    A cancelled job can have thousands of them, and one line for each reason is enough.
-
-    Attributes:
-        count: how many such tasks were found.
+    A cancelled job can have thousands of such tasks, and one line for each reason is enough.
     """
-
-    def __init__(self) -> None:
-        self.count = 0
-        self._seen: set[tuple[TaskState, str]] = set()
-
-    def leaves_out(self, task: Task) -> bool:
-        """Look at the next task. Return whether nothing needs to be printed about it."""
-        if task.attempts or not task.state.terminal:
-            return False
-        is_repeated = (task.state, task.reason) in self._seen
-        self._seen.add((task.state, task.reason))
-        self.count += is_repeated
-        return is_repeated
+    if task.attempts or not task.state.terminal:
+        return False
+    reasons[task.state, task.reason] += 1
+    return reasons[task.state, task.reason] > 1
 
 
-async def print_with_reason(
+async def _print_with_reason(
     asked: Invocation, client: AsyncClient, task: Task, attempt: int = 0, tail: int | None = None
 ) -> bool:
     """Print the output of a task below a heading, and why it failed or was cancelled.
@@ -183,11 +172,11 @@ async def follow_job(asked: Invocation, client: AsyncClient, job_id: str) -> lis
     incomplete: list[str] = []
 
     async def print_all() -> None:
-        repeated = _RepeatedReasons()  # the summary at the end has the numbers
+        reasons = Counter[tuple[TaskState, str]]()  # the summary at the end has the numbers
         while (task := await ended.get()) is not None:
-            if repeated.leaves_out(task):
+            if _is_repeated(task, reasons):
                 continue
-            if not await print_with_reason(asked, client, task) and task.state is TaskState.SUCCEEDED:
+            if not await _print_with_reason(asked, client, task) and task.state is TaskState.SUCCEEDED:
                 incomplete.append(task.task_id)
 
     async with task_group() as group:

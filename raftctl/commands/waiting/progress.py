@@ -4,8 +4,9 @@ from __future__ import annotations
 
 import asyncio
 import time
-from collections.abc import AsyncIterator, Callable, Mapping, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
 from contextlib import asynccontextmanager
+from functools import partial
 from typing import TYPE_CHECKING
 
 from raftctl.base.text import count_of
@@ -23,6 +24,9 @@ if TYPE_CHECKING:
 
 LOOK_EVERY_S = 0.5
 
+Look = Callable[[], Awaitable["RenderableType"]]
+"""Asks the cluster, and returns the line to show."""
+
 
 @asynccontextmanager
 async def showing_progress(
@@ -33,7 +37,9 @@ async def showing_progress(
         if show is None:
             yield
             return
-        looking = asyncio.create_task(_keep_showing(_Progress(client, ids, ended), show))
+        is_one_task = len(ids) == 1 and ids[0].startswith("t")
+        look = partial(_one_task, client, ids[0]) if is_one_task else _counter(client, ids, ended)
+        looking = asyncio.create_task(_keep_showing(look, show))
         try:
             yield
         finally:
@@ -41,34 +47,27 @@ async def showing_progress(
             await asyncio.gather(looking, return_exceptions=True)
 
 
-class _Progress:
-    """Asks the cluster how far tasks and jobs are. The arguments are those of `showing_progress`."""
+def _counter(client: AsyncClient, ids: Sequence[str], ended: Mapping[str, Task | Job]) -> Look:
+    """Return a function that asks how far the tasks and jobs are: ``j1 ━━━╸──── 12/20, 3 running, 0 failed``."""
+    task_ids = {ident for ident in ids if ident.startswith("t")}
+    line: TaskProgress | None = None  # it remembers earlier counts, to estimate the time that is left
 
-    def __init__(self, client: AsyncClient, ids: Sequence[str], ended: Mapping[str, Task | Job]) -> None:
-        self._client = client
-        self._ended = ended
-        self._job_ids = [ident for ident in ids if ident.startswith("j")]
-        self._task_ids = set(ids) - set(self._job_ids)
-        self._line: TaskProgress | None = None
-
-    async def look(self) -> RenderableType:
-        """Return the line with the present counts."""
-        if len(self._task_ids) == 1 and not self._job_ids:
-            return await _one_task(self._client, *self._task_ids)
-        jobs = [await self._client.job(job_id) for job_id in self._job_ids]
-        rows = (await self._client.status(recent_count=0)).executing if self._task_ids else ()
-        running = {row.task_id for row in rows} & self._task_ids - self._ended.keys()
-        ended = [one for one in self._ended.values() if isinstance(one, Task)]
-        if self._line is None:
-            total = len(self._task_ids) + sum(job.total for job in jobs)
-            is_one_job = len(jobs) == 1 and not self._task_ids
-            self._line = TaskProgress(jobs[0].job_id if is_one_job else count_of(total, "task"), total)
-        self._line.update(
-            ended=len(ended) + sum(job.ended for job in jobs),
+    async def look() -> TaskProgress:
+        nonlocal line
+        jobs = [await client.job(ident) for ident in ids if ident not in task_ids]
+        rows = (await client.status(recent_count=0)).executing if task_ids else ()
+        running = {row.task_id for row in rows} & task_ids - ended.keys()
+        tasks = [one for one in ended.values() if isinstance(one, Task)]
+        total = len(task_ids) + sum(job.total for job in jobs)
+        line = line or TaskProgress(ids[0] if len(ids) == 1 else count_of(total, "task"), total)
+        line.update(
+            ended=len(tasks) + sum(job.ended for job in jobs),
             running=len(running) + sum(job.running for job in jobs),
-            failed=sum(task.state is TaskState.FAILED for task in ended) + sum(job.failed for job in jobs),
+            failed=sum(task.state is TaskState.FAILED for task in tasks) + sum(job.failed for job in jobs),
         )
-        return self._line
+        return line
+
+    return look
 
 
 async def _one_task(client: AsyncClient, task_id: str) -> RenderableType:
@@ -88,13 +87,13 @@ async def _one_task(client: AsyncClient, task_id: str) -> RenderableType:
     return line.append(f", {row.message}" if row.message else "")
 
 
-async def _keep_showing(progress: _Progress, show: Callable[[RenderableType], None]) -> None:
+async def _keep_showing(look: Look, show: Callable[[RenderableType], None]) -> None:
     from rich.text import Text
 
     since_s = time.monotonic()
     while True:
         try:
-            show(await progress.look())
+            show(await look())
             since_s = time.monotonic()
         except Unavailable as error:
             silent = f"no answer for {rough_time(time.monotonic() - since_s)}: {error.message}"

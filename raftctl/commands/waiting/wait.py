@@ -1,8 +1,8 @@
 """`wait_for`: the one way in which commands wait until tasks and jobs have ended, and print how they have ended."""
 
 import asyncio
-from collections.abc import AsyncIterator, Sequence
-from contextlib import asynccontextmanager
+from collections.abc import Callable, Sequence
+from functools import partial
 
 import typer
 
@@ -50,124 +50,103 @@ async def wait_for(
         WaitTimedOut: the work has not ended within ``--timeout``.
         CliError: with `follow`, a part of the output could not be printed.
     """
-    wait = _Wait(asked, client, ids, follows=follow)
+    ended: dict[str, Task | Job] = {}
+
+    def left() -> list[str]:
+        return [ident for ident in ids if ident not in ended]
+
+    timeout_s = only_timeout_s(asked)
     try:
-        if not (follow and wait.task_ids):  # `follow_task` says why a single task waits
+        if not follow or ids[0].startswith("j"):  # `follow_task` says why a single task waits
             await note_problems(asked, client, submitted, waits=True)
-        async with wait.time_limit():
-            await (wait.follow() if follow else wait.watch())
-    except (
-        asyncio.CancelledError,
-        BrokenPipeError,
-    ) as reason:  # `head` closes the pipe when it has read enough
+        async with asyncio.timeout(timeout_s):
+            await (_follow if follow else _watch)(asked, client, ids, ended)
+    except TimeoutError:
+        first, *others = left() or ids
+        raise timed_out(first, timeout_s, others=len(others), follows=follow) from None
+    # `head` closes the pipe when it has read enough.
+    except (asyncio.CancelledError, BrokenPipeError) as reason:
         if cancel:
-            await _cancel(asked, client, wait.left)
+            await _cancel(asked, client, left())
         elif isinstance(reason, asyncio.CancelledError):
-            say_continues(asked, wait.left)
+            say_continues(asked, left())
         raise
     except (RaftdError, OSError) as error:
-        if submitted and len(ids) == 1:
+        if not submitted or not left():
+            raise
+        if len(ids) == 1:
             raise after_submission(error, ids[0]) from error
-        if submitted:
-            say_continues(asked, wait.left)
+        say_continues(asked, left())
         raise
-    if wait.incomplete:
-        first, *others = wait.incomplete
+    return [ended[ident] for ident in ids]
+
+
+async def _watch(
+    asked: Invocation, client: AsyncClient, ids: Sequence[str], ended: dict[str, Task | Job]
+) -> None:
+    """Wait for tasks and jobs. When one of them ends, add it to `ended` and print its summary."""
+    is_silent = asked.machine or asked.quiet
+    streams = asyncio.Semaphore(JOBS_AT_ONCE)
+
+    def end_task(task: Task) -> None:
+        ended[task.task_id] = task
+        if not is_silent:
+            output.show(views.tasks.ending(task))
+
+    async def watch_job(job_id: str) -> None:
+        async with streams:  # the cluster sends only the end of the job, and nothing about its tasks
+            ended[job_id] = job = await client.wait_job(job_id)
+        if not is_silent:
+            await _summarize(asked, client, job, output.show)
+
+    async with showing_progress(asked, client, ids, ended), task_group() as watches:
+        for ident in ids:
+            if ident.startswith("j"):
+                watches.create_task(watch_job(ident))
+        if task_ids := [ident for ident in ids if ident.startswith("t")]:
+            await client.wait(
+                task_ids,
+                on_ended=end_task,
+                on_interruption=lambda why: output.say(asked, f"{why}: connecting to another node"),
+            )
+
+
+async def _follow(
+    asked: Invocation, client: AsyncClient, ids: Sequence[str], ended: dict[str, Task | Job]
+) -> None:
+    """Do the same as `_watch` for one task or job, and print its output. The summary goes to stderr."""
+    [ident] = ids
+    if ident.startswith("t"):
+        with transcript_of(asked, ident) as transcript:
+            async with watching(asked, client, ident) as watch:
+                ended[ident] = task = await follow_task(asked, client, watch, transcript=transcript)
+            transcript.check_end(task)
+        output.say(asked, views.tasks.ending(task))
+        return
+    async with showing_progress(asked, client, ids, ended):
+        incomplete = await follow_job(asked, client, ident)
+    ended[ident] = job = await client.wait_job(ident)
+    await _summarize(asked, client, job, partial(output.say, asked))
+    if incomplete:
+        first, *others = incomplete
         tasks = f"{first} and {count_of(len(others), 'other task')}" if others else first
         raise CliError(
             f"a part of the stdout of {tasks} is missing",
             "let each task write to a file, because a node keeps only 1 MiB for each task of a job",
         )
-    return [wait.ended[ident] for ident in ids]
 
 
-class _Wait:
-    """The state of one call of `wait_for`.
-
-    Attributes:
-        ended: the tasks and jobs that have ended, by id.
-        incomplete: the tasks of a followed job that have succeeded, but whose stdout was not printed completely.
-    """
-
-    def __init__(self, asked: Invocation, client: AsyncClient, ids: Sequence[str], *, follows: bool) -> None:
-        self._asked = asked
-        self._client = client
-        self._ids = ids
-        self._follows = follows
-        self._streams = asyncio.Semaphore(JOBS_AT_ONCE)
-        self.task_ids = [ident for ident in ids if ident.startswith("t")]
-        self.job_ids = [ident for ident in ids if ident.startswith("j")]
-        self.ended: dict[str, Task | Job] = {}
-        self.incomplete: list[str] = []
-
-    @property
-    def left(self) -> list[str]:
-        """The tasks and jobs that have not ended."""
-        return [ident for ident in self._ids if ident not in self.ended]
-
-    @asynccontextmanager
-    async def time_limit(self) -> AsyncIterator[None]:
-        """End the block with WaitTimedOut after ``--timeout``."""
-        timeout_s = only_timeout_s(self._asked)
-        try:
-            async with asyncio.timeout(timeout_s):
-                yield
-        except TimeoutError:
-            first, *others = self.left or self._ids
-            raise timed_out(first, timeout_s, others=len(others), follows=self._follows) from None
-
-    async def watch(self) -> None:
-        """Wait for all tasks and jobs. The cluster sends only the end of a job, and nothing about its tasks."""
-        asked, client = self._asked, self._client
-        async with showing_progress(asked, client, self._ids, self.ended), task_group() as waits:
-            for job_id in self.job_ids:
-                waits.create_task(self._wait_for_job(job_id))
-            if self.task_ids:
-                await client.wait(
-                    self.task_ids,
-                    on_ended=self._end_task,
-                    on_interruption=lambda why: output.say(asked, f"{why}: connecting to another node"),
-                )
-
-    async def follow(self) -> None:
-        """Print the output of the only task, or of each task of the only job, until all have ended."""
-        asked, client, [ident] = self._asked, self._client, self._ids
-        if self.job_ids:
-            async with showing_progress(asked, client, self._ids, self.ended):
-                self.incomplete = await follow_job(asked, client, ident)
-            await self._wait_for_job(ident)
-            return
-        with transcript_of(asked, ident) as transcript:
-            async with watching(asked, client, ident) as watch:
-                task = await follow_task(asked, client, watch, transcript=transcript)
-            transcript.check_end(task)
-        self._end_task(task)
-
-    def _end_task(self, task: Task) -> None:
-        self.ended[task.task_id] = task
-        self._print(views.tasks.ending(task))
-
-    async def _wait_for_job(self, job_id: str) -> None:
-        """Wait for a job. Then print how its tasks have ended, why some have failed, and how to run these again."""
-        async with self._streams:
-            self.ended[job_id] = job = await self._client.wait_job(job_id)
-        counts = {"succeeded": job.succeeded, "failed": job.failed, "cancelled": job.cancelled}
-        self._print(
-            f"{job_id} ended: " + ", ".join(f"{count} {word}" for word, count in counts.items() if count)
-        )
-        if not job.failed or self._asked.machine or self._asked.quiet:
-            return
-        try:
-            self._print("\n".join(views.failures.groups(await failures_of(self._client, job))))
-        except RaftdError as error:  # the job has ended in any case
-            output.say(self._asked, f"the reasons of the failures cannot be read: {error.message}")
-        output.say(self._asked, f"to run the failed tasks again: raftctl task retry {job_id} --failed")
-
-    def _print(self, summary: str) -> None:
-        if self._follows:  # stdout is for the output of the tasks
-            output.say(self._asked, summary)
-        elif summary and not self._asked.machine and not self._asked.quiet:
-            output.show(summary)
+async def _summarize(asked: Invocation, client: AsyncClient, job: Job, show: Callable[[str], None]) -> None:
+    """Print how the tasks of a job have ended, why some have failed, and how to run these again."""
+    counts = {"succeeded": job.succeeded, "failed": job.failed, "cancelled": job.cancelled}
+    show(f"{job.job_id} ended: " + ", ".join(f"{count} {word}" for word, count in counts.items() if count))
+    try:
+        for line in views.failures.groups(await failures_of(client, job)):
+            show(line)
+    except RaftdError as error:  # the job has ended in any case
+        output.say(asked, f"the reasons of the failures cannot be read: {error.message}")
+    if job.failed:
+        output.say(asked, f"to run the failed tasks again: raftctl task retry {job.job_id} --failed")
 
 
 async def _cancel(asked: Invocation, client: AsyncClient, ids: Sequence[str]) -> None:
