@@ -64,7 +64,7 @@ def test_every_word_works_in_every_command(shell: Shell) -> None:
         for command in ("task info", "task list", "wait"):
             assert printed(shell, f"{command} {word}") == meant.tasks, (command, word)
         explained = values(shell, f"task explain {word}")
-        assert " ".join(one["task"]["task_id"] for one in explained) == meant.tasks, word
+        assert " ".join(one["task_id"] for one in explained) == meant.tasks, word
         assert changed(shell, f"events --task {word}") == meant.tasks, word
         assert printed(shell, f"cancel {word}") == meant.both, word
         for command in ("job info", "job wait"):
@@ -80,7 +80,7 @@ def test_the_other_commands_take_lists_of_ids_and_names(shell: Shell) -> None:
     assert shell("result", "map,t4").err.startswith("error: t2 cancelled")
     assert values(shell, "task purge t4,last")[0]["purged"] >= 3
     assert printed(shell, "task list") == "t1 t2 t3"
-    assert [one["retry_of"] for one in values(shell, "retry solo,map")] == ["t1", "j1"]
+    assert [one["retry_of"] for one in values(shell, "retry solo,t2")] == ["t1", "t2"]
 
 
 def test_job_cancel_cancels_only_what_is_named(shell: Shell) -> None:
