@@ -176,6 +176,10 @@ async def emit_tasks(asked: Invocation, client: AsyncClient, ended: Sequence[Tas
     tasks: dict[str, Task] = {}
     for one in ended:
         found = [one] if isinstance(one, Task) else [task async for task in client.tasks(job_id=one.job_id)]
+        if isinstance(one, Job) and len(found) < one.total:
+            output.say(
+                asked, f"note: the cluster keeps only {len(found)} of the {one.total} tasks of {one.job_id}"
+            )
         tasks |= {task.task_id: task for task in found}
     output.emit(
         asked, output.one_or_all([views.data.task(task) for task in tasks.values()]), tasks, lambda: ""

@@ -80,7 +80,7 @@ def test_the_other_commands_take_lists_of_ids_and_names(shell: Shell) -> None:
     assert shell("result", "map,t4").err.startswith("error: t2 cancelled")
     assert values(shell, "task purge t4,last")[0]["purged"] >= 3
     assert printed(shell, "task list") == "t1 t2 t3"
-    assert [one["retry_of"] for one in values(shell, "retry solo,t2")] == ["t1", "t2"]
+    assert [one["retry_of"] for one in values(shell, "retry solo,map")] == ["t1", "j1"]
 
 
 def test_job_cancel_cancels_only_what_is_named(shell: Shell) -> None:
@@ -108,6 +108,13 @@ def test_a_wait_prints_one_summary_for_each_task_and_job(shell: Shell) -> None:
     ran = shell("wait", "t1,j1")
     assert ran.code == ExitCode.TASK_FAILED
     assert sorted(line.partition(":")[0] for line in ran.out.splitlines()) == ["j1 ended", "t1 cancelled"]
-    late = shell("wait", "t4,j2", "--timeout", "10ms")
+    late = shell("wait", "t4", "j2", "--timeout", "10ms")
     assert late.code == ExitCode.WAIT_TIMED_OUT
     assert "t4 and 1 more are still in the cluster" in late.err
+
+
+def test_a_wait_says_if_the_records_of_some_tasks_are_gone(shell: Shell) -> None:
+    shell("cancel", "j1")
+    shell("task", "purge", "t2")
+    ran = shell("wait", "j1", "-o", "name")
+    assert (ran.out, ran.err) == ("t3\n", "note: the cluster keeps only 1 of the 2 tasks of j1\n")
