@@ -11,7 +11,7 @@ _TOOLS = ("docker", "podman", "kubectl", "hq", "slurm")
 
 _EXAMPLES = {
     "exec, salloc, time, run -i, run -it, run --rm, run --pty": "raftctl run PROGRAM",
-    "sbatch, bsub, qsub, nohup, job submit": "raftctl run -d PROGRAM",
+    "sbatch, bsub, qsub, nohup, job submit, submit -d, submit --detach": "raftctl run -d PROGRAM",
     "parallel, xargs, run -P": "raftctl run --each-line FILE --at-once 4 PROGRAM {}",
     "run --cpus, run --cpus-per-task": "raftctl run --slots 4 PROGRAM",
     "run -J, run --job-name": "raftctl run --name NAME PROGRAM",

@@ -181,7 +181,7 @@ def test_raftctl_and_the_kind_agree_on_the_arguments() -> None:
     assert FrameOptions().tile_count == FrameSpec().tile_count
 
 
-@pytest.mark.parametrize("text", ["8", "x8", "8x", "8x8x8", "-1x8", "a x b", "\u0664x8"])
+@pytest.mark.parametrize("text", ["8", "x8", "8x", "8x8x8", "-1x8", "0x8", "a x b", "\u0664x8"])
 def test_raftctl_refuses_a_malformed_grid(text: str) -> None:
     assert parse_tiles("8X4") == (8, 4)
     with pytest.raises(ValueError, match="not of the form"):

@@ -10,6 +10,7 @@ that.
 
 from __future__ import annotations
 
+import re
 import struct
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass
@@ -205,10 +206,10 @@ class FrameOptions:
 
 def parse_tiles(text: str) -> tuple[int, int]:
     """Read ``8x8``. Raises ValueError if the text is not of the form COLUMNSxROWS."""
-    columns, cross, rows = text.lower().partition("x")
-    if not (cross and columns.isascii() and columns.isdigit() and rows.isascii() and rows.isdigit()):
+    found = re.fullmatch(r"(?ai)(0*[1-9]\d*)x(0*[1-9]\d*)", text)
+    if found is None:
         raise ValueError(f"tiles {text!r} is not of the form COLUMNSxROWS, for example 8x8")
-    return int(columns), int(rows)
+    return int(found[1]), int(found[2])
 
 
 SUFFIXES: Final = (".png", ".exr")

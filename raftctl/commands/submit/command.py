@@ -98,8 +98,9 @@ def _refuse(asked: Invocation, message: str, typed: list[str], meant: list[str])
     if meant != typed:
         words = [*asked.words[: -len(typed)], *meant]
         kind = meant[meant.index("--") - 1] if "--" in meant else ""
-        is_program = kind == "shell" or kind.endswith(".py") or "/" in kind
-        raise UsageError(message, as_run(words) if is_program else command_line(words)) from None
+        if kind.endswith(".py") or "/" in kind:  # a program in the place of the kind
+            raise UsageError(message, as_run(words)) from None
+        raise UsageError(message, (kind == "shell" and as_run(words)) or command_line(words)) from None
 
 
 @app.command(cls=SubmitCommand)

@@ -127,9 +127,8 @@ async def _program_submission(
     if not has_several_words(program):
         return await new_submission(asked, client, options, "shell", [program, *args])
     if args:
-        raise UsageError(
-            f"there is no program {program!r}", as_run(asked.words) if as_program([program]) else ""
-        )
+        instead = as_run(asked.words) if as_program([program]) else "put the whole command line in quotes"
+        raise UsageError(f"there is no program {program!r}", instead)
     submission = await new_submission(asked, client, options, "shell", ["sh", "-c", program])
     env = {SHELL_VARIABLE: user_shell(asked, submission.array), **submission.env}
     return replace(submission, args=shell_words(program, submission.array), env=env)
