@@ -143,6 +143,8 @@ class _Root(typer.core.TyperGroup):
 
     def resolve_command(self, ctx: Any, args: list[str]) -> Any:
         """Replace a short form by the whole command, so that help and errors show it."""
+        if args[0] == "submit" and args[2:] in (["--help"], ["-h"]) and not args[1].startswith("-"):
+            args = ["kinds", args[1]]  # the help of a kind of task
         return super().resolve_command(ctx, [*SHORT_FORMS.get(args[0], args[:1]), *args[1:]])
 
     def format_options(self, ctx: Any, formatter: Any) -> None:

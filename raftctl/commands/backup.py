@@ -4,26 +4,27 @@ from __future__ import annotations
 
 from datetime import UTC, datetime
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated, Any
+from typing import Annotated, Any
 
 import typer
 
 from raftctl.base.durations import iso
 from raftctl.base.text import count_of, printable
-from raftctl.cli import output
-from raftctl.cli.options import Invocation, invocation
-from raftctl.cli.running import run
+from raftctl.cli import interrupts, output
+from raftctl.cli.commands import Commands
+from raftctl.cli.options import Invocation
+from raftctl.client.async_client import AsyncClient
+from raftctl.client.blobs.backups import SILENCE_S
 from raftctl.errors import UsageError
+from raftd.backup.archive import Checked, check_backup
 
-if TYPE_CHECKING:
-    from raftd.backup.archive import Checked
-
-app = typer.Typer(add_completion=False)
+app = Commands()
 
 
 @app.command()
-def backup(
-    ctx: typer.Context,
+async def backup(
+    asked: Invocation,
+    client: AsyncClient,
     file: Annotated[
         Path, typer.Argument(metavar="FILE", help="The file; a backup of this cluster is replaced.")
     ],
@@ -54,35 +55,21 @@ def backup(
       raftctl backup monday.backup
       raftctl backup --check monday.backup
     """
-    asked = invocation(ctx)
     if check:
         if allow_missing or without_results:
             option = "--allow-missing" if allow_missing else "--without-results"
             raise UsageError(f"--check and {option} cannot be combined", f"raftctl backup --check {file}")
-        from raftd.backup.archive import check_backup
-
-        _print(asked, file, check_backup(file))
+        with interrupts.raising():
+            found = check_backup(file)
     else:
-        made = run(
-            _make(asked, file, allow_missing=allow_missing, without_results=without_results, force=force)
-        )
-        _print(asked, file, made)
-
-
-async def _make(
-    asked: Invocation, file: Path, *, allow_missing: bool, without_results: bool, force: bool
-) -> Checked:
-    from raftctl.cli.running import connect
-    from raftctl.client.blobs.backups import SILENCE_S
-
-    async with connect(asked) as client:
-        return await client.admin.backup(
+        found = await client.admin.backup(
             file,
             allow_missing=allow_missing,
             without_results=without_results,
             force=force,
             timeout_s=asked.timeout_s(SILENCE_S),
         )
+    _print(asked, file, found)
 
 
 def _print(asked: Invocation, file: Path, found: Checked) -> None:

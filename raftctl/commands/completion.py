@@ -7,16 +7,17 @@ from typing import Annotated
 import typer
 
 from raftctl.cli import output
+from raftctl.cli.commands import Commands
 from raftctl.cli.completion import SCRIPTS
-from raftctl.cli.options import invocation
+from raftctl.cli.options import Invocation
 from raftctl.errors import UsageError
 
-app = typer.Typer(add_completion=False)
+app = Commands()
 
 
 @app.command()
-def completion(
-    ctx: typer.Context,
+async def completion(
+    asked: Invocation,
     shell: Annotated[str, typer.Argument(metavar="SHELL", help="bash, zsh or fish.")],
 ) -> None:
     """Print a script that completes commands with Tab.
@@ -29,7 +30,6 @@ def completion(
       eval "$(raftctl completion zsh)"       in ~/.zshrc, after compinit
       raftctl completion fish | source       in ~/.config/fish/config.fish
     """
-    invocation(ctx)
     if shell not in SCRIPTS:
         raise UsageError(f"there is no completion for {shell!r}", f"one of: {', '.join(SCRIPTS)}")
     output.write_data(SCRIPTS[shell])

@@ -25,12 +25,15 @@ from typing import Any
 
 import typer
 from msgspec import structs
+from rich.console import Group
+from rich.text import Text
 
 import raftctl
-from raftctl.cli import output
-from raftctl.cli.options import Invocation, invocation
-from raftctl.cli.running import run
+from raftctl.cli import interrupts, output
+from raftctl.cli.commands import Commands
+from raftctl.cli.options import Invocation
 from raftctl.client import errors
+from raftctl.client.async_client import AsyncClient
 from raftctl.client.models import NodeRow
 from raftctl.client.nodes import NodeInfo
 from raftctl.client.progress import rough_time
@@ -53,11 +56,11 @@ from raftctl.views.status import all_cordoned
 from raftd.errors import ExitCode, RaftdError
 from raftd.tasks.render import INSTALL, PACKAGE
 
-app = typer.Typer(add_completion=False)
+app = Commands()
 
 
 @app.command()
-def doctor(ctx: typer.Context) -> None:
+async def doctor(asked: Invocation, client: AsyncClient) -> None:
     """Check this machine and the cluster, and say what to do.
 
     Exits with code 1 if it finds an error.
@@ -66,11 +69,10 @@ def doctor(ctx: typer.Context) -> None:
       raftctl doctor
       raftctl doctor -c test
     """
-    asked = invocation(ctx)
-    findings: list[Finding] = []
     with output.progress(asked) as say_progress:
         say_progress("checking")
-        findings += [replace(one, try_=asked.for_same_cluster(one.try_)) for one in _findings(asked)]
+        found = await _findings(asked, client)
+    findings = [replace(one, try_=asked.for_same_cluster(one.try_)) for one in found]
     output.emit(
         asked,
         [
@@ -84,44 +86,31 @@ def doctor(ctx: typer.Context) -> None:
         raise typer.Exit(ExitCode.ERROR)
 
 
-def _findings(asked: Invocation) -> Iterator[Finding]:
+async def _findings(asked: Invocation, client: AsyncClient) -> list[Finding]:
+    found: list[Finding] = []
     if asked.address is None:
-        yield from check_machine()
-        yield from check_leftovers()
+        with interrupts.raising():
+            found += [*check_machine(), *check_leftovers()]
         directory = ClusterDirectory(asked.cluster_name())
         try:
-            record = directory.require()
+            found += check_files(directory, directory.require())
         except OldCluster as error:
-            yield Finding(ERROR, error.message, error.try_)
-            return
+            return [*found, Finding(ERROR, error.message, error.try_)]
         except RaftdError as error:
             if asked.cluster is None:
-                yield Finding(OK, error.message, error.try_)
-            else:
-                yield Finding(ERROR, error.message, error.try_, Situation.RESTORE)
-            return
-        yield from check_files(directory, record)
+                return [*found, Finding(OK, error.message, error.try_)]
+            return [*found, Finding(ERROR, error.message, error.try_, Situation.RESTORE)]
     try:
-        view = run(_look(asked))
-    except RaftdError as error:
-        yield _finding_of(error)
-    else:
-        yield from check_nodes(view)
-
-
-async def _look(asked: Invocation) -> ClusterView:
-    from raftctl.cli.running import connect
-
-    async with connect(asked) as client:
         view = await client.cluster_view(recent_count=0)
-        return structs.replace(view, problem=await client.admin.why_no_leader()) if view.stale else view
+        if view.stale:
+            view = structs.replace(view, problem=await client.admin.why_no_leader())
+    except RaftdError as error:
+        return [*found, _finding_of(error)]
+    return [*found, *check_nodes(view)]
 
 
 def _lines(findings: list[Finding]) -> Any:
     """Return a line for each finding, and below it what to do and where to read more."""
-    from rich.console import Group
-    from rich.text import Text
-
     colours = {"ok": "green", "warning": "yellow", "error": "bold red"}
     lines = []
     for one in findings:

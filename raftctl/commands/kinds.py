@@ -7,26 +7,30 @@ also shows which nodes offer a kind.
 from __future__ import annotations
 
 import inspect
+from collections.abc import Iterable
 from typing import Annotated, Any
 
 import typer
 
+from raftctl import views
 from raftctl.cli import output
-from raftctl.cli.options import Invocation, invocation
-from raftctl.cli.running import run
+from raftctl.cli.commands import Commands
+from raftctl.cli.options import Invocation
+from raftctl.client.async_client import AsyncClient
 from raftctl.errors import CliError
 from raftd.errors import ExitCode, InvalidArguments, RaftdError
 from raftd.tasks import registry
 from raftd.tasks.registry import Registry, TaskKind
 
-app = typer.Typer(add_completion=False)
+app = Commands()
 
 LOOK_TIMEOUT_S = 1.0
 
 
 @app.command()
-def kinds(
-    ctx: typer.Context,
+async def kinds(
+    asked: Invocation,
+    client: AsyncClient,
     name: Annotated[
         str | None, typer.Argument(metavar="NAME", help="Show the whole description of this kind.")
     ] = None,
@@ -37,53 +41,39 @@ def kinds(
       raftctl kinds
       raftctl kinds render-tile
     """
-    asked = invocation(ctx)
-    if name is not None:
-        print_kind(asked, name)
-        return
-    installed, offers = registry.load(), run(_offers(asked))
-    values = [_data(installed, one, offers) for one in _names(installed, offers)]
-
-    def draw() -> Any:
-        from raftctl.views import style
-
-        table = style.table("Task kinds", "KIND", "NODES", "DESCRIPTION")
-        for value in values:
-            nodes = "?" if value["nodes"] is None else " ".join(value["nodes"]) or "none"
-            table.add_row(value["kind"], nodes, value["description"].partition("\n")[0])
-        return table
-
-    output.emit(asked, values, [value["kind"] for value in values], draw)
-    if not asked.machine:
-        output.say(asked, "\nfor the arguments of one: raftctl kinds NAME")
+    installed, offers = registry.load(), await _offers(asked, client)
+    names = sorted({*installed.kinds, *installed.broken, *(offers or {})})
+    values = {one: _data(installed, one, offers) for one in names}
+    if name is None:
+        output.emit(asked, list(values.values()), values, lambda: _table(values.values()))
+        if not asked.machine:
+            output.say(asked, "\nfor the arguments of one: raftctl kinds NAME")
+    elif name in values:
+        where = "" if offers is None else f"\n\n{_where(installed, name, offers)}"
+        output.emit(asked, values[name], [name], lambda: f"{name}: {values[name]['description']}{where}")
+    else:
+        raise CliError(f"there is no kind {name!r}", f"one of: {', '.join(values)}", ExitCode.NOT_FOUND)
 
 
-def print_kind(asked: Invocation, name: str) -> None:
-    """Print what a kind does, its arguments, and which nodes run it. Raises CliError if there is no such kind."""
-    installed, offers = registry.load(), run(_offers(asked))
-    names = _names(installed, offers)
-    if name not in names:
-        raise CliError(f"there is no kind {name!r}", f"one of: {', '.join(names)}", ExitCode.NOT_FOUND)
-    value = _data(installed, name, offers)
-    where = "" if offers is None else f"\n\n{_where(installed, name, offers)}"
-    output.emit(asked, value, [name], lambda: f"{name}: {value['description']}{where}")
+def _table(values: Iterable[dict[str, Any]]) -> Any:
+    table = views.style.table("Task kinds", "KIND", "NODES", "DESCRIPTION")
+    for value in values:
+        nodes = "?" if value["nodes"] is None else " ".join(value["nodes"]) or "none"
+        table.add_row(value["kind"], nodes, value["description"].partition("\n")[0])
+    return table
 
 
-def _names(installed: Registry, offers: dict[str, list[str]] | None) -> list[str]:
-    return sorted({*installed.kinds, *installed.broken, *(offers or {})})
-
-
-async def _offers(asked: Invocation) -> dict[str, list[str]] | None:
+async def _offers(asked: Invocation, client: AsyncClient) -> dict[str, list[str]] | None:
     """Return which nodes run each kind of task, by the name of the kind; None if no cluster answers."""
-    from raftctl.cli.running import connect
 
     try:
-        async with connect(asked, timeout_s=LOOK_TIMEOUT_S) as client:
-            rows = (await client.status(recent_count=0)).nodes
+        limit_s = asked.timeout_s(LOOK_TIMEOUT_S)
+        view = await client.cluster_view(timeout_s=limit_s, recent_count=0, leader_timeout_s=limit_s)
     except RaftdError:
         if asked.cluster is not None or asked.address is not None:
             raise  # the user has named this cluster, so it is an error that it does not answer
         return None
+    rows = view.status.nodes
     return {kind: [row.name for row in rows if kind in row.kinds] for row in rows for kind in row.kinds}
 
 

@@ -3,32 +3,29 @@
 from __future__ import annotations
 
 import platform
-from typing import TYPE_CHECKING, Any
-
-import typer
+from typing import Any
 
 import raftctl
 from raftctl.cli import output
-from raftctl.cli.options import Invocation, invocation
-from raftctl.cli.running import run
+from raftctl.cli.commands import Commands
+from raftctl.cli.options import Invocation
+from raftctl.client.async_client import AsyncClient
+from raftctl.client.errors import NodeUnreachable
+from raftctl.client.nodes import NodeInfo
 from raftd.errors import RaftdError
 
-if TYPE_CHECKING:
-    from raftctl.client.nodes import NodeInfo
-
-app = typer.Typer(add_completion=False)
+app = Commands()
 
 
 @app.command()
-def version(ctx: typer.Context) -> None:
+async def version(asked: Invocation, client: AsyncClient) -> None:
     """Show the versions of raftctl and of the nodes.
 
     Examples:
       raftctl version
       raftctl version -o json
     """
-    asked = invocation(ctx)
-    infos = run(_infos(asked))
+    infos = await _infos(asked, client)
     nodes = {name: info.version for name, info in infos.items()}
     value: dict[str, Any] = {
         "raftctl": raftctl.__version__,
@@ -46,14 +43,11 @@ def version(ctx: typer.Context) -> None:
     output.emit(asked, value, [raftctl.__version__], lambda: "\n".join(lines))
 
 
-async def _infos(asked: Invocation) -> dict[str, NodeInfo]:
-    from raftctl.cli.running import connect
-    from raftctl.client.errors import NodeUnreachable
+async def _infos(asked: Invocation, client: AsyncClient) -> dict[str, NodeInfo]:
 
     try:
-        async with connect(asked) as client:
-            # This also asks the workers.
-            view = await client.cluster_view(timeout_s=asked.timeout_s(1.0), recent_count=0, stale=True)
+        # This also asks the workers.
+        view = await client.cluster_view(timeout_s=asked.timeout_s(1.0), recent_count=0, stale=True)
     except NodeUnreachable:
         return {}  # no node runs
     except RaftdError:

@@ -32,6 +32,7 @@ from raftctl.client.models import (
 from raftctl.client.nodes import Member, Membership, NodeInfo, PeerProgress, RaftEvent, Setting, SnapshotTaken
 from raftctl.client.reads.cluster_view import ClusterView
 from raftctl.client.routing.survey import leading
+from raftctl.views.places import places
 from raftctl.views.reasons import Failures
 
 Data = dict[str, Any]
@@ -199,7 +200,6 @@ def explanation(found: Explanation) -> Data:
 
 def status(view: ClusterView, cluster: str) -> Data:
     """Return the whole state of the cluster."""
-    from raftctl.views.status import places  # not at the top, because it imports rich
 
     found, nodes = view.status, places(view)
     away = {row.node.name for row in nodes.away}

@@ -23,12 +23,13 @@ from rich.text import Text
 from raftctl.base.durations import ago, between, clock, format_duration, without_fraction
 from raftctl.base.record import Record
 from raftctl.base.text import printable
-from raftctl.client.models import Change, ExecutingRow, FreeNodeRow, NodeRow, Task
+from raftctl.client.models import Change, FreeNodeRow, NodeRow, Task
 from raftctl.client.progress import rough_time
 from raftctl.client.reads.cluster_view import ClusterView, with_lost_entries
 from raftctl.cluster.cuts import in_words
 from raftctl.views import style
 from raftctl.views.failures import short_title
+from raftctl.views.places import AwayNode, Places, places
 from raftctl.views.reasons import brief
 from raftctl.views.steady import Steady
 from raftctl.views.style import STATE_STYLES
@@ -469,88 +470,6 @@ def _share(sections: Sequence[Section], limits: list[int], places: Sequence[int]
             limits[place] += 1
             room -= 1
     return room
-
-
-DISK_FULL = "disk full"
-
-
-class AwayNode(Record):
-    """A node in the table *Away*: it is down or unreachable, or it is idle and accepts no tasks.
-
-    Attributes:
-        reasons: ``lost``, ``down``, ``cut off from the leader``, ``cordoned`` and the like.
-        task_ids: the tasks that it ran. Other nodes can run them when the lease of this node has ended.
-    """
-
-    node: NodeRow
-    reasons: tuple[str, ...]
-    task_ids: tuple[str, ...]
-
-
-class Places(Record):
-    """The rows of the tables *Executing*, *Free Nodes* and *Away*.
-
-    Attributes:
-        notes: remarks on nodes that are not in *Away*, by name of the node: ``draining``, ``disk full``.
-    """
-
-    executing: tuple[ExecutingRow, ...]
-    free: tuple[FreeNodeRow, ...]
-    away: tuple[AwayNode, ...]
-    notes: dict[str, str]
-
-
-def places(view: ClusterView) -> Places:
-    """Return the rows of the tables *Executing*, *Free Nodes* and *Away*."""
-    found = view.status
-    busy = {row.node for row in found.executing}
-    free = {row.node for row in found.free_nodes}
-    away: dict[str, AwayNode] = {}
-    notes: dict[str, str] = {}
-    for node in found.nodes:
-        if node.is_removed:
-            continue
-        gone, limits = _gone(view, node), _limits(view, node)
-        if gone or node.name not in busy | free:
-            tasks = tuple(dict.fromkeys(row.task_id for row in found.executing if row.node == node.name))
-            reasons = (*gone, *limits) or ("no slots" if node.slots == 0 else "no free slot",)
-            away[node.name] = AwayNode(node, reasons, tasks)
-        elif limits:
-            notes[node.name] = ", ".join(limits)
-    return Places(
-        tuple(row for row in found.executing if row.node not in away),
-        tuple(row for row in found.free_nodes if row.node not in away),
-        tuple(away.values()),
-        notes,
-    )
-
-
-def _gone(view: ClusterView, node: NodeRow) -> tuple[str, ...]:
-    """Return why a node counts as down or unreachable; empty if it is healthy."""
-    reasons = [] if node.health == "up" else [node.health or "unknown"]
-    info = view.infos.get(node.name)
-    if info is None:
-        reasons.append(view.absent.get(node.name, "does not answer"))
-    elif info.disk_full:
-        pass  # healthy: a node with a full disk runs tasks, although it cannot acknowledge log entries
-    elif not view.stale and node.role == "voter" and not node.reachable and node.name != view.status.leader:
-        reasons.append("cut off from the leader")
-    return tuple(reasons)
-
-
-def _limits(view: ClusterView, node: NodeRow) -> tuple[str, ...]:
-    """Return the warnings about a healthy node: a full disk, an old version, and so on."""
-    info = view.infos.get(node.name)
-    found = []
-    if info is not None and info.disk_full:
-        found.append(DISK_FULL)
-    if info is not None and info.old_certificate_ends_ms is not None:
-        found.append("certificate not renewed")
-    if version := view.old_versions.get(node.name):
-        found.append(f"version {version}")
-    if node.eligibility not in ("ready", ""):
-        found.append(node.eligibility)
-    return tuple(found)
 
 
 _STYLES = {

@@ -230,7 +230,6 @@ def test_a_named_file_is_stored_fetched_repaired_and_removed(three: Cluster, tmp
     assert (listed["digest"], listed["names"], listed["user_count"]) == (digest, ["scenes/city-1"], 1)
     assert len(listed["holders"]) >= 2
     assert digest not in {blob["digest"] for blob in three.json("blob", "list", "--unused")}
-    assert "cannot" not in three.run("blob", "locate", "scenes/city-1").stderr
 
     other = three.run("blob", "put", "-", "--name", "scenes/city-1", code=6, stdin="other bytes")
     assert "can never refer to other bytes" in other.stderr

@@ -13,20 +13,26 @@ import typer
 from raftctl.base.durations import parse_duration_ms
 from raftctl.base.text import printable
 from raftctl.cli import output
-from raftctl.cli.options import Invocation, invocation
-from raftctl.cli.running import caught_signals, run
+from raftctl.cli.commands import Commands
+from raftctl.cli.options import Invocation
+from raftctl.cli.running import caught_signals
+from raftctl.client.async_client import AsyncClient
 from raftctl.commands.dashboard.page_server import OpenOption, PortOption, check_packages, serve_page
+from raftctl.dashboard.feed import Feed
+from raftctl.dashboard.one_file import recorded_page
+from raftctl.dashboard.recording import read_messages, write_messages
 from raftctl.errors import UsageError, naming_file
 
-app = typer.Typer(add_completion=False)
+app = Commands()
 
 LAST_MESSAGES_S = 1.0
 """Messages can be this much later than what they report. So the recording goes on for this long after Ctrl-C."""
 
 
 @app.command()
-def record(
-    ctx: typer.Context,
+async def record(
+    asked: Invocation,
+    client: AsyncClient,
     file: Annotated[Path, typer.Argument(metavar="FILE", help="The new file. It is compressed with gzip.")],
     for_: Annotated[
         str | None, typer.Option("--for", metavar="TIME", help="Stop after this time, such as 10m.")
@@ -45,30 +51,21 @@ def record(
       raftctl record monday.gz --for 10m
     """
     length_s = None if for_ is None else parse_duration_ms(for_) / 1000
-    run(_record(invocation(ctx), file, length_s))
-
-
-async def _record(asked: Invocation, path: Path, length_s: float | None) -> None:
-    from raftctl.cli.running import connect
-    from raftctl.dashboard.feed import Feed
-    from raftctl.dashboard.recording import write_messages
-
-    async with connect(asked) as client:
-        await client.admin.members()  # a wrong cluster or token is an error of this command
-        with caught_signals() as signals, naming_file(path), _create(path) as file:
-            output.say(asked, f"Recording to {printable(str(path))}. Ctrl-C ends it.")
-            feed = Feed(client, client.cluster or client.title)
-            writing = asyncio.create_task(write_messages(feed.messages(), file))
-            stopping = asyncio.create_task(signals.get())
-            await asyncio.wait({writing, stopping}, timeout=length_s, return_when=asyncio.FIRST_COMPLETED)
-            stopping.cancel()
-            await asyncio.wait({writing}, timeout=LAST_MESSAGES_S)
-            writing.cancel()
-            await asyncio.wait({writing})
-            if not writing.cancelled():
-                writing.result()  # it ends by itself only with an error
-            size_bytes = file.tell()
-    _print_complete(asked, path, size_bytes)
+    await client.admin.members()  # a wrong cluster or token is an error of this command
+    with caught_signals() as signals, naming_file(file), _create(file) as written:
+        output.say(asked, f"Recording to {printable(str(file))}. Ctrl-C ends it.")
+        feed = Feed(client, client.cluster or client.title)
+        writing = asyncio.create_task(write_messages(feed.messages(), written))
+        stopping = asyncio.create_task(signals.get())
+        await asyncio.wait({writing, stopping}, timeout=length_s, return_when=asyncio.FIRST_COMPLETED)
+        stopping.cancel()
+        await asyncio.wait({writing}, timeout=LAST_MESSAGES_S)
+        writing.cancel()
+        await asyncio.wait({writing})
+        if not writing.cancelled():
+            writing.result()  # it ends by itself only with an error
+        size_bytes = written.tell()
+    _print_complete(asked, file, size_bytes)
 
 
 def _print_complete(asked: Invocation, path: Path, size_bytes: int) -> None:
@@ -82,8 +79,8 @@ def _create(path: Path) -> BinaryIO:
 
 
 @app.command()
-def replay(
-    ctx: typer.Context,
+async def replay(
+    asked: Invocation,
     file: Annotated[Path, typer.Argument(metavar="FILE", help="The recording.")],
     port: PortOption = None,
     open_: OpenOption = False,
@@ -101,10 +98,6 @@ def replay(
       raftctl replay monday.gz --open
       raftctl replay monday.gz --html monday.html
     """
-    from raftctl.dashboard.one_file import recorded_page
-    from raftctl.dashboard.recording import read_messages
-
-    asked = invocation(ctx)
     if html is not None:
         if open_ or port is not None:
             raise UsageError("--html writes a file, so it cannot be combined with --open or --port")
@@ -114,7 +107,7 @@ def replay(
         _print_complete(asked, html, size_bytes)
         return
     check_packages()
-    from raftctl.dashboard.server import recording_app
+    from raftctl.dashboard.server import recording_app  # needs the packages that were just checked
 
     page = recorded_page(read_messages(file))
-    run(serve_page(asked, port, partial(recording_app, page), before_token="/page/", opens=open_))
+    await serve_page(asked, port, partial(recording_app, page), before_token="/page/", opens=open_)

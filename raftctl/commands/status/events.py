@@ -9,15 +9,21 @@ from typing import Annotated
 import typer
 
 from raftctl.cli import output
-from raftctl.cli.options import Invocation, invocation
-from raftctl.cli.running import run, stop_when_stdout_closes, task_group
+from raftctl.cli.commands import Commands
+from raftctl.cli.ids import Want, named
+from raftctl.cli.options import Invocation
+from raftctl.cli.running import stop_when_stdout_closes, task_group
+from raftctl.client.async_client import AsyncClient
+from raftctl.client.routing.survey import NODE_ANSWERS_S
+from raftctl.commands.status.event_lines import EventPrinter, print_events, say_what_is_missing
 
-app = typer.Typer(add_completion=False)
+app = Commands()
 
 
 @app.command()
-def events(
-    ctx: typer.Context,
+async def events(
+    asked: Invocation,
+    client: AsyncClient,
     follow: Annotated[
         bool, typer.Option("--follow", "-f", help="Continue with new changes until Ctrl-C.")
     ] = False,
@@ -46,43 +52,31 @@ def events(
       raftctl events --follow
       raftctl events --job last --tail 3
     """
-    run(_events(invocation(ctx), follow=follow, from_index=from_index, job=job, task=task, tail=tail))
-
-
-async def _events(
-    asked: Invocation, *, follow: bool, from_index: int | None, job: str, task: str, tail: int | None
-) -> None:
-    from raftctl.cli.ids import Want, named
-    from raftctl.cli.running import connect
-    from raftctl.client.routing.survey import NODE_ANSWERS_S
-    from raftctl.commands.status.event_lines import EventPrinter, print_events, say_what_is_missing
-
     output.check_lines(asked)
-    async with connect(asked) as client:
-        ids = await named(client, [job], Want.JOBS) if job else []
-        ids += await named(client, [task], Want.ALL) if task else []
-        selects = from_index is not None or bool(ids)
-        # Whether to print first what has happened so far, and to continue from there.
-        ends = not follow or not selects or tail is not None
-        last = (await client.status(recent_count=0)).commit_index if ends else 0
-        printer = EventPrinter(asked, client, ids, tail, shows_leader=follow and selects)
-        if selects:
-            await printer.show_changes(from_index or 1, last, warns=from_index is not None)
-            printer.end_tail()
-            if follow and ends:
-                await printer.show_changes(last + 1, 0)
-            return
-        answer_s = asked.timeout_s(NODE_ANSWERS_S)
-        async with aclosing(client.admin.watch_raft(follow=follow, answer_s=answer_s)) as updates:
-            first = await anext(updates)
-            say_what_is_missing(asked, first, first.events)
-            printer.earlier = deque(first.events)
-            await printer.show_changes(1, last)
-            printer.show_earlier()
-            printer.end_tail()
-            if follow:
-                async with stop_when_stdout_closes(), task_group() as group:
-                    group.create_task(printer.show_changes(last + 1, 0))
-                    async for update in updates:
-                        say_what_is_missing(asked, update, ())
-                        print_events(asked, update.events)
+    ids = await named(client, [job], Want.JOBS) if job else []
+    ids += await named(client, [task], Want.ALL) if task else []
+    selects = from_index is not None or bool(ids)
+    # Whether to print first what has happened so far, and to continue from there.
+    ends = not follow or not selects or tail is not None
+    last = (await client.status(recent_count=0)).commit_index if ends else 0
+    printer = EventPrinter(asked, client, ids, tail, shows_leader=follow and selects)
+    if selects:
+        await printer.show_changes(from_index or 1, last, warns=from_index is not None)
+        printer.end_tail()
+        if follow and ends:
+            await printer.show_changes(last + 1, 0)
+        return
+    answer_s = asked.timeout_s(NODE_ANSWERS_S)
+    async with aclosing(client.admin.watch_raft(follow=follow, answer_s=answer_s)) as updates:
+        first = await anext(updates)
+        say_what_is_missing(asked, first, first.events)
+        printer.earlier = deque(first.events)
+        await printer.show_changes(1, last)
+        printer.show_earlier()
+        printer.end_tail()
+        if follow:
+            async with stop_when_stdout_closes(), task_group() as group:
+                group.create_task(printer.show_changes(last + 1, 0))
+                async for update in updates:
+                    say_what_is_missing(asked, update, ())
+                    print_events(asked, update.events)

@@ -11,7 +11,7 @@ import asyncio
 import signal
 import sys
 from collections import deque
-from contextlib import AsyncExitStack
+from contextlib import ExitStack
 from dataclasses import dataclass, field
 from typing import Any
 
@@ -21,7 +21,7 @@ from rich.text import Text
 from raftctl.base.durations import clock
 from raftctl.cli import output
 from raftctl.cli.options import Invocation
-from raftctl.cli.running import connect, stop_when_stdout_closes, task_group
+from raftctl.cli.running import stop_when_stdout_closes, task_group
 from raftctl.client.async_client import AsyncClient
 from raftctl.client.errors import Unavailable
 from raftctl.client.models import Change, WatchBatch, now_ms
@@ -117,12 +117,11 @@ def _about_cuts(view: ClusterView) -> str:
     return views.partition(view) or "healed: every node can reach every other"
 
 
-async def watch_status(asked: Invocation, *, stale: bool) -> None:
+async def watch_status(asked: Invocation, client: AsyncClient, *, stale: bool) -> None:
     """Show the status until the command is interrupted."""
     output.check_lines(asked)
-    async with AsyncExitStack() as stack:
-        client = await stack.enter_async_context(connect(asked, timeout_s=LOOK_TIMEOUT_S))
-        watched = _Watched(client.cluster)
+    watched = _Watched(client.cluster)
+    with ExitStack() as stack:
         display: _Display
         if asked.machine:
             display = _Documents(watched)

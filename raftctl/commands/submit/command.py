@@ -45,18 +45,13 @@ Follow = Annotated[bool, typer.Option("--follow", help="Like --wait, and print t
 
 
 class SubmitCommand(typer.core.TyperCommand):
-    """The submit command. ``submit KIND --help`` explains the kind.
+    """The submit command.
 
     If the command reads an argument of the task as its own option, the error says where to put ``--``.
     """
 
     def parse_args(self, ctx: Any, args: list[str]) -> list[str]:
         words, options = list(args), options_of(self)  # the parser empties `args`
-        if words[1:] in (["--help"], ["-h"]) and not words[0].startswith("-"):
-            from raftctl.commands.kinds import print_kind
-
-            print_kind(invocation(ctx), words[0])
-            raise typer.Exit
         try:
             left = super().parse_args(ctx, args)
         except Exception as error:

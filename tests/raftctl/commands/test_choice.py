@@ -77,7 +77,7 @@ READS = ("node list", "status", "raft members", "cluster wait --for leader")
 
 WITHOUT_CHANGES = """
     status; task list; task info; task wait; task result; task explain; task logs; job list; job info; job wait; logs;
-    events; blob get; blob stat; blob locate; blob list; blob verify; kinds; cluster list; cluster info;
+    events; blob get; blob stat; blob list; blob verify; kinds; cluster list; cluster info;
     cluster invitations; cluster wait; cluster recover; node list; node info; node logs; raft status; raft timeline;
     raft members; raft log;
     backup; record; replay; doctor; completion; version

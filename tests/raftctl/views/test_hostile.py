@@ -16,7 +16,7 @@ from raftctl.client import models as m
 from raftctl.client import nodes as n
 from raftctl.client.models import Explanation, NodeVerdict
 from raftctl.views import raft, status, tasks
-from raftctl.views.status import places
+from raftctl.views.places import places
 from raftctl.views.style import Screen
 from tests.raftctl.test_printable import is_control
 from tests.raftctl.views.samples import NOW, attempt, node_info, task, view

@@ -12,7 +12,7 @@ from raftctl.client import nodes
 from raftctl.client.errors import NoQuorum
 from raftctl.client.reads.cluster_view import ClusterView
 from raftctl.views import failures, raft, status, tasks
-from raftctl.views.status import places
+from raftctl.views.places import places
 from raftctl.views.steady import Steady
 from tests.raftctl.views.samples import NOW, attempt, drawn, node_info, node_row, task, view
 

@@ -6,6 +6,7 @@ from msgspec.structs import replace
 
 from raftctl.client.reads.cluster_view import ClusterView
 from raftctl.views import status
+from raftctl.views.places import places
 from raftctl.views.steady import Steady
 from tests.raftctl.views.samples import NOW, drawn, view
 
@@ -40,10 +41,10 @@ def test_a_column_that_was_needed_once_stays() -> None:
     steady = Steady()
     busy = view()
     [first, second] = busy.status.executing
-    assert "PROGRESS" in drawn(status.executing(status.places(busy), steady))
+    assert "PROGRESS" in drawn(status.executing(places(busy), steady))
     unknown = replace(busy, status=replace(busy.status, executing=(replace(first, progress=None), second)))
-    assert "PROGRESS" in drawn(status.executing(status.places(unknown), steady))
-    assert "PROGRESS" not in drawn(status.executing(status.places(unknown), Steady()))
+    assert "PROGRESS" in drawn(status.executing(places(unknown), steady))
+    assert "PROGRESS" not in drawn(status.executing(places(unknown), Steady()))
 
 
 def test_an_estimate_is_rough() -> None:
