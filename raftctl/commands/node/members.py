@@ -9,7 +9,7 @@ import asyncio
 import re
 import shlex
 import time
-from collections.abc import AsyncIterator, Iterator
+from collections.abc import AsyncIterator, Iterator, Mapping
 from contextlib import asynccontextmanager, contextmanager
 from pathlib import Path
 from typing import Annotated
@@ -227,12 +227,7 @@ async def _add_member(
     began_s, local_nodes, members = time.monotonic(), _local_nodes(asked), await client.admin.members()
     if local_nodes and name not in local_nodes:
         membership.check_name_is_free(members, name)
-    old = ""
-    if replaced in local_nodes and not local_nodes[replaced].worker:
-        old = replaced  # if an interrupted command has removed it, its files are still to be deleted
-    elif replaced is not None and (members.member(replaced) or not members.member(name)):
-        old = await membership.named(client, replaced)
-        await membership.check_member(client, members, old)
+    old = "" if replaced is None else await _old_member(client, members, local_nodes, replaced, name)
     words = (f"node replace {old} {name}" if old else f"node add {name}").strip()
     words += " --learner" * learner + " --keep-data" * keep_data + (f" --at {at}" if at else "")
     address = at or f"{name}:{DEFAULT_PORT}"
@@ -266,6 +261,21 @@ async def _add_member(
     _note_kept_files(asked, old, kept)
     if not learner:
         _note_even_voters(asked, added.members)
+
+
+async def _old_member(
+    client: AsyncClient, members: Membership, local_nodes: Mapping[str, NodeRecord], word: str, new: str
+) -> str:
+    """Return the member that the node `new` is going to replace; empty if an earlier command has done all of that."""
+    for node in local_nodes.values():
+        # Continue an interrupted command. Its old node may be removed by now, and then another node leads.
+        if node.replaces and word in (node.replaces, membership.LEADER) and new in (node.name, ""):
+            return node.replaces
+    if members.member(new) and not members.member(word):
+        return ""
+    old = await membership.named(client, word)
+    await membership.check_member(client, members, old)
+    return old
 
 
 async def _add_worker(asked: Invocation, client: AsyncClient, name: str) -> None:

@@ -78,7 +78,7 @@ def test_a_new_node_is_deleted_only_if_the_cluster_has_certainly_not_added_it(ra
 def test_a_replacement_and_a_removal_continue_after_their_answers_were_lost(raftctl: Raftctl) -> None:
     with failing("add_member", errors.OutcomeUnknown("n1 was lost"), has_effect=True):
         assert raftctl("node replace leader").err.endswith("try: raftctl node replace n1\n")
-    assert raftctl("node replace n1").out.startswith("added n2 in place of n1 as a voter in ")
+    assert raftctl("node replace leader").out.startswith("added n2 in place of n1 as a voter in ")
     assert nodes() == ["n2"]
     assert raftctl("node add n3 --learner").code == ExitCode.OK
     with failing("remove_member", KeyboardInterrupt(), has_effect=True):
