@@ -220,23 +220,24 @@ def test_packages_stay_within_their_budgets() -> None:
 
 
 @cache
-def modules_of_node() -> dict[str, Path]:
-    """Return the modules of raftd by the names under which they are imported."""
+def product_modules() -> dict[str, Path]:
+    """Return the modules of raftd and raftctl by the names under which they are imported."""
     return {
         name_of(path.with_suffix("")).replace("/", ".").removesuffix(".__init__"): path
         for path in python_files()
-        if name_of(path).startswith("raftd/")
+        if is_product(path)
     }
 
 
 def test_no_file_name_is_used_twice_in_the_node() -> None:
-    counts = Counter(path.name for path in modules_of_node().values() if not path.name.startswith("__"))
+    files = [path.name for name, path in product_modules().items() if name.startswith("raftd.")]
+    counts = Counter(name for name in files if not name.startswith("__"))
     assert_none([name for name, count in counts.items() if count > 1], "a file name means one thing")
 
 
-def test_no_files_of_the_node_import_each_other() -> None:
+def test_no_files_import_each_other() -> None:
     """Imports in functions and under ``TYPE_CHECKING`` count, too: they only hide the circle."""
-    modules = modules_of_node()
+    modules = product_modules()
     imported: dict[str, set[str]] = {name: set() for name in modules}
     for name, path in modules.items():
         for node in nodes_of(path):
@@ -246,6 +247,11 @@ def test_no_files_of_the_node_import_each_other() -> None:
             elif isinstance(node, ast.Import):
                 imported[name].update(alias.name for alias in node.names)
     TopologicalSorter(imported).prepare()  # the error names the modules of the circle
+
+
+def test_no_module_begins_with_an_underscore() -> None:
+    hidden = [name for name, path in product_modules().items() if re.match("_[^_]", path.name)]
+    assert_none(hidden, "a module that only one package needs belongs into that package")
 
 
 def test_only_code_counts(tmp_path: Path) -> None:

@@ -23,10 +23,13 @@ from functools import wraps
 from typing import Any, NoReturn, TypeVar, cast
 
 import typer
+from msgspec.structs import replace
 
 from raftctl.cli.options import Invocation, invocation
-from raftctl.cli.running import connect, run
+from raftctl.cli.running import run
 from raftctl.client.async_client import AsyncClient
+from raftctl.discovery import last
+from raftctl.discovery.find import find_endpoints
 from raftd.errors import RaftdError
 
 Command = TypeVar("Command", bound=Callable[..., Coroutine[Any, Any, None]])
@@ -75,7 +78,7 @@ def _for_typer(command: Command) -> Callable[..., None]:
 @asynccontextmanager
 async def _connected(asked: Invocation) -> AsyncIterator[AsyncClient]:
     try:
-        client = connect(asked)
+        client = _connect(asked)
     except RaftdError as error:
         missing = _MissingClient(error)
     else:
@@ -83,6 +86,14 @@ async def _connected(asked: Invocation) -> AsyncIterator[AsyncClient]:
             yield client
         return
     yield cast("AsyncClient", missing)
+
+
+def _connect(asked: Invocation) -> AsyncClient:
+    endpoints = find_endpoints(asked.cluster, asked.address)
+    if len(endpoints.addresses) > 1:
+        # Ask the last known leader first, so that a lost first node does not delay each command.
+        endpoints = replace(endpoints, last_leader=last.noted_leader(), note_leader=last.note_leader)
+    return AsyncClient(endpoints, timeout_s=asked.chosen_timeout_s())
 
 
 class _MissingClient:

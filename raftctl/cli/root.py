@@ -119,7 +119,7 @@ def load(name: str) -> Any:
     """Import and return a top-level command or group."""
     word = WORDS[name]
     module = importlib.import_module(f"raftctl.commands.{word.module}")
-    command: Any = typer.main.get_command(getattr(module.app, "typer", module.app))
+    command: Any = typer.main.get_command(module.app.typer)
     return command if word.command is None else command.commands[word.command]
 
 

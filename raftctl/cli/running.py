@@ -12,13 +12,8 @@ from collections.abc import AsyncIterator, Coroutine, Iterator
 from contextlib import asynccontextmanager, contextmanager
 from typing import Any, TypeVar
 
-from msgspec.structs import replace
-
 from raftctl.cli import interrupts
 from raftctl.cli.options import Invocation
-from raftctl.client.async_client import AsyncClient
-from raftctl.discovery import last
-from raftctl.discovery.find import find_endpoints
 
 T = TypeVar("T")
 
@@ -26,16 +21,6 @@ CHECK_EVERY_S = 0.5
 
 CLEANUP_S = 2.0
 """If Ctrl-C has interrupted the event loop, how long the remaining asyncio tasks may take to end."""
-
-
-def connect(asked: Invocation, *, timeout_s: float | None = None) -> AsyncClient:
-    """Return the client for a command line. `timeout_s` is the command's default for ``--timeout``."""
-    limit_s = asked.chosen_timeout_s(timeout_s)
-    endpoints = find_endpoints(asked.cluster, asked.address)
-    if len(endpoints.addresses) > 1:
-        # Ask the last known leader first, so that a lost first node does not delay each command.
-        endpoints = replace(endpoints, last_leader=last.noted_leader(), note_leader=last.note_leader)
-    return AsyncClient(endpoints, timeout_s=endpoints.timeout_s(limit_s))
 
 
 def run(coroutine: Coroutine[Any, Any, T]) -> T:

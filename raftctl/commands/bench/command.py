@@ -2,41 +2,42 @@
 
 from __future__ import annotations
 
+import time
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import nullcontext
-from typing import TYPE_CHECKING, Annotated, Any
+from typing import Annotated, Any
 
 import typer
 from rich.console import Group, RenderableType
 from rich.text import Text
 
 from raftctl.base.durations import parse_duration_ms
-from raftctl.cli.options import Invocation, invocation
+from raftctl.cli.commands import Commands
+from raftctl.cli.options import Invocation
 from raftctl.cli.output import emit, progress, say
-from raftctl.cli.running import run
+from raftctl.client.async_client import AsyncClient
+from raftctl.client.models import Status
+from raftctl.cluster.launcher import Launcher
+from raftctl.commands.bench import measurements
+from raftctl.commands.bench.measurements import MEASUREMENTS, Conditions, Figure, Finding, Workbench
+from raftctl.commands.cluster.local import launching
 from raftctl.errors import CliError, UsageError
 from raftctl.views import style
 from raftctl.views.data import record
 from raftd.errors import ExitCode
 
-if TYPE_CHECKING:
-    from raftctl.client.models import Status
-    from raftctl.cluster.launcher import Launcher
-    from raftctl.commands.bench.measurements import Conditions, Figure, Finding, Workbench
+app = Commands()
 
-
-app = typer.Typer(add_completion=False)
-
-NAMES = ("commit", "commits", "bulk", "task", "array", "call", "calls")
 FAILOVER = "failover"
 
 
 @app.command()
-def bench(
-    ctx: typer.Context,
+async def bench(
+    asked: Invocation,
+    client: AsyncClient,
     names: Annotated[
         list[str] | None,
-        typer.Argument(metavar="NAME", help=f"Some of {', '.join(NAMES)}. [default: all]"),
+        typer.Argument(metavar="NAME", help=f"Some of {', '.join(MEASUREMENTS)}. [default: all]"),
     ] = None,
     duration: Annotated[
         str, typer.Option("--duration", metavar="20s", help="About how long all measurements take together.")
@@ -58,45 +59,34 @@ def bench(
       raftctl bench commit commits --duration 5s
       raftctl bench --kill-leader
     """
-    asked = invocation(ctx)
-    unknown = [name for name in names or () if name not in NAMES]
+    unknown = [name for name in names or () if name not in MEASUREMENTS]
     if unknown:
-        raise UsageError(f"there is no measurement {unknown[0]!r}", f"one of: {', '.join(NAMES)}")
-    run(_bench(asked, names or (), parse_duration_ms(duration) / 1000, kill_leader=kill_leader))
-
-
-async def _bench(asked: Invocation, names: Sequence[str], duration_s: float, *, kill_leader: bool) -> None:
-    from raftctl.cli.running import connect
-    from raftctl.commands.bench import measurements
-    from raftctl.commands.bench.measurements import MEASUREMENTS, Workbench
-    from raftctl.commands.cluster.local import launching
-
+        raise UsageError(f"there is no measurement {unknown[0]!r}", f"one of: {', '.join(MEASUREMENTS)}")
+    duration_s = parse_duration_ms(duration) / 1000
     with launching(asked) if kill_leader else nullcontext() as launcher, progress(asked) as show:
-        async with connect(asked) as client:
-            status = await client.status(recent_count=0)
-            if launcher is not None:
-                _check_failover(status)
-            if status.pending or status.running:
-                say(asked, f"note: the figures are lower than usual, because of {_others(status)}")
-            chosen, skipped = _allowed(status, names)
-            share_s = duration_s / (len(chosen) + kill_leader)
-            bench = Workbench(client)
-            show("looking at the disks")
-            found = await measurements.look(bench, local=asked.address is None)
-            figures: dict[str, Figure] = {}
-            rows: list[dict[str, Any]] = []
-            for name in chosen:
-                one = MEASUREMENTS[name]
-                show(f"{name}: {one.what} ({len(rows) + 1} of {len(chosen) + kill_leader})")
-                figures[name] = await one.run(bench, share_s)
-                rows.append(_row(name, one.what, figures[name]))
-            if launcher is not None:
-                figure = await _failovers(bench, launcher, share_s, show)
-                rows.append(_row(FAILOVER, "from the leader's death to the next submission", figure))
-            name = client.cluster
+        status = await client.status(recent_count=0)
+        if launcher is not None:
+            _check_failover(status)
+        if status.pending or status.running:
+            say(asked, f"note: the figures are lower than usual, because of {_others(status)}")
+        chosen, skipped = _allowed(status, names or ())
+        share_s = duration_s / (len(chosen) + kill_leader)
+        bench = Workbench(client)
+        show("looking at the disks")
+        found = await measurements.look(bench, local=asked.address is None)
+        figures: dict[str, Figure] = {}
+        rows: list[dict[str, Any]] = []
+        for name in chosen:
+            one = MEASUREMENTS[name]
+            show(f"{name}: {one.what} ({len(rows) + 1} of {len(chosen) + kill_leader})")
+            figures[name] = await one.run(bench, share_s)
+            rows.append(_row(name, one.what, figures[name]))
+        if launcher is not None:
+            figure = await _failovers(bench, launcher, share_s, show)
+            rows.append(_row(FAILOVER, "from the leader's death to the next submission", figure))
     said = measurements.findings(found, figures.get("commit"))
     value = {
-        "cluster": name,
+        "cluster": client.cluster,
         "leader": status.leader,
         "nodes": sum(not row.is_removed for row in status.nodes),
         "slots": sum(row.slots for row in status.nodes),
@@ -113,11 +103,9 @@ def _allowed(status: Status, names: Sequence[str]) -> tuple[list[str], dict[str,
     Raises:
         CliError: it cannot run one that the user has named.
     """
-    from raftctl.commands.bench.measurements import MEASUREMENTS
-
     kinds = {kind for row in status.nodes for kind in row.kinds}
     chosen, skipped = [], {}
-    for name in names or NAMES:
+    for name in names or MEASUREMENTS:
         kind = MEASUREMENTS[name].kind
         if kind in kinds:
             chosen.append(name)
@@ -153,15 +141,11 @@ async def _failovers(
     bench: Workbench, launcher: Launcher, duration_s: float, show: Callable[[str], None]
 ) -> Figure:
     """Kill the leader, and measure how long the cluster accepts no tasks. Repeat this for `duration_s` seconds."""
-    import time
-
-    from raftctl.commands.bench.measurements import Figure, kill_leader
-
     figure = Figure()
     end_s = time.monotonic() + duration_s
     while not figure.times_ms or time.monotonic() < end_s:
         show(f"{FAILOVER}: killing the leader (kill {len(figure.times_ms) + 1})")
-        figure.times_ms.append(await kill_leader(bench, launcher))
+        figure.times_ms.append(await measurements.kill_leader(bench, launcher))
     await bench.clean()
     return figure
 

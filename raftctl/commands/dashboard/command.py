@@ -7,10 +7,9 @@ from collections.abc import Mapping
 from functools import partial
 from typing import TYPE_CHECKING
 
-import typer
-
-from raftctl.cli.options import Invocation, invocation
-from raftctl.cli.running import run
+from raftctl.cli.commands import Commands
+from raftctl.cli.options import Invocation
+from raftctl.client.async_client import AsyncClient
 from raftctl.cluster import cuts
 from raftctl.cluster.launcher import Launcher
 from raftctl.cluster.start_errors import NotStarted
@@ -20,13 +19,15 @@ from raftctl.discovery.cluster_files import ClusterDirectory
 if TYPE_CHECKING:
     from raftctl.dashboard.server import NodeAction
 
-app = typer.Typer(add_completion=False)
+app = Commands()
 
 START_TIMEOUT_S = 30.0
 
 
 @app.command()
-def dashboard(ctx: typer.Context, port: PortOption = None, open_: OpenOption = False) -> None:
+async def dashboard(
+    asked: Invocation, client: AsyncClient, port: PortOption = None, open_: OpenOption = False
+) -> None:
     """Show the cluster on a web page: who leads, what runs where, and what has failed.
 
     Only this machine can open the page, and only with the printed address: it contains a secret. Ctrl-C ends the
@@ -37,17 +38,11 @@ def dashboard(ctx: typer.Context, port: PortOption = None, open_: OpenOption = F
       raftctl dashboard --port 9000
     """
     check_packages()
-    run(_serve(invocation(ctx), port, opens=open_))
+    from raftctl.dashboard.server import Dashboard  # needs the packages that were just checked
 
-
-async def _serve(asked: Invocation, port: int | None, *, opens: bool) -> None:
-    from raftctl.cli.running import connect
-    from raftctl.dashboard.server import Dashboard
-
-    async with connect(asked) as client:
-        await client.admin.members()  # a wrong cluster or token is an error of this command, not of the page
-        pages = Dashboard(client, client.cluster or client.title, _node_actions(asked))
-        await serve_page(asked, port, pages.app, before_token="/#", opens=opens)
+    await client.admin.members()  # a wrong cluster or token is an error of this command, not of the page
+    pages = Dashboard(client, client.cluster or client.title, _node_actions(asked))
+    await serve_page(asked, port, pages.app, before_token="/#", opens=open_)
 
 
 def _node_actions(asked: Invocation) -> Mapping[str, NodeAction]:

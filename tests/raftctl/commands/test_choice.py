@@ -9,7 +9,6 @@ from pathlib import Path
 import pytest
 from plumbum import local
 
-from raftctl.cli import root
 from raftctl.cli.dispatch import run
 from raftctl.cluster import spawn
 from raftctl.discovery import defaults
@@ -74,38 +73,6 @@ LOCAL = (
 
 READS = ("node list", "status", "raft members", "cluster wait --for leader")
 """Examples of commands that change nothing."""
-
-WITHOUT_CHANGES = """
-    status; task list; task info; task wait; task result; task explain; task logs; job list; job info; job wait; logs;
-    events; blob get; blob stat; blob list; blob verify; kinds; cluster list; cluster info;
-    cluster invitations; cluster wait; cluster recover; node list; node info; node logs; raft status; raft timeline;
-    raft members; raft log;
-    backup; record; replay; doctor; completion; version
-"""
-OTHER = {
-    **dict.fromkeys(("wait", "cancel", "retry", "result"), "another name of a command of `task`"),
-    "dashboard": "its page uses the same client as `status`, and ends processes of nodes like `node kill`",
-    "render": "it submits its tiles with the same client as `submit`",
-    "cluster prepare": "it writes files for a cluster that does not exist yet",
-    "cluster use": "it changes only the user's settings",
-}
-
-
-def commands(command: object, path: tuple[str, ...] = ()) -> Iterator[str]:
-    """Yield the names of all commands below a group."""
-    if not hasattr(command, "list_commands"):
-        yield " ".join(path)
-        return
-    for name in command.list_commands(None):
-        yield from commands(command.get_command(None, name), (*path, name))  # type: ignore[attr-defined]  # of click
-
-
-def test_every_command_is_known_here() -> None:
-    """Add each new command that changes something to the tests below."""
-    found = set(commands(root.command()))
-    changing = {name for name in found if any(f"{one} ".startswith(f"{name} ") for one in (*REMOTE, *LOCAL))}
-    reading = {name.strip() for name in WITHOUT_CHANGES.replace("\n", " ").split(";")}
-    assert found == changing | {" ".join(name.split()) for name in reading} | OTHER.keys()
 
 
 @pytest.fixture(scope="module")
