@@ -18,7 +18,7 @@ NOT_SUGGESTED = {"and", "has", "looks", "reads", "uses", "VERSION", "__complete"
 
 BUILT = {
     "raftctl/discovery/endpoints.py",
-    "raftctl/commands/node/membership.py",
+    "raftctl/commands/node/members.py",
     "raftctl/discovery/locks.py",
 }
 """Modules that put command lines together.

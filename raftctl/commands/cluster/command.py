@@ -327,13 +327,11 @@ def _warnings(record: ClusterRecord, outcome: Outcome) -> Iterator[str]:
         yield f"{size} nodes survive the loss of {(size - 1) // 2}, like a cluster of {size - 1}; use an odd number"
     for node in record.nodes:
         if not node.joined:
-            words = (
-                f"replace {node.replaces}"
-                if node.replaces in record.names
-                else "add" + " --worker" * node.worker
-            )
+            again = f"raftctl node add {'--worker ' if node.worker else ''}{node.name}"
+            if node.replaces in record.names:
+                again = f"raftctl node replace {node.replaces} {node.name}"
             yield (
-                f"{node.name} has not joined yet; to continue: raftctl node {words} {node.name}; "
+                f"{node.name} has not joined yet; to continue: {again}; "
                 f"to undo: raftctl node remove {node.name}"
             )
     for name, lack in outcome.cut_off.items():

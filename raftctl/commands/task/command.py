@@ -119,7 +119,7 @@ async def result(
         typer.Option("--into", metavar="DIR", help="Write the files of `--out` to this directory."),
     ] = "",
 ) -> None:
-    """Print the results of tasks and jobs, or write their output files.
+    """Print the results of tasks and jobs, or write their files.
 
     With -o FILE, write the result of one task to a file.
 

@@ -8,7 +8,6 @@ from collections.abc import Iterator
 import pytest
 
 from raftctl.client.async_client import AsyncClient
-from raftctl.commands.bench import command as bench
 from raftctl.commands.bench import measurements, timing
 from raftctl.commands.bench.measurements import Conditions, Figure, Measurement, Workbench, findings
 from raftd.errors import ExitCode
@@ -31,7 +30,7 @@ def slots(cluster: FakeCluster, monkeypatch: pytest.MonkeyPatch) -> Iterator[Fak
 def test_everything_is_measured_and_deleted(shell: Shell, cluster: FakeCluster, slots: FakeSlots) -> None:
     value = shell("bench", "--duration", "0s", "-o", "json").value
     rows = {one["name"]: one for one in value["measurements"]}
-    assert tuple(rows) == bench.MEASUREMENTS == tuple(measurements.MEASUREMENTS)
+    assert tuple(rows) == tuple(measurements.MEASUREMENTS)
     for name in ("commit", "task", "call"):
         assert rows[name]["p99_ms"] >= rows[name]["p50_ms"] > 0
         assert rows[name]["per_second"] is None
@@ -46,7 +45,7 @@ def test_the_results_fit_into_a_terminal(
     monkeypatch.setenv("COLUMNS", "80")
     ran = shell("bench", "--duration", "0s")
     assert ran.code == 0, ran.err
-    assert all(f"\n{name} " in ran.out for name in bench.MEASUREMENTS)
+    assert all(f"\n{name} " in ran.out for name in measurements.MEASUREMENTS)
     assert "…" not in ran.out
     assert max(map(len, ran.out.splitlines())) <= 80
 
