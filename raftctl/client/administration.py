@@ -41,14 +41,16 @@ class Administration:
         leader = survey.leading(infos.values())
         if leader is None and (named := next((info for info in infos.values() if info.leader_address), None)):
             # With --address, the client may not know the leader yet. The nodes that have answered name it.
-            self._router.learn(named.leader or "", named.leader_address or "")
+            self._router.nodes.learn(named.leader or "", named.leader_address or "")
             infos, _ = await survey.node_infos(self._router, min(limit_s, survey.NODE_ANSWERS_S))
             leader = survey.leading(infos.values())
         chosen = leader or max(infos.values(), key=lambda info: info.last_applied, default=None)
         if chosen is None:
             raise diagnosis.no_node_answers(self._router)
         if leader is not None:
-            self._router.set_leader(leader.name, self._router.address_of(leader.name) or leader.address)
+            self._router.nodes.set_leader(
+                leader.name, self._router.nodes.address_of(leader.name) or leader.address
+            )
         answer = await self._ask(chosen.name, lambda s: s.admin.Members, admin.MembersRequest(), limit_s)
         return wire.membership(answer, chosen.name, leads=leader is not None)
 
@@ -144,7 +146,7 @@ class Administration:
         try:
             address, worker = await self._address_of(node, limit_s), ""
         except errors.NodeNotFound:
-            address, worker = self._router.order()[0], node
+            address, worker = self._router.nodes.best, node
         answer = await self._router.ask(address, lambda s: s.admin.NodeInfo, request, limit_s, worker)
         return wire.NODE_INFO.from_message(answer)
 
@@ -162,13 +164,15 @@ class Administration:
         Raises:
             NodeUnreachable: no node answers.
         """
-        asked = set(self._router.addresses)  # a copy, because the answers may add addresses to the router
+        asked = set(
+            self._router.nodes.addresses
+        )  # a copy, because the answers may add addresses to the router
         infos, silent = await survey.node_infos(self._router, timeout_s)
         if not infos:
             raise diagnosis.no_node_answers(self._router)
         for member in await survey.members(self._router, timeout_s):
-            self._router.learn(member.name, member.address)
-        if asked != set(self._router.addresses):
+            self._router.nodes.learn(member.name, member.address)
+        if asked != set(self._router.nodes.addresses):
             infos, silent = await survey.node_infos(self._router, timeout_s)
         return infos, survey.silent_names(self._router, infos, silent)
 
@@ -206,7 +210,7 @@ class Administration:
         """Make a node write a snapshot of its state now, and delete the log entries that the snapshot covers."""
         request = admin.TakeSnapshotRequest()
         answer = await self._ask(node, lambda s: s.admin.TakeSnapshot, request, timeout_s)
-        name = self._router.name_of(node) if ":" in node else node
+        name = self._router.nodes.name_of(node) if ":" in node else node
         return n.SnapshotTaken(name, answer.index, answer.term, answer.size_bytes, answer.first_index)
 
     async def backup(
@@ -364,11 +368,11 @@ class Administration:
     async def _address_of(self, node: str, timeout_s: float) -> str:
         if ":" in node:
             return node
-        address = self._router.address_of(node)
+        address = self._router.nodes.address_of(node)
         if address is None:
             for member in await survey.members(self._router, timeout_s):
-                self._router.learn(member.name, member.address)
-            address = self._router.address_of(node)
+                self._router.nodes.learn(member.name, member.address)
+            address = self._router.nodes.address_of(node)
         if address is None:
             raise errors.NodeNotFound(f"there is no node {node!r}", "raftctl node list")
         return address

@@ -415,7 +415,7 @@ class AsyncClient(Caller, FileTransfers):
         status = wire.status(answer)
         for row in status.nodes:
             if row.is_member:
-                self._router.learn(row.name, row.address)
+                self._router.nodes.learn(row.name, row.address)
         return status
 
     async def cluster_view(

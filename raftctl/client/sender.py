@@ -4,18 +4,11 @@ from __future__ import annotations
 
 from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager
-from typing import TypeAlias, TypeVar
-
-from grpc import aio
 
 from raftctl.client import errors
 from raftctl.client.routing import diagnosis
-from raftctl.client.routing.router import Router, Stubs
-
-Req = TypeVar("Req")
-Res = TypeVar("Res")
-Pick: TypeAlias = "Callable[[Stubs], aio.UnaryUnaryMultiCallable[Req, Res]]"
-"""Chooses the method of a node's API, such as ``lambda s: s.scheduler.Get``."""
+from raftctl.client.routing.connections import Pick, Req, Res
+from raftctl.client.routing.router import Router
 
 
 class Sender:

@@ -10,7 +10,7 @@ import pytest
 
 from raftctl.client.async_client import AsyncClient
 from raftctl.client.reads import watching
-from raftctl.client.routing import leaders, router, survey
+from raftctl.client.routing import limits, survey
 from raftctl.commands import kinds
 from raftctl.commands.waiting import messages
 from tests.raftctl.fake_server import FakeCluster
@@ -63,8 +63,7 @@ def _session(monkeypatch: pytest.MonkeyPatch) -> None:
 @pytest.fixture(autouse=True)
 def _patient(monkeypatch: pytest.MonkeyPatch) -> None:
     """Give nodes more time to answer: on a busy machine a slow node must not count as down."""
-    monkeypatch.setattr(router, "FIRST_PROBE_S", 5.0)
-    monkeypatch.setattr(leaders, "REACH_S", 5.0)
+    monkeypatch.setattr(limits, "FIRST_PROBE_S", 5.0)
     monkeypatch.setattr(survey, "NODE_ANSWERS_S", 10.0)
     monkeypatch.setattr(messages, "EXPLAIN_S", 10.0)
     monkeypatch.setattr(kinds, "LOOK_TIMEOUT_S", 10.0)
@@ -73,17 +72,16 @@ def _patient(monkeypatch: pytest.MonkeyPatch) -> None:
 @pytest.fixture
 def _hanging(monkeypatch: pytest.MonkeyPatch, _patient: None) -> None:
     """Use the client's own timeouts instead of the longer ones of `_patient`, for tests of nodes that hang."""
-    monkeypatch.setattr(router, "FIRST_PROBE_S", 0.25)
-    monkeypatch.setattr(leaders, "REACH_S", 0.5)
+    monkeypatch.setattr(limits, "FIRST_PROBE_S", 0.25)
     monkeypatch.setattr(survey, "NODE_ANSWERS_S", 1.0)
 
 
 @pytest.fixture
 def _impatient(monkeypatch: pytest.MonkeyPatch, _hanging: None) -> None:
     """Use shorter timeouts for nodes that hang and for silent watches."""
-    monkeypatch.setattr(router, "FIRST_TRY_S", 0.2)
+    monkeypatch.setattr(limits, "FIRST_TRY_S", 0.2)
     monkeypatch.setattr(watching, "SILENCE_S", 0.2)
-    monkeypatch.setattr(leaders, "ASK_OTHER_S", 0.05)
+    monkeypatch.setattr(limits, "ASK_OTHER_S", 0.05)
     monkeypatch.setattr(watching, "RECONNECT_PAUSE_S", 0.02)
 
 

@@ -11,7 +11,8 @@ from grpc import aio
 from raftctl.client import errors
 from raftctl.client.nodes import NodeInfo
 from raftctl.client.routing import diagnosis, survey
-from raftctl.client.routing.router import Router, more_useful
+from raftctl.client.routing.failures import more_useful
+from raftctl.client.routing.router import Router
 from raftctl.errors import naming_file
 from raftd.pb import admin_pb2 as admin
 
@@ -77,16 +78,16 @@ async def _receive_from(
     call = router.stubs(address).backups.Backup(request, metadata=router.metadata)
     loop = asyncio.get_running_loop()
     try:
-        with router.detecting_close():
+        with router.calling(address):
             async with asyncio.timeout(silence_s) as limit:
                 async for response in call:
                     file.write(response.data)
                     limit.reschedule(loop.time() + silence_s)
     except TimeoutError:
         raise errors.NodeUnreachable(
-            f"{router.name_of(address)} sent nothing for {silence_s:g} s", "raftctl doctor"
+            f"{router.nodes.name_of(address)} sent nothing for {silence_s:g} s", "raftctl doctor"
         ) from None
     except aio.AioRpcError as error:
-        raise router.note_failure(address, error) from error
+        raise router._note_failure(address, error) from error
     finally:
         call.cancel()

@@ -18,7 +18,8 @@ from grpc import aio
 
 from raftctl.client import errors
 from raftctl.client.models import BlobRef, BlobStat
-from raftctl.client.routing.router import REFRESH_S, RoundTimes, Router, more_useful
+from raftctl.client.routing.failures import more_useful
+from raftctl.client.routing.router import RoundTimes, Router
 from raftd.pb import blobs_pb2 as pb
 from raftd.pb import scheduler_pb2
 
@@ -119,8 +120,8 @@ class Transfers:
         answered = ""
         failure: errors.RaftdError | None = None
         while pace.remaining_s > 0:
-            unsure = set(self._router.order())  # nodes that may have the blob
-            for address in self._router.order():
+            unsure = set(self._router.nodes.order())  # nodes that may have the blob
+            for address in self._router.nodes.order():
                 if pace.remaining_s <= 0:
                     break
                 try:
@@ -129,7 +130,7 @@ class Transfers:
                         await self._get_from(address, digest, file, pace)
                         return
                 except TimeoutError:
-                    self._router.note_silence(address)
+                    self._router.nodes.note_silence(address)
                     failure = more_useful(failure, errors.NodeUnreachable(f"{address} sent no blob in time"))
                     break
                 except errors.BlobNotFound as error:
@@ -147,8 +148,8 @@ class Transfers:
                     failure = more_useful(failure, error)
             if missing is not None and unsure and pace.remaining_s > 0:
                 # Forget nodes that were removed: they will never answer.
-                await self._router.refresh_members(answered, min(pace.remaining_s, REFRESH_S))
-            if missing is not None and unsure.isdisjoint(self._router.addresses):
+                await self._router.refresh_members(answered, pace.remaining_s)
+            if missing is not None and unsure.isdisjoint(self._router.nodes.addresses):
                 raise missing  # all nodes have answered, and none has the blob
             await times.pause(pace.remaining_s)
         raise failure or missing or errors.NodeUnreachable("no node answered in time")
@@ -161,19 +162,19 @@ class Transfers:
         file.truncate()
         hashed, received_bytes = hashlib.sha256(), 0
         try:
-            with self._router.detecting_close():
+            with self._router.calling(address):
                 async for frame in call:
                     file.write(frame.data)
                     hashed.update(frame.data)
                     received_bytes += len(frame.data)
                     pace.move(received_bytes)
         except aio.AioRpcError as error:
-            raise self._router.note_failure(address, error) from error
+            raise self._router._note_failure(address, error) from error
         finally:
             call.cancel()
         if hashed.hexdigest() != digest:
             raise errors.BlobDamaged(
-                f"{self._router.name_of(address)} sent {received_bytes} bytes that do not match blob {digest[:12]}"
+                f"{self._router.nodes.name_of(address)} sent {received_bytes} bytes that do not match blob {digest[:12]}"
             )
 
     async def put(self, ref: BlobRef, file: BinaryIO, replicas: int, timeout_s: float) -> BlobRef:
@@ -193,7 +194,7 @@ class Transfers:
         failure: errors.RaftdError | None = None
         while pace.remaining_s > 0:
             without_space = set()
-            for address in self._router.order():
+            for address in self._router.nodes.order():
                 if pace.remaining_s <= 0:
                     break
                 try:
@@ -205,7 +206,7 @@ class Transfers:
                     failure = more_useful(failure, error)
                     if isinstance(error, errors.DiskFull):
                         without_space.add(address)
-            if failure is not None and without_space.issuperset(self._router.addresses):
+            if failure is not None and without_space.issuperset(self._router.nodes.addresses):
                 raise failure
             await times.pause(pace.remaining_s)
         raise failure or errors.NodeUnreachable("no node took the blob in time")
@@ -236,15 +237,15 @@ class Transfers:
         call = blobs.Put(timeout=most_s, metadata=self._router.metadata)
         try:
             async with pace.limit(0.0):
-                with self._router.detecting_close():
+                with self._router.calling(address):
                     await _write(call, _frames(ref, file, replicas, pace))
                     answer = await call
         except TimeoutError:
-            self._router.note_silence(address)
-            name = self._router.name_of(address)
+            self._router.nodes.note_silence(address)
+            name = self._router.nodes.name_of(address)
             raise errors.NodeUnreachable(f"{name} did not take the blob in time") from None
         except aio.AioRpcError as error:
-            raise self._router.note_failure(address, error) from error
+            raise self._router._note_failure(address, error) from error
         finally:
             call.cancel()
         return BlobRef(answer.blob.digest, answer.blob.size_bytes)
@@ -297,7 +298,7 @@ class Transfers:
             NodeNotFound: no node with this name is known.
             Unavailable: the node does not answer.
         """
-        address = self._router.address_of(holder)
+        address = self._router.nodes.address_of(holder)
         if address is None:
             raise errors.NodeNotFound(f"the address of {holder} is not known")
         request = pb.VerifyBlobRequest(digest=ref.digest)
@@ -307,7 +308,7 @@ class Transfers:
                 request, timeout=limit_s, metadata=self._router.metadata
             )
         except aio.AioRpcError as error:
-            raise self._router.note_failure(address, error) from error
+            raise self._router._note_failure(address, error) from error
         return answer.was_intact
 
 

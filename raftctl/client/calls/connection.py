@@ -138,13 +138,13 @@ class Runs:
         self._search, self._times = NodeSearch(), RoundTimes()
         try:
             while self._serving is asyncio.current_task() and not self._observer.is_idle:
-                if (address := self._search.next(self._router.order())) is None:
+                if (address := self._search.next(self._router.nodes.order())) is None:
                     await self._times.pause(math.inf)
                     continue
                 try:
                     await self._router.reach(address, self._times.probe_s)
                     # If `reach` has found out that another node leads, use that one.
-                    if address == self._search.next(self._router.order()):
+                    if address == self._search.next(self._router.nodes.order()):
                         await self._stream(address)
                 except errors.Unavailable as error:
                     self._search.on_failure(address)
@@ -171,14 +171,14 @@ class Runs:
             )
         ]
         try:
-            with self._router.detecting_close():
+            with self._router.calling(address):
                 done, _ = await asyncio.wait(works, return_when=asyncio.FIRST_EXCEPTION)
                 for work in done:
                     work.result()
         except _EndError:
             return
         except aio.AioRpcError as error:
-            raise self._router.note_failure(address, error) from error
+            raise self._router._note_failure(address, error) from error
         finally:
             stream.call.cancel()
             for work in works:

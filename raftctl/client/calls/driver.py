@@ -29,7 +29,7 @@ from raftctl.client.calls.shared_blobs import SharedBlobs
 from raftctl.client.calls.waiting_notice import WaitingNotice
 from raftctl.client.home_process import HomeProcess
 from raftctl.client.models import Accepted
-from raftctl.client.routing.router import more_useful
+from raftctl.client.routing.failures import more_useful
 from raftctl.client.sender import Sender
 from raftd.base.pauses import GrowingPause
 from raftd.pb import scheduler_pb2 as pb

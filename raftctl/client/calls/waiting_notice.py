@@ -15,7 +15,9 @@ from collections.abc import Callable
 from grpc import aio
 
 from raftctl.client import errors
-from raftctl.client.routing.router import Router, attempt_token, error_of
+from raftctl.client.routing.connections import attempt_token
+from raftctl.client.routing.failures import error_of
+from raftctl.client.routing.router import Router
 from raftd.pb import scheduler_pb2 as pb
 
 # When all calls of a task have ended, wait this long before telling the node that the task does not wait any more. The

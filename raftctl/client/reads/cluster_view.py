@@ -116,12 +116,12 @@ async def view_cluster(
     give_up_at = loop.time() + min(timeout_s, leader_timeout_s)
     answers = survey.Survey(router, min(timeout_s, survey.NODE_ANSWERS_S))
     while True:
-        await answers.ask(router.addresses, request, timeout_s)
+        await answers.ask(router.nodes.addresses, request, timeout_s)
         # A task on a worker knows only its own node, which has no status. So also ask the leader that it names.
         if all(info.role == "worker" for info in answers.infos.values()):
             for info in answers.infos.values():
-                router.learn(info.leader or "", info.leader_address or "")
-            await answers.ask(set(router.addresses) - answers.asked, request, timeout_s)
+                router.nodes.learn(info.leader or "", info.leader_address or "")
+            await answers.ask(set(router.nodes.addresses) - answers.asked, request, timeout_s)
         if answers.status is not None or stale or not answers.infos or loop.time() >= give_up_at:
             break
         await asyncio.sleep(POLL_S)
@@ -133,17 +133,17 @@ async def view_cluster(
         problem = None if stale else answers.problem or _no_leader(chosen.quorum)
     for row in chosen.nodes:
         if row.is_member:
-            router.learn(row.name, row.address)
+            router.nodes.learn(row.name, row.address)
     workers = [row for row in chosen.nodes if row.role == "worker" and row.health == "up" and row.address]
     # With --address, the client knows only some nodes at first. It has learned the others from their answers.
-    await answers.ask([one for one in router.addresses if one not in answers.asked])
+    await answers.ask([one for one in router.nodes.addresses if one not in answers.asked])
     # Ask the workers, too. Do not add them to the router: it would send them requests that only members can answer.
     await answers.ask([row.address for row in workers], names={row.address: row.name for row in workers})
     absent = {name: why for name, why in answers.absent.items() if name not in answers.infos}
     silent = answers.silent_names()
     if answers.status is not None:
         # An old join file also names members that were replaced. The leader does not list them any more.
-        known = {*router.addresses, *(row.name for row in chosen.nodes)}
+        known = {*router.nodes.addresses, *(row.name for row in chosen.nodes)}
         silent = tuple(name for name in silent if name in known)
     return ClusterView(
         _without_absent(_with_infos(chosen, answers.infos), absent),

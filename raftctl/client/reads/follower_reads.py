@@ -17,7 +17,8 @@ from grpc import aio
 from raftctl.client import errors, wire
 from raftctl.client.models import Job, Status, WatchBatch
 from raftctl.client.routing import diagnosis
-from raftctl.client.routing.router import Router, Stubs
+from raftctl.client.routing.connections import Stubs
+from raftctl.client.routing.router import Router
 from raftd.pb import scheduler_pb2 as pb
 
 Req = TypeVar("Req")
@@ -40,7 +41,7 @@ class FollowerReads:
 
     def absent(self) -> Mapping[str, str]:
         """Return the nodes of this machine that cannot answer, by name, and why: ``down`` or ``paused``."""
-        return self._router.absent()
+        return self._router.endpoints.absent()
 
     async def status(self, *, recent_count: int = 0) -> Status:
         """Return the state of the cluster.
@@ -55,7 +56,7 @@ class FollowerReads:
         answer = await self._ask(lambda stubs: stubs.scheduler.Status, request)
         for row in answer.nodes:
             if row.role in ("voter", "learner"):
-                self._router.learn(row.name, row.address)
+                self._router.nodes.learn(row.name, row.address)
         return wire.status(answer)
 
     async def newest_jobs(self, count: int) -> tuple[Job, ...]:
@@ -100,13 +101,13 @@ class FollowerReads:
                 async for response in responses:
                     if response is None:
                         if leader == "":
-                            raise errors.NoLeader(f"{self._router.name_of(address)} knows no leader")
+                            raise errors.NoLeader(f"{self._router.nodes.name_of(address)} knows no leader")
                         await self._router.reach(address, SILENCE_S, trusted_s=SILENCE_S)
                         continue
                     for change in response.changes:
                         leader = change.node if change.change == "leader" else leader
                     yield response
-            raise errors.NodeUnreachable(f"{self._router.name_of(address)} has ended the stream")
+            raise errors.NodeUnreachable(f"{self._router.nodes.name_of(address)} has ended the stream")
         except errors.Unavailable:
             self._give_up(address)
             raise
@@ -127,18 +128,18 @@ class FollowerReads:
             NodeUnreachable: no node answers.
         """
         if self._address is None:
-            for address in self._router.order():
+            for address in self._router.nodes.order():
                 with contextlib.suppress(errors.Unavailable):
                     # Find out which node leads. Without `trusted_s`, a single node would not be checked at all.
                     await self._router.reach(address, SILENCE_S, trusted_s=SILENCE_S)
                     break
             else:
                 raise diagnosis.no_node_answers(self._router)
-            self._address = self._router.another(self._router.leader_address or "", self._given_up)
+            self._address = self._router.another(self._router.nodes.best, self._given_up)
         return self._address
 
     def _give_up(self, address: str) -> None:
-        self._router.note_silence(address)
+        self._router.nodes.note_silence(address)
         self._given_up[address] += 1
         if self._address == address:
             self._address = None

@@ -111,8 +111,8 @@ async def read_history(router: Router, timeout_s: float) -> AttemptHistory:
         async with asyncio.timeout(timeout_s):
             while True:
                 try:
-                    await router.reach(router.order()[0], SILENCE_S)  # find out which node leads
-                    return await _receive(router, router.another(router.leader_address or ""))
+                    await router.reach(router.nodes.order()[0], SILENCE_S)  # find out which node leads
+                    return await _receive(router, router.another(router.nodes.best))
                 except errors.Unavailable as error:
                     failure = error
                 await asyncio.sleep(PAUSE_S)
@@ -128,8 +128,8 @@ async def _receive(router: Router, address: str) -> AttemptHistory:
     async with aclosing(stream) as responses:
         async for response in responses:
             if response is None:
-                router.note_silence(address)
-                raise errors.NodeUnreachable(f"{router.name_of(address)} does not answer in time")
+                router.nodes.note_silence(address)
+                raise errors.NodeUnreachable(f"{router.nodes.name_of(address)} does not answer in time")
             for name, column in columns.items():
                 column.extend(getattr(response, name))
             texts += response.new_texts

@@ -53,7 +53,7 @@ class RaftWatcher:
             RaftdError: no node answers, or all refuse to.
         """
         await self._learn_members()
-        await asyncio.gather(*(self._read(address, follow=False) for address in self._router.addresses))
+        await asyncio.gather(*(self._read(address, follow=False) for address in self._router.nodes.addresses))
         if not self._last:
             refused = (error for error in self._silent.values() if not isinstance(error, errors.Unavailable))
             raise next(refused, diagnosis.no_node_answers(self._router))
@@ -61,7 +61,7 @@ class RaftWatcher:
         readers: dict[str, asyncio.Task[None]] = {}
         try:
             while follow:
-                for address in self._router.addresses:
+                for address in self._router.nodes.addresses:
                     if address not in readers:
                         readers[address] = asyncio.create_task(self._read(address, follow=True))
                 try:
@@ -79,7 +79,7 @@ class RaftWatcher:
 
     async def _learn_members(self) -> None:
         for member in await survey.members(self._router, self._answer_s):
-            self._router.learn(member.name, member.address)
+            self._router.nodes.learn(member.name, member.address)
 
     def _take(self) -> RaftUpdate:
         """Return what has arrived since the last call."""
@@ -100,7 +100,7 @@ class RaftWatcher:
             except errors.RaftdError as error:
                 if address not in self._reported:
                     self._reported.add(address)
-                    self._silent[self._router.name_of(address)] = error
+                    self._silent[self._router.nodes.name_of(address)] = error
                     self._changed.set()
             if not follow:
                 return
@@ -117,12 +117,12 @@ class RaftWatcher:
                         shift_ms = survey.shift_between(asked_ms, response.now_us / 1000, survey.now_ms())
                     self._add(address, response, shift_ms)
                 elif shift_ms is None:
-                    raise errors.NodeUnreachable(f"{self._router.name_of(address)} does not answer")
+                    raise errors.NodeUnreachable(f"{self._router.nodes.name_of(address)} does not answer")
 
     def _add(self, address: str, response: pb.WatchRaftResponse, shift_ms: float) -> None:
         node, start = response.node, response.started_at_ms
         self._reported.discard(address)
-        self._router.learn(node, address)
+        self._router.nodes.learn(node, address)
         last = self._last.get((node, start))
         if last is None and response.since_us:
             self._known_since_ms[node] = response.since_us / 1000 + shift_ms

@@ -9,7 +9,8 @@ from msgspec.structs import replace
 
 from raftctl.client import errors, wire
 from raftctl.client.models import LogChunk, OutputStream, Task, TaskState
-from raftctl.client.routing.router import LONGEST_PAUSE_S, RoundTimes, Router
+from raftctl.client.routing.limits import LONGEST_PAUSE_S
+from raftctl.client.routing.router import RoundTimes, Router
 from raftd.pb import scheduler_pb2 as pb
 from raftd.scheduler.file_names import STDOUT_RESULT_BYTES
 
@@ -90,16 +91,16 @@ class TaskOutput:
         """
         seen = Seen()
         failures = 0
-        most_failures = CONSUME_TRIES if consume else 3 * len(self._router.addresses)
+        most_failures = CONSUME_TRIES if consume else 3 * len(self._router.nodes.addresses)
         times = RoundTimes(pause_s=LONGEST_PAUSE_S)  # long pauses, so that a node can restart meanwhile
         # A node that is cut off answers, but cannot get the output. So try the others before the same one again.
         tried: set[str] = set()
         unreachable: set[str] = set()
         while True:
-            others = [one for one in self._router.order() if one not in tried | unreachable]
+            others = [one for one in self._router.nodes.order() if one not in tried | unreachable]
             if not others:
                 tried.clear()
-            address = (others or self._router.order())[0]
+            address = (others or self._router.nodes.order())[0]
             request = pb.LogsRequest(task_id=task_id, attempt=attempt, follow=follow, consume=consume)
             try:
                 await self._router.reach(address, times.probe_s)

@@ -107,7 +107,7 @@ class Watcher:
             _EndReached: the node has sent everything.
             RaftdError: the stream failed.
         """
-        address = self._router.order()[0]
+        address = self._router.nodes.order()[0]
         await self._router.reach(address, SILENCE_S)
         replaced = asyncio.create_task(until_replaced(self._router, address))
         self._waiting.begin()

@@ -16,13 +16,19 @@ def no_node_answers(router: Router) -> errors.NodeUnreachable:
     """Return the error to raise if no node answers."""
     if router.refusal is not None:
         return router.refusal
-    asked = len(router.addresses)
-    message = f"no node answers ({asked} asked)" if asked != 1 else f"{router.addresses[0]} does not answer"
+    asked = len(router.nodes.addresses)
+    message = (
+        f"no node answers ({asked} asked)" if asked != 1 else f"{router.nodes.addresses[0]} does not answer"
+    )
     by_state: dict[str, list[str]] = defaultdict(list)
-    for name, state in router.absent().items():
+    for name, state in router.endpoints.absent().items():
         by_state[state].append(name)
     known = "; ".join(f"{state}: {', '.join(names)}" for state, names in sorted(by_state.items()))
-    try_ = "raftctl cluster start" if router.cluster else "check the address, and whether raftd runs there"
+    try_ = (
+        "raftctl cluster start"
+        if router.endpoints.cluster
+        else "check the address, and whether raftd runs there"
+    )
     if RUNNING_ON in known:
         try_ = GO_THERE
     return errors.NodeUnreachable(f"{message}; {known}" if known else message, try_)
@@ -42,12 +48,12 @@ async def explain(router: Router, failure: errors.Unavailable) -> errors.RaftdEr
 
 async def _explained(router: Router, failure: errors.Unavailable) -> errors.RaftdError:
     answers = survey.Survey(router, survey.NODE_ANSWERS_S)
-    await answers.ask(router.addresses)
+    await answers.ask(router.nodes.addresses)
     infos = answers.infos
     if not infos:
         return no_node_answers(router)
     known = await survey.members(router, survey.NODE_ANSWERS_S)
-    strangers = [one.address for one in known if one.voter and one.address not in router.addresses]
+    strangers = [one.address for one in known if one.voter and one.address not in router.nodes.addresses]
     if strangers and survey.leading(infos.values()) is None:
         return _only_some_asked(failure, list(infos.values()), strangers)
     voters = [member.name for member in known if member.voter]
@@ -56,14 +62,16 @@ async def _explained(router: Router, failure: errors.Unavailable) -> errors.Raft
     up = len(voters) - len(down)
     if up <= len(voters) // 2:
         problem = f"no quorum: {up} of {len(voters)} voters are up"
-        absent = router.absent()
+        absent = router.endpoints.absent()
         lost = [name for name in down if absent.get(name) == NO_FILES]
         if len(voters) - len(lost) <= len(voters) // 2:
             return errors.MajorityLost(
                 f"{problem}; the files of {', '.join(lost)} are lost, and a lost majority cannot be replaced",
-                after_lost_majority(router.cluster),
+                after_lost_majority(router.endpoints.cluster),
             )
-        return errors.NoQuorum(problem, router.wake(next(name for name in down if name not in lost)))
+        return errors.NoQuorum(
+            problem, router.endpoints.wake(next(name for name in down if name not in lost))
+        )
     if any(info.role == "leader" for info in infos.values()) and not isinstance(failure, errors.NoQuorum):
         return failure
     full = [name for name in voters if name in infos and infos[name].disk_full]

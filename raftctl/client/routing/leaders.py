@@ -5,47 +5,37 @@ another node, which answers with the leader and the members, at once and after e
 this costs the cluster nothing.
 """
 
-from __future__ import annotations
-
 import asyncio
-import random
 from collections.abc import AsyncGenerator, Callable, Coroutine
 from contextlib import aclosing
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import Any, TypeVar
 
 from raftctl.client import errors
+from raftctl.client.routing import limits
+from raftctl.client.routing.connections import Connections
+from raftctl.client.routing.tries import Tries
 from raftd.base.pauses import GrowingPause
-from raftd.pb.admin_pb2 import WatchMembersRequest
-
-if TYPE_CHECKING:
-    from raftctl.client.routing.router import Router
+from raftd.pb.admin_pb2 import WatchMembersRequest, WatchMembersResponse
 
 T = TypeVar("T")
 
-ASK_OTHER_S = 0.3
-"""Ask another node after this time. Most requests are answered earlier."""
-
-REACH_S = 0.5
-"""How long a node may take to show that it answers."""
-
-SILENCE_S = 2.0
-"""How long another node may take to name a leader. Elections take less time."""
-
-FIRST_PAUSE_S = 0.1
-LONGEST_PAUSE_S = 10.0
+_PAUSES_S = (
+    0.1,
+    10.0,
+)  # the first and the longest; thousands of clients may wait for a cluster without a leader
 
 
-async def unless_replaced(router: Router, address: str, work: Coroutine[Any, Any, T]) -> T:
+async def unless_replaced(connections: Connections, address: str, work: Coroutine[Any, Any, T]) -> T:
     """Wait for the answer of the node at `address`, but not if another node leads by then.
 
     Args:
         work: sends the request and returns the answer. It is cancelled if another node leads.
 
     Raises:
-        NodeUnreachable: another node leads. The router knows the new leader.
+        NodeUnreachable: another node leads. The address book has the new leader.
     """
     answer = asyncio.create_task(work)
-    replaced = asyncio.create_task(until_replaced(router, address))
+    replaced = asyncio.create_task(until_replaced(connections, address))
     try:
         await asyncio.wait((answer, replaced), return_when=asyncio.FIRST_COMPLETED)
         if answer.done():
@@ -53,70 +43,67 @@ async def unless_replaced(router: Router, address: str, work: Coroutine[Any, Any
     finally:
         answer.cancel()
         replaced.cancel()
-    raise errors.NodeUnreachable(f"{router.name_of(address)} does not answer, and another node leads")
+    raise errors.NodeUnreachable(
+        f"{connections.nodes.name_of(address)} does not answer, and another node leads"
+    )
 
 
 async def until_replaced(
-    router: Router, address: str, report: Callable[[errors.Unavailable | None], None] = lambda _: None
+    connections: Connections,
+    address: str,
+    report: Callable[[errors.Unavailable | None], None] = lambda _: None,
 ) -> None:
     """Return when another node than the one at `address` leads, and can be reached.
 
     Args:
-        report: called every `SILENCE_S` seconds or more often: with None while a node knows the leader, otherwise with
+        report: called every `limits.ELECTION_S` seconds with None while a node knows the leader, and otherwise with
             the reason why no leader is known.
     """
-    await asyncio.sleep(ASK_OTHER_S)
-    pause = GrowingPause(FIRST_PAUSE_S, LONGEST_PAUSE_S)
+    await asyncio.sleep(limits.ASK_OTHER_S)
+    nodes = connections.nodes
+    tries = Tries(connections, prefer="follower", avoid={address: 1}, pause=GrowingPause(*_PAUSES_S))
     while True:
         try:
-            async with aclosing(_leaders(router, router.another(address), report)) as leaders:
-                async for name, its_address in leaders:
-                    if address == its_address or name == router.name_of(address):
-                        pause.reset()
-                        continue
-                    if await _move_to(router, name, router.address_of(name) or its_address):
+            asked = await tries.next()
+            async with aclosing(_leaders(connections, asked)) as responses:
+                async for response in responses:
+                    report(None)
+                    if response is None:
+                        tries.restart()
+                        if asked == address and len(nodes.addresses) > 1:
+                            break  # this node could not report its own failure, so try the others again
+                    elif response.leader_address != address and response.leader != nodes.name_of(address):
+                        # While the new leader cannot be reached from here, the old node may forward requests to it.
+                        its_address = nodes.address_of(response.leader) or response.leader_address
+                        await connections.probe(its_address, limits.ELECTION_S)
+                        nodes.set_leader(response.leader, its_address)
                         return
-                    break  # try again later: until then, the node at `address` may forward requests to the leader
-        except errors.Unavailable as error:
-            report(error)
-        except errors.RaftdError:
-            report(
-                None
-            )  # the node answers, but does not serve this request, for example because it has an old version
-        await asyncio.sleep(pause.take() * random.uniform(0.5, 1.0))
-
-
-async def _move_to(router: Router, leader: str, address: str) -> bool:
-    """Remember a new leader, unless it cannot be reached from here. Return whether it can."""
-    try:
-        await router.reach(address, SILENCE_S, trusted_s=0.0)
-    except errors.Unavailable:
-        return False
-    router.set_leader(leader, address)
-    return True
+        except errors.RaftdError as error:
+            # Other errors show that the node answers. It may have an old version, which lacks this request.
+            report(error if isinstance(error, errors.Unavailable) else None)
+            await tries.failed(error)
 
 
 async def _leaders(
-    router: Router, address: str, report: Callable[[errors.Unavailable | None], None]
-) -> AsyncGenerator[tuple[str, str], None]:
-    """Yield the name and address of the leader that this node knows, now and after every change.
+    connections: Connections, address: str
+) -> AsyncGenerator[WatchMembersResponse | None, None]:
+    """Yield the leader that one node knows, now and after every change. Yield None while nothing changes.
 
     Raises:
-        NoLeader: the node has known no leader for `SILENCE_S` seconds.
+        NoLeader: the node has known no leader for `limits.ELECTION_S` seconds.
         RaftdError: the node cannot be reached, or refuses the request.
     """
-    await router.reach(address, REACH_S)
-    leader = ""
-    stream = router.stream(address, lambda s: s.admin.WatchMembers, WatchMembersRequest(), SILENCE_S)
+    name, leader = connections.nodes.name_of(address), ""
+    stream = connections.stream(
+        address, lambda s: s.admin.WatchMembers, WatchMembersRequest(), limits.ELECTION_S
+    )
     async with aclosing(stream) as responses:
         async for response in responses:
             if response is not None:
-                router.note_members(response.members.members)
+                connections.nodes.note_members(response.members.members)
                 leader = response.leader
-                if leader:
-                    yield leader, response.leader_address
-            elif not leader:
-                raise errors.NoLeader(f"{router.name_of(address)} knows no leader")
             if leader:
-                report(None)
-    raise errors.NodeUnreachable(f"{router.name_of(address)} has ended the stream")
+                yield response
+            elif response is None:
+                raise errors.NoLeader(f"{name} knows no leader")
+    raise errors.NodeUnreachable(f"{name} has ended the stream")

@@ -55,9 +55,9 @@ class Survey:
         Args:
             names: the names of workers by address, because the router does not know workers.
         """
-        known = frozenset(self._router.addresses)
+        known = frozenset(self._router.nodes.addresses)
         self._worker_names |= names or {}
-        self.absent = self._router.absent()  # read this again: a paused node may have been resumed
+        self.absent = self._router.endpoints.absent()  # read this again: a paused node may have been resumed
 
         async def one(address: str) -> None:
             self.asked.add(address)
@@ -81,11 +81,11 @@ class Survey:
 
     async def _info(self, address: str) -> NodeInfo | None:
         worker = self._worker_names.get(address, "")
-        name = worker or self._router.name_of(address)
+        name = worker or self._router.nodes.name_of(address)
         if self.absent.get(name) == "paused":  # a paused node accepts connections but never answers
             return None
         # Clients send their tokens only to members, and members ask the workers.
-        asked = (self._router.leader_address or self._router.order()[0]) if worker else address
+        asked = self._router.nodes.best if worker else address
         try:
             request, asked_ms = admin.NodeInfoRequest(), now_ms()
             answer = await self._router.ask(
@@ -97,7 +97,7 @@ class Survey:
         except errors.Unavailable:
             return None
         if not worker:
-            self._router.learn(info.name, address)
+            self._router.nodes.learn(info.name, address)
         return info
 
     async def stale_statuses(self, recent_count: int) -> list[Status]:
@@ -113,14 +113,14 @@ class Survey:
                 return None
             return wire.status(answer)
 
-        there = [address for address in self._router.addresses if address in self.asked - self.silent]
+        there = [address for address in self._router.nodes.addresses if address in self.asked - self.silent]
         answers = await asyncio.gather(*map(one, there))
         return [answer for answer in answers if answer is not None]
 
     @property
     def silent_members(self) -> tuple[str, ...]:
         """The addresses of members that did not answer."""
-        return tuple(address for address in self._router.addresses if address in self.silent)
+        return tuple(address for address in self._router.nodes.addresses if address in self.silent)
 
     def silent_names(self) -> tuple[str, ...]:
         """The names of the nodes that did not answer. A node with several addresses is named once."""
@@ -131,13 +131,13 @@ class Survey:
 async def node_infos(router: Router, timeout_s: float) -> tuple[dict[str, NodeInfo], tuple[str, ...]]:
     """Return the `NodeInfo` of each known node that answers, by name, and the addresses that do not answer."""
     survey = Survey(router, timeout_s)
-    await survey.ask(router.addresses)
+    await survey.ask(router.nodes.addresses)
     return survey.infos, survey.silent_members
 
 
 def silent_names(router: Router, infos: Mapping[str, NodeInfo], silent: Iterable[str]) -> tuple[str, ...]:
     """Return the names of the nodes that did not answer at any of their addresses."""
-    names = dict.fromkeys(router.name_of(address) for address in silent)
+    names = dict.fromkeys(router.nodes.name_of(address) for address in silent)
     return tuple(name for name in names if name not in infos)
 
 

@@ -18,8 +18,8 @@ from raftctl.client.async_client import AsyncClient
 from raftctl.client.blobs.transfer import FRAME_BYTES
 from raftctl.client.calls import requests
 from raftctl.client.models import Accepted, Submission
-from raftctl.client.routing import diagnosis, leaders, router
-from raftctl.client.routing.router import LONGEST_TRY_S, RoundTimes, more_useful
+from raftctl.client.routing import diagnosis, limits
+from raftctl.client.routing.failures import more_useful
 from raftctl.discovery.endpoints import NO_FILES, Endpoints
 from raftd.errors import HANDLER_FAILED, ExitCode
 from raftd.pb.admin_pb2 import Cut
@@ -119,7 +119,7 @@ def test_a_long_lived_client_learns_new_members(cluster: Cluster, monkeypatch: p
             assert sum(asked(cluster, "Members").values()) == 0, (
                 "a client with one request does not ask for the members"
             )
-            monkeypatch.setattr(router, "REFRESH_EVERY_S", 0.0)
+            monkeypatch.setattr(limits, "REFRESH_EVERY_S", 0.0)
             await request(client)
             monkeypatch.undo()
             await request(client)
@@ -140,7 +140,7 @@ def test_a_node_is_found_at_its_new_address(cluster: Cluster) -> None:
 
     async def use() -> None:
         async with AsyncClient(known) as client:
-            client._router.learn("n1", cluster.nodes["n1"].address)
+            client._router.nodes.learn("n1", cluster.nodes["n1"].address)
             with pytest.raises(errors.NodeUnreachable):
                 await client.admin.node_info("n1", timeout_s=1.0)
             assert (await client.admin.node_info("n1", timeout_s=20.0)).name == "n1"
@@ -153,7 +153,7 @@ def test_a_client_that_only_makes_calls_learns_new_members(
     cluster: Cluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """All calls use one stream to one node. The client must learn the members before that node is removed."""
-    monkeypatch.setattr(leaders, "ASK_OTHER_S", 0.0)
+    monkeypatch.setattr(limits, "ASK_OTHER_S", 0.0)
     first = Endpoints((("n1", cluster.nodes["n1"].address),), cluster.token, CERTIFICATES)
 
     async def use() -> None:
@@ -161,7 +161,7 @@ def test_a_client_that_only_makes_calls_learns_new_members(
             first_call = client.call(len, "abc")
             await eventually(lambda: first_call.task_id is not None, 20, "n1 accepts the first call")
             cluster.end("t1")
-            await eventually(lambda: len(client._router.addresses) == 3, 20, "the members are known")
+            await eventually(lambda: len(client._router.nodes.addresses) == 3, 20, "the members are known")
             cluster.stop("n1")
             cluster.lead("n3")
             second = client.call(len, "abcd")
@@ -187,7 +187,7 @@ def test_a_removed_node_does_not_hide_that_a_blob_is_missing(cluster: Cluster) -
 
 @pytest.mark.cluster(3)
 def test_a_removed_node_is_forgotten(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(router, "REFRESH_EVERY_S", 0.0)
+    monkeypatch.setattr(limits, "REFRESH_EVERY_S", 0.0)
 
     async def use(client: AsyncClient) -> None:
         cluster.stop("n3")
@@ -258,17 +258,7 @@ def test_a_paused_node_is_not_waited_for(cluster: Cluster, was_heard: bool) -> N
         assert asked(cluster, "TransferLeadership")["n1"] == 0
 
     # If the node has answered before, the client tries it once more, because it may only be slow.
-    with_client(cluster, use, timeout_s=router.FIRST_TRY_S * (2 if was_heard else 1))
-
-
-def test_nodes_that_all_take_long_are_given_more_time_with_every_round() -> None:
-    async def main() -> None:
-        patience = RoundTimes()
-        for _ in range(8):
-            await patience.pause(0)
-        assert patience.probe_s == patience.try_s == LONGEST_TRY_S
-
-    asyncio.run(main())
+    with_client(cluster, use, timeout_s=limits.FIRST_TRY_S * (2 if was_heard else 1))
 
 
 @pytest.mark.usefixtures("_hanging")

@@ -12,7 +12,7 @@ from raftctl.client.async_client import AsyncClient
 from raftctl.client.calls.waiting_notice import WaitingNotice
 from raftctl.client.models import ArrayRange, Submission
 from raftctl.client.reads import watching
-from raftctl.client.routing import leaders, router
+from raftctl.client.routing import limits
 from tests.raftctl.conftest import with_client
 from tests.raftctl.harness.cluster import Cluster
 from tests.support import eventually
@@ -45,7 +45,7 @@ def test_a_silent_leader_is_left_as_soon_as_another_node_leads(
     cluster: Cluster, monkeypatch: pytest.MonkeyPatch, use: Callable[[AsyncClient], Awaitable[object]]
 ) -> None:
     # The test would time out if the client waited for the silent leader.
-    monkeypatch.setattr(router, "FIRST_TRY_S", 60.0)
+    monkeypatch.setattr(limits, "FIRST_TRY_S", 60.0)
 
     async def scenario(client: AsyncClient) -> None:
         await submit(client)
@@ -61,8 +61,8 @@ def test_a_silent_leader_is_left_as_soon_as_another_node_leads(
 
 @pytest.mark.cluster(2)
 def test_a_slow_leader_gets_each_request_only_once(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(router, "FIRST_TRY_S", 60.0)
-    monkeypatch.setattr(leaders, "SILENCE_S", 60.0)
+    monkeypatch.setattr(limits, "FIRST_TRY_S", 60.0)
+    monkeypatch.setattr(limits, "ELECTION_S", 60.0)
     cluster.nodes["n1"].hangs.add("Get")
 
     async def scenario(client: AsyncClient) -> None:
@@ -70,7 +70,7 @@ def test_a_slow_leader_gets_each_request_only_once(cluster: Cluster, monkeypatch
         await eventually(lambda: cluster.asked("WatchMembers"), 30, "another node is asked")
         new = cluster.start_node("n3")
         await client.admin.add_member("n3", new.store_id, new.address, learner=True)
-        await eventually(lambda: len(client._router.addresses) == 3, 30, "its answer has arrived")
+        await eventually(lambda: len(client._router.nodes.addresses) == 3, 30, "its answer has arrived")
         assert (cluster.asked("Get"), cluster.asked("WatchMembers")) == (1, 1)
         reading.cancel()
 
@@ -79,7 +79,7 @@ def test_a_slow_leader_gets_each_request_only_once(cluster: Cluster, monkeypatch
 
 @pytest.mark.cluster(2)
 def test_clients_that_wait_send_nothing(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(leaders, "SILENCE_S", 60.0)  # on a busy machine, the first answer takes some time
+    monkeypatch.setattr(limits, "ELECTION_S", 60.0)  # on a busy machine, the first answer takes some time
     monkeypatch.setattr(watching, "SILENCE_S", 0.02)
     silent_count = 0
 

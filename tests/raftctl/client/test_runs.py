@@ -5,7 +5,8 @@ import time
 
 from raftctl.client.calls.connection import NodeSearch, Runs
 from raftctl.client.errors import Unavailable
-from raftctl.client.routing.router import FIRST_PAUSE_S, Router
+from raftctl.client.routing.limits import FIRST_PAUSE_S
+from raftctl.client.routing.router import Router
 from raftctl.discovery.endpoints import Endpoints
 from tests.raftctl.harness.cluster import CERTIFICATES
 from tests.support import eventually

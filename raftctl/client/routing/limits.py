@@ -1,0 +1,38 @@
+"""How long a client waits for a node, in seconds.
+
+Tests change these values, so use them as ``limits.SILENCE_S``, and do not import the names.
+"""
+
+FIRST_PROBE_S = 0.25
+"""How long a node may take to show that it runs. `Tries` doubles this after each round, up to `LONGEST_TRY_S`."""
+
+FIRST_TRY_S = 2.0
+"""How long a node may take to answer a request. `Tries` doubles this, too."""
+
+LONGEST_TRY_S = 30.0
+
+FIRST_PAUSE_S = 0.05
+"""The pause after all nodes have failed. `Tries` doubles it up to `LONGEST_PAUSE_S`."""
+
+LONGEST_PAUSE_S = 0.5
+
+LAST_TRY_S = 1.0
+"""If a request that must not be executed twice is repeated, wait at least this long for the answer."""
+
+TRUSTED_S = 30.0
+"""Before a request that must not be sent twice, check that the node still answers if it has not for this long."""
+
+SILENCE_S = 2.0
+"""If a node sends nothing on a stream for this long, check whether it is still useful."""
+
+ASK_OTHER_S = 0.3
+"""If a node has not answered after this time, ask another one who leads. Most requests are answered earlier."""
+
+ELECTION_S = 2.0
+"""How long that other node may take to name a leader. Elections take less time."""
+
+REFRESH_EVERY_S = 5.0
+"""How often to ask for the members. Without this, the client would learn new ones only when the leader changes."""
+
+REFRESH_S = 1.0
+"""How long a node may take to list the members. The caller waits for this."""
