@@ -1,22 +1,19 @@
 """The connection to the leader on which a client submits tasks and receives their results.
 
-`NodeSearch` decides which node to try next. `Runs` keeps the connection open while it is needed. If it
-breaks, `Runs` opens one to the next node. `call_core` decides what is sent, and what is sent again.
+`Runs` keeps the connection open while it is needed. If it breaks, `Runs` opens one to the next node. `core` decides
+what is sent, and what is sent again.
 """
 
 from __future__ import annotations
 
 import asyncio
-import math
 from collections import deque
-from collections.abc import Sequence
 from typing import Protocol
-
-from grpc import aio
 
 from raftctl.client import errors
 from raftctl.client.routing.leaders import until_replaced
-from raftctl.client.routing.router import RoundTimes, Router
+from raftctl.client.routing.router import Router
+from raftctl.client.routing.tries import Tries
 from raftd.pb import scheduler_pb2 as pb
 from raftd.transport.stream import Stream
 
@@ -52,28 +49,6 @@ class Observer(Protocol):
         """The cluster refuses to serve this client. Nothing is tried until `start` is called again."""
 
 
-class NodeSearch:
-    """Decides which node to connect to."""
-
-    def __init__(self) -> None:
-        self._tried: set[str] = set()  # nodes that failed since a node last accepted or completed a task
-
-    def next(self, addresses: Sequence[str]) -> str | None:
-        """Return the first of these nodes that did not fail. None if all have failed: then try all again."""
-        address = next((one for one in addresses if one not in self._tried), None)
-        if address is None:
-            self._tried.clear()
-        return address
-
-    def on_failure(self, address: str) -> None:
-        """Use other nodes first."""
-        self._tried.add(address)
-
-    def on_progress(self) -> None:
-        """Trust all nodes again, because the cluster handles tasks."""
-        self._tried.clear()
-
-
 class _EndError(Exception):
     """The connection is not needed any more, or another node leads."""
 
@@ -89,14 +64,11 @@ class Runs:
     def __init__(self, router: Router, observer: Observer) -> None:
         self._router = router
         self._observer = observer
-        self._search = NodeSearch()
-        self._times = RoundTimes()
         self._received_at_s = 0.0
         self._serving: asyncio.Task[None] | None = None
         self._end: asyncio.Future[None]  # done when the stream must end
-        self._unsent: deque[pb.RunRequest] | None = (
-            None  # with the one that is being written; None without a stream
-        )
+        # This includes the message that is being written. It is None without a stream.
+        self._unsent: deque[pb.RunRequest] | None = None
         self._has_unsent = asyncio.Event()
 
     @property
@@ -135,27 +107,21 @@ class Runs:
 
     async def _serve(self) -> None:
         self._observer.heard()  # the timeout for unreachable nodes counts from now, not from the last answer
-        self._search, self._times = NodeSearch(), RoundTimes()
+        tries = Tries(self._router, prefer="leader")
         try:
             while self._serving is asyncio.current_task() and not self._observer.is_idle:
-                if (address := self._search.next(self._router.nodes.order())) is None:
-                    await self._times.pause(math.inf)
-                    continue
                 try:
-                    await self._router.reach(address, self._times.probe_s)
-                    # If `reach` has found out that another node leads, use that one.
-                    if address == self._search.next(self._router.nodes.order()):
-                        await self._stream(address)
+                    await self._stream(await tries.next(), tries)
                 except errors.Unavailable as error:
-                    self._search.on_failure(address)
                     self._observer.interrupted(error)
+                    await tries.failed(error)
         except errors.RaftdError as error:
             self._observer.failed(error)
         finally:
             if self._serving is asyncio.current_task():
                 self._serving = None
 
-    async def _stream(self, address: str) -> None:
+    async def _stream(self, address: str, tries: Tries) -> None:
         """Use a stream to this node until the stream is idle, or until another node leads."""
         stream = Stream(self._router.stubs(address).scheduler.Run(metadata=self._router.metadata))
         self._received_at_s = _now_s()
@@ -164,7 +130,7 @@ class Runs:
             asyncio.ensure_future(work)
             for work in (
                 self._write(stream),
-                self._read(stream),
+                self._read(stream, tries),
                 self._end_when_replaced(address),
                 self._end_when_idle(),
                 self._end,
@@ -177,8 +143,6 @@ class Runs:
                     work.result()
         except _EndError:
             return
-        except aio.AioRpcError as error:
-            raise self._router._note_failure(address, error) from error
         finally:
             stream.call.cancel()
             for work in works:
@@ -220,14 +184,13 @@ class Runs:
                 self._observer.send()
             await self._has_unsent.wait()
 
-    async def _read(self, stream: Stream[pb.RunRequest, pb.RunResponse]) -> None:
+    async def _read(self, stream: Stream[pb.RunRequest, pb.RunResponse], tries: Tries) -> None:
         """Receive messages until the stream ends."""
         while True:
             response = await stream.read()
             self._received_at_s = _now_s()
             if self._observer.received(response):
-                self._search.on_progress()
-                self._times = RoundTimes()
+                tries.restart()
 
 
 def _now_s() -> float:

@@ -1,30 +1,15 @@
-"""The connection on which a client submits: which node it tries next, and how often."""
+"""The connection on which a client submits: how often it tries a node."""
 
 import asyncio
 import time
 
-from raftctl.client.calls.connection import NodeSearch, Runs
+from raftctl.client.calls.connection import Runs
 from raftctl.client.errors import Unavailable
 from raftctl.client.routing.limits import FIRST_PAUSE_S
 from raftctl.client.routing.router import Router
 from raftctl.discovery.endpoints import Endpoints
 from tests.raftctl.harness.cluster import CERTIFICATES
 from tests.support import eventually
-
-ALL = ["n1", "n2", "n3"]
-
-
-def test_nodes_that_failed_are_tried_last() -> None:
-    search = NodeSearch()
-    assert search.next(ALL) == "n1"
-    search.on_failure("n1")
-    assert search.next(ALL) == "n2"
-    search.on_progress()
-    assert search.next(ALL) == "n1", "the cluster works again"
-    for address in ALL:
-        search.on_failure(address)
-    assert search.next(ALL) is None
-    assert search.next(ALL) == "n1", "after a pause, all are tried again"
 
 
 class Failures:
