@@ -9,7 +9,6 @@ from collections.abc import Awaitable, Callable, Iterator
 import pytest
 
 from raftctl.client.async_client import AsyncClient
-from raftctl.client.reads import watching
 from raftctl.client.routing import limits, survey
 from raftctl.commands import kinds
 from raftctl.commands.waiting import messages
@@ -80,9 +79,8 @@ def _hanging(monkeypatch: pytest.MonkeyPatch, _patient: None) -> None:
 def _impatient(monkeypatch: pytest.MonkeyPatch, _hanging: None) -> None:
     """Use shorter timeouts for nodes that hang and for silent watches."""
     monkeypatch.setattr(limits, "FIRST_TRY_S", 0.2)
-    monkeypatch.setattr(watching, "SILENCE_S", 0.2)
+    monkeypatch.setattr(limits, "SILENCE_S", 0.2)
     monkeypatch.setattr(limits, "ASK_OTHER_S", 0.05)
-    monkeypatch.setattr(watching, "RECONNECT_PAUSE_S", 0.02)
 
 
 def with_client(

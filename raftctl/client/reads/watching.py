@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-from collections.abc import AsyncGenerator, Awaitable, Callable, Iterable, Sequence
+from collections.abc import AsyncGenerator, Awaitable, Callable, Iterable, Iterator, Sequence
 
 from msgspec.structs import replace
 
@@ -17,12 +17,11 @@ from raftctl.base.record import Record
 from raftctl.client import errors, wire
 from raftctl.client.calls.waiting_notice import WaitingNotice
 from raftctl.client.models import Job, Status, Task, WatchBatch
+from raftctl.client.routing import limits
 from raftctl.client.routing.leaders import until_replaced
 from raftctl.client.routing.router import Router
+from raftctl.client.routing.tries import Tries
 from raftd.pb import scheduler_pb2 as pb
-
-SILENCE_S = 2.0  # how long a node may take to show that it answers
-RECONNECT_PAUSE_S = 0.2
 
 
 class WatchFilter(Record):
@@ -37,10 +36,6 @@ class WatchFilter(Record):
     task_ids: Sequence[str] = ()
     to_index: int = 0
     without_tasks: bool = False
-
-
-class _EndReached(Exception):
-    """The node has sent everything up to `to_index`."""
 
 
 class Watcher:
@@ -70,10 +65,13 @@ class Watcher:
         """
         next_index = from_index
         reported = False  # yield each interruption once, however many tries it takes to reconnect
+        tries = Tries(self._router)
         while True:
             try:
+                address = await tries.next()
                 if next_index == 0:
                     next_index = (await self._read_status()).read.applied_index + 1
+                    continue  # the answer may have come from a new leader
                 request = pb.WatchRequest(
                     from_index=next_index,
                     to_index=about.to_index,
@@ -81,45 +79,37 @@ class Watcher:
                     task_ids=about.task_ids,
                     without_tasks=about.without_tasks,
                 )
-                async with contextlib.aclosing(self._responses(request)) as responses:
-                    async for response in responses:
-                        batch = wire.watch_batch(response)
-                        next_index = max(next_index, batch.next_index)
-                        reported = False
-                        yield replace(batch, next_index=next_index)
-                continue  # another node leads: continue there
-            except _EndReached:
-                if about.to_index:
-                    return
-                why = "the node has ended the stream"
+                with self._waiting_for(address) as replaced:
+                    stream = self._router.stream(
+                        address, lambda s: s.scheduler.Watch, request, limits.SILENCE_S, replaced
+                    )
+                    async with contextlib.aclosing(stream) as responses:
+                        async for response in responses:
+                            self._waiting.check()
+                            if response is not None:
+                                batch = wire.watch_batch(response)
+                                next_index, reported = max(next_index, batch.next_index), False
+                                tries.progress(next_index)
+                                yield replace(batch, next_index=next_index)
+                    if replaced.done():
+                        tries.restart()  # continue with the new leader, even if it has failed before
+                    elif about.to_index:
+                        return
+                    else:
+                        raise errors.NodeUnreachable("the node has ended the stream")
             except errors.Unavailable as error:
-                why = error.message
-            if reported:
-                await asyncio.sleep(RECONNECT_PAUSE_S)
-            else:
-                reported = True
-                yield WatchBatch(changes=(), next_index=next_index, interruption=why)
+                if not reported:
+                    reported = True
+                    yield WatchBatch(changes=(), next_index=next_index, interruption=error.message)
+                await tries.failed(error)
 
-    async def _responses(self, request: pb.WatchRequest) -> AsyncGenerator[pb.WatchResponse, None]:
-        """Yield the responses of one node, if possible the leader. Return when another node has become the leader.
-
-        Raises:
-            _EndReached: the node has sent everything.
-            RaftdError: the stream failed.
-        """
-        address = self._router.nodes.order()[0]
-        await self._router.reach(address, SILENCE_S)
+    @contextlib.contextmanager
+    def _waiting_for(self, address: str) -> Iterator[asyncio.Task[None]]:
+        """Count the block as waiting for tasks. Return an asyncio task that ends when another node leads."""
         replaced = asyncio.create_task(until_replaced(self._router, address))
         self._waiting.begin()
         try:
-            stream = self._router.stream(address, lambda s: s.scheduler.Watch, request, SILENCE_S, replaced)
-            async with contextlib.aclosing(stream) as responses:
-                async for response in responses:
-                    self._waiting.check()
-                    if response is not None:
-                        yield response
-            if not replaced.done():
-                raise _EndReached
+            yield replaced
         finally:
             self._waiting.end()
             replaced.cancel()

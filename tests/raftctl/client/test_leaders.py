@@ -11,7 +11,6 @@ import pytest
 from raftctl.client.async_client import AsyncClient
 from raftctl.client.calls.waiting_notice import WaitingNotice
 from raftctl.client.models import ArrayRange, Submission
-from raftctl.client.reads import watching
 from raftctl.client.routing import limits
 from tests.raftctl.conftest import with_client
 from tests.raftctl.harness.cluster import Cluster
@@ -80,7 +79,7 @@ def test_a_slow_leader_gets_each_request_only_once(cluster: Cluster, monkeypatch
 @pytest.mark.cluster(2)
 def test_clients_that_wait_send_nothing(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(limits, "ELECTION_S", 60.0)  # on a busy machine, the first answer takes some time
-    monkeypatch.setattr(watching, "SILENCE_S", 0.02)
+    monkeypatch.setattr(limits, "SILENCE_S", 0.02)
     silent_count = 0
 
     def check(self: WaitingNotice) -> None:

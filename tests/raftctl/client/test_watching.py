@@ -11,7 +11,8 @@ import pytest
 from raftctl.client import errors
 from raftctl.client.async_client import AsyncClient
 from raftctl.client.models import ArrayRange, LogChunk, OutputStream, Submission, WatchBatch
-from raftctl.client.reads import task_output, watching
+from raftctl.client.reads import task_output
+from raftctl.client.routing import limits
 from raftctl.client.sync_client import Client
 from raftd.errors import ExitCode
 from raftd.pb import scheduler_pb2 as pb
@@ -36,7 +37,7 @@ def titles(batches: list[WatchBatch]) -> list[str]:
 @pytest.mark.cluster(3)
 def test_a_watch_continues_on_another_node(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
     # The client must notice that the connection is broken, before the timeout for silent connections has passed.
-    monkeypatch.setattr(watching, "SILENCE_S", 60.0)
+    monkeypatch.setattr(limits, "SILENCE_S", 60.0)
 
     async def use(client: AsyncClient) -> None:
         seen: list[WatchBatch] = []
