@@ -5,7 +5,6 @@ It can have many rows, for example to draw them. As objects, they would need far
 
 from __future__ import annotations
 
-import asyncio
 from array import array
 from contextlib import aclosing
 
@@ -13,11 +12,8 @@ from raftctl.base.record import Record
 from raftctl.client import errors
 from raftctl.client.models import AttemptOutcome
 from raftctl.client.routing.router import Router
+from raftctl.client.routing.tries import Tries
 from raftd.pb import scheduler_pb2 as pb
-
-SILENCE_S = 2.0
-"""If a node sends nothing for this long, another one is asked."""
-PAUSE_S = 0.2
 
 _COLUMNS = (
     "task_ids", "numbers", "nodes", "slots", "started_at_ms", "ended_at_ms", "outcomes", "job_ids",
@@ -104,34 +100,28 @@ async def read_history(router: Router, timeout_s: float) -> AttemptHistory:
     """Return all attempts that a node knows. Ask a follower if one answers, so that the leader has no work.
 
     Raises:
-        RaftdError: no node has sent the list in time.
+        RaftdError: no node has sent more of the list for `timeout_s` seconds.
     """
-    failure: errors.RaftdError = errors.NodeUnreachable("no node answered in time")
-    try:
-        async with asyncio.timeout(timeout_s):
-            while True:
-                try:
-                    await router.reach(router.nodes.order()[0], SILENCE_S)  # find out which node leads
-                    return await _receive(router, router.another(router.nodes.best))
-                except errors.Unavailable as error:
-                    failure = error
-                await asyncio.sleep(PAUSE_S)
-    except TimeoutError:
-        raise failure from None
+    tries = Tries(router, timeout_s, prefer="follower")
+    while True:
+        try:
+            return await _receive(router, await tries.next(), tries)
+        except errors.Unavailable as error:
+            await tries.failed(error)
 
 
-async def _receive(router: Router, address: str) -> AttemptHistory:
+async def _receive(router: Router, address: str, tries: Tries) -> AttemptHistory:
     columns = {name: array("q") for name in _COLUMNS}
     texts: list[str] = []
     next_index = 0
-    stream = router.stream(address, lambda s: s.scheduler.ListAttempts, pb.ListAttemptsRequest(), SILENCE_S)
-    async with aclosing(stream) as responses:
+    request, silence_s = pb.ListAttemptsRequest(), min(tries.left_s, tries.answer_s)
+    async with aclosing(
+        router.download(address, lambda s: s.scheduler.ListAttempts, request, silence_s)
+    ) as responses:
         async for response in responses:
-            if response is None:
-                router.nodes.note_silence(address)
-                raise errors.NodeUnreachable(f"{router.nodes.name_of(address)} does not answer in time")
             for name, column in columns.items():
                 column.extend(getattr(response, name))
             texts += response.new_texts
             next_index = response.next_index
+            tries.progress(len(columns["task_ids"]))
     return AttemptHistory(**columns, texts=tuple(texts), next_index=next_index)

@@ -7,7 +7,6 @@ import pytest
 from raftctl.client import errors
 from raftctl.client.async_client import AsyncClient
 from raftctl.client.models import ArrayRange, AttemptOutcome, Submission
-from raftctl.client.reads import history
 from raftctl.client.reads.history import AttemptRow
 from raftctl.client.sync_client import Client
 from raftd.services import attempt_list
@@ -52,7 +51,6 @@ def test_the_history_is_read_from_a_follower(ran: Cluster) -> None:
 def test_another_node_sends_the_history_if_one_does_not_answer(
     ran: Cluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(history, "PAUSE_S", 0.01)
     ran.stop("n2")
 
     async def use(client: AsyncClient) -> None:
