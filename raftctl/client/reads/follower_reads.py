@@ -6,27 +6,17 @@ answer, another node is asked.
 
 from __future__ import annotations
 
-import asyncio
 import contextlib
 from collections import Counter
-from collections.abc import AsyncGenerator, Callable, Mapping
-from typing import TypeVar
-
-from grpc import aio
+from collections.abc import AsyncGenerator, Mapping
 
 from raftctl.client import errors, wire
 from raftctl.client.models import Job, Status, WatchBatch
-from raftctl.client.routing import diagnosis
-from raftctl.client.routing.connections import Stubs
+from raftctl.client.routing import diagnosis, limits
+from raftctl.client.routing.connections import Pick, Req, Res
 from raftctl.client.routing.router import Router
+from raftctl.client.routing.tries import Tries
 from raftd.pb import scheduler_pb2 as pb
-
-Req = TypeVar("Req")
-Res = TypeVar("Res")
-
-SILENCE_S = 2.0
-"""If a node sends nothing for this long, check that it still answers and knows a leader."""
-PAUSE_S = 0.2
 
 
 class FollowerReads:
@@ -34,10 +24,8 @@ class FollowerReads:
 
     def __init__(self, router: Router) -> None:
         self._router = router
-        self._address: str | None = None
-        self._given_up: Counter[str] = Counter()
-        """How often each node was given up. The router forgets this when the node answers another request, as a node
-        does that is cut off from the leader."""
+        self._cut_off: Counter[str] = Counter()
+        """How often each node has known no leader, by address. Such a node answers, but its state gets old."""
 
     def absent(self) -> Mapping[str, str]:
         """Return the nodes of this machine that cannot answer, by name, and why: ``down`` or ``paused``."""
@@ -76,70 +64,48 @@ class FollowerReads:
             RaftdError: a node has refused the request, and others would refuse it too.
         """
         next_index = from_index
+        tries = Tries(self._router, prefer="follower", avoid=self._cut_off)
         while True:
             try:
-                address = await self._choose()
-                async with contextlib.aclosing(self._responses(address, next_index)) as responses:
-                    async for response in responses:
-                        batch = wire.watch_batch(response)
+                async with contextlib.aclosing(self._batches(await tries.next(), next_index)) as batches:
+                    async for batch in batches:
                         next_index = max(next_index, batch.next_index)
+                        tries.progress(next_index)
                         yield batch
-            except errors.Unavailable:
-                await asyncio.sleep(PAUSE_S)
+            except errors.Unavailable as error:
+                await tries.failed(error)
 
-    async def _responses(self, address: str, next_index: int) -> AsyncGenerator[pb.WatchResponse, None]:
+    async def _batches(self, address: str, next_index: int) -> AsyncGenerator[WatchBatch, None]:
         """Yield what one node sends.
 
         Raises:
             Unavailable: the node is lost, or has known no leader for some seconds.
         """
-        leader = None
+        name, leader = self._router.nodes.name_of(address), None
         request = pb.WatchRequest(from_index=next_index)
-        try:
-            stream = self._router.stream(address, lambda s: s.scheduler.Watch, request, SILENCE_S)
-            async with contextlib.aclosing(stream) as responses:
-                async for response in responses:
-                    if response is None:
-                        if leader == "":
-                            raise errors.NoLeader(f"{self._router.nodes.name_of(address)} knows no leader")
-                        await self._router.reach(address, SILENCE_S, trusted_s=SILENCE_S)
-                        continue
+        stream = self._router.stream(address, lambda s: s.scheduler.Watch, request, limits.SILENCE_S)
+        async with contextlib.aclosing(stream) as responses:
+            async for response in responses:
+                if response is not None:
                     for change in response.changes:
                         leader = change.node if change.change == "leader" else leader
-                    yield response
-            raise errors.NodeUnreachable(f"{self._router.nodes.name_of(address)} has ended the stream")
-        except errors.Unavailable:
-            self._give_up(address)
-            raise
+                    yield wire.watch_batch(response)
+                elif leader == "":
+                    self._cut_off[address] += 1
+                    raise errors.NoLeader(f"{name} knows no leader")
+                else:
+                    await self._router.reach(address, limits.SILENCE_S, trusted_s=limits.SILENCE_S)
+        raise errors.NodeUnreachable(f"{name} has ended the stream")
 
-    async def _ask(self, pick: Callable[[Stubs], aio.UnaryUnaryMultiCallable[Req, Res]], request: Req) -> Res:
-        while True:
-            address = await self._choose()
-            try:
-                return await self._router.ask(address, pick, request, SILENCE_S)
-            except errors.Unavailable:
-                self._give_up(address)
-            await asyncio.sleep(PAUSE_S)
-
-    async def _choose(self) -> str:
-        """Return the address of the node to ask.
-
-        Raises:
-            NodeUnreachable: no node answers.
-        """
-        if self._address is None:
-            for address in self._router.nodes.order():
-                with contextlib.suppress(errors.Unavailable):
-                    # Find out which node leads. Without `trusted_s`, a single node would not be checked at all.
-                    await self._router.reach(address, SILENCE_S, trusted_s=SILENCE_S)
-                    break
-            else:
-                raise diagnosis.no_node_answers(self._router)
-            self._address = self._router.another(self._router.nodes.best, self._given_up)
-        return self._address
-
-    def _give_up(self, address: str) -> None:
-        self._router.nodes.note_silence(address)
-        self._given_up[address] += 1
-        if self._address == address:
-            self._address = None
+    async def _ask(self, pick: Pick[Req, Res], request: Req) -> Res:
+        # The caller shows the error and asks again, so give up early.
+        tries = Tries(self._router, 2 * limits.FIRST_TRY_S, rounds=3, prefer="follower", avoid=self._cut_off)
+        try:
+            while True:
+                try:
+                    address = await tries.next()
+                    return await self._router.ask(address, pick, request, min(tries.left_s, tries.answer_s))
+                except errors.Unavailable as error:
+                    await tries.failed(error)
+        except errors.NodeUnreachable as error:
+            raise diagnosis.no_node_answers(self._router) from error

@@ -11,7 +11,7 @@ import msgspec
 import pytest
 
 from raftctl.client.async_client import AsyncClient
-from raftctl.client.reads import follower_reads
+from raftctl.client.routing import limits
 from raftctl.dashboard import feed as feeds
 from raftctl.dashboard.feed import Feed
 from raftd.pb import scheduler_pb2 as pb
@@ -188,7 +188,7 @@ def test_pages_continue_when_the_follower_seems_cut_off(
     cluster: Cluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Such a node answers, but gets no changes from the leader."""
-    monkeypatch.setattr(follower_reads, "SILENCE_S", 0.3)
+    monkeypatch.setattr(limits, "SILENCE_S", 0.3)
     cluster.nodes["n2"].lie("Watch", changes=[pb.Change(change="leader")], next_index=0)
 
     async def use(_: Feed, open_page: Callable[[], Page]) -> None:
