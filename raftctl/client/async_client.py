@@ -27,7 +27,7 @@ from raftctl.client.program.surroundings import ProgramSurroundings
 from raftctl.client.reads.cluster_view import LEADER_S, RECENT_COUNT, ClusterView, view_cluster
 from raftctl.client.reads.follower_reads import FollowerReads
 from raftctl.client.reads.history import AttemptHistory, read_history
-from raftctl.client.reads.task_output import TaskOutput
+from raftctl.client.reads.task_output import read_output
 from raftctl.client.reads.watching import Watcher, WatchFilter
 from raftctl.client.routing.router import Router
 from raftctl.client.sender import Pick, Sender
@@ -77,7 +77,6 @@ class AsyncClient(Caller, FileTransfers):
         self.place = endpoints.place
         self._noted = ("", "")  # the task id and the request id that the word ``last`` means
         self._watcher = Watcher(self._router, self._current_status, calls.notice)
-        self._output = TaskOutput(self._router)
 
     async def __aenter__(self) -> Self:
         return self
@@ -577,9 +576,8 @@ class AsyncClient(Caller, FileTransfers):
             on_interruption: called with the reason before each further try, if several tries to read have failed.
                 It can raise an exception to give up.
         """
-        return self._output.read(
-            task_id, attempt, follow=follow, consume=consume, on_interruption=on_interruption
-        )
+        request = pb.LogsRequest(task_id=task_id, attempt=attempt, follow=follow, consume=consume)
+        return read_output(self._router, request, on_interruption)
 
     async def release_output(self, task_id: str, attempt: int) -> None:
         """Tell the node of an attempt that this client reads no more of its output.

@@ -9,8 +9,9 @@ from msgspec.structs import replace
 
 from raftctl.client import errors, wire
 from raftctl.client.models import LogChunk, OutputStream, Task, TaskState
-from raftctl.client.routing.limits import LONGEST_PAUSE_S
-from raftctl.client.routing.router import RoundTimes, Router
+from raftctl.client.routing.router import Router
+from raftctl.client.routing.tries import Tries
+from raftd.base.pauses import GrowingPause
 from raftd.pb import scheduler_pb2 as pb
 from raftd.scheduler.file_names import STDOUT_RESULT_BYTES
 
@@ -25,8 +26,14 @@ CONFIRM_TIMEOUT_S = 10.0
 QUIET_S = 60.0
 """How often a program that need not confirm anything wakes up while no output arrives."""
 
-CONSUME_TRIES = 120
-"""How often to connect again, with pauses of 0.5 s, before a program loses a complete output."""
+PAUSES_S = (0.5, 1.0)
+"""The first and the longest pause after all nodes have failed. They are long, so that a node can restart meanwhile."""
+
+ROUNDS = 4
+"""How often all nodes are asked."""
+
+CONSUME_ROUNDS = 60
+"""How often all nodes are asked before a program loses a complete output."""
 
 REPORTED_FAILURES = 2
 """Tell the caller after this many failures in a row. After a single one, another node usually answers."""
@@ -61,96 +68,64 @@ class Seen:
         return replace(chunk, data=chunk.data[seen:], offset=chunk.offset + seen, left_out_bytes=left_out)
 
 
-class TaskOutput:
-    """Downloads the output of tasks.
+async def read_output(
+    router: Router, request: pb.LogsRequest, on_interruption: Callable[[str], None] | None
+) -> AsyncGenerator[LogChunk, None]:
+    """Yield the output of a task's attempt, as `AsyncClient.logs` describes.
 
-    Args:
-        router: finds the nodes.
+    Raises:
+        TaskNotFound, LogsGone: there is no output to show.
+        Unavailable: no node can send it.
     """
+    seen, failures = Seen(), 0
+    tries = Tries(router, rounds=CONSUME_ROUNDS if request.consume else ROUNDS, pause=GrowingPause(*PAUSES_S))
+    while True:
+        try:
+            async with contextlib.aclosing(_read_from(router, await tries.next(), request, seen)) as chunks:
+                async for chunk in chunks:
+                    failures = 0
+                    tries.restart()
+                    yield chunk
+            return
+        except errors.Unavailable as error:
+            failures += 1
+            if on_interruption is not None and failures >= REPORTED_FAILURES:
+                on_interruption(error.message)
+            await tries.failed(error)
 
-    def __init__(self, router: Router) -> None:
-        self._router = router
 
-    async def read(
-        self,
-        task_id: str,
-        attempt: int,
-        *,
-        follow: bool,
-        consume: bool = False,
-        on_interruption: Callable[[str], None] | None = None,
-    ) -> AsyncGenerator[LogChunk, None]:
-        """Yield the output of a task's attempt; with `follow`, until the attempt ends.
+async def _read_from(
+    router: Router, address: str, request: pb.LogsRequest, seen: Seen
+) -> AsyncGenerator[LogChunk, None]:
+    """Yield what one node sends and the caller does not have yet. If the request says so, confirm it."""
+    confirmed = 0
+    silence_s = CONFIRM_S if request.consume else QUIET_S
+    responses = router.stream(
+        address, lambda s: s.output.Logs if request.consume else s.scheduler.Logs, request, silence_s
+    )
+    async with contextlib.aclosing(responses):
+        async for message in responses:
+            if message is not None:
+                request.attempt = message.attempt  # read the same attempt after a reconnect
+                if (fresh := seen.fresh(wire.LOG_CHUNK.from_message(message))) is not None:
+                    yield fresh
+            read = sum(seen.positions())
+            if request.consume and read - confirmed >= (CONFIRM_BYTES if message is not None else 1):
+                await _confirm(router, address, request, seen)
+                confirmed = read
+    if request.consume and sum(seen.positions()) > confirmed:
+        # If this fails, the caller has everything all the same, and the node gives up by itself.
+        with contextlib.suppress(errors.Unavailable):
+            await _confirm(router, address, request, seen)
 
-        Args:
-            consume, on_interruption: see `AsyncClient.logs`.
 
-        Raises:
-            TaskNotFound, LogsGone: there is no output to show.
-            Unavailable: no node answers.
-        """
-        seen = Seen()
-        failures = 0
-        most_failures = CONSUME_TRIES if consume else 3 * len(self._router.nodes.addresses)
-        times = RoundTimes(pause_s=LONGEST_PAUSE_S)  # long pauses, so that a node can restart meanwhile
-        # A node that is cut off answers, but cannot get the output. So try the others before the same one again.
-        tried: set[str] = set()
-        unreachable: set[str] = set()
-        while True:
-            others = [one for one in self._router.nodes.order() if one not in tried | unreachable]
-            if not others:
-                tried.clear()
-            address = (others or self._router.nodes.order())[0]
-            request = pb.LogsRequest(task_id=task_id, attempt=attempt, follow=follow, consume=consume)
-            try:
-                await self._router.reach(address, times.probe_s)
-                async with contextlib.aclosing(self._read_from(address, request, seen)) as chunks:
-                    async for chunk in chunks:
-                        attempt = chunk.attempt  # read the same attempt after a reconnect
-                        failures = 0
-                        yield chunk
-                return
-            except errors.RaftdError as error:
-                failures += 1
-                if not isinstance(error, errors.Unavailable) or failures > most_failures:
-                    raise
-                if on_interruption is not None and failures >= REPORTED_FAILURES:
-                    on_interruption(error.message)
-                (unreachable if isinstance(error, errors.NodeUnreachable) else tried).add(address)
-            await times.pause(LONGEST_PAUSE_S)
-
-    async def _read_from(
-        self, address: str, request: pb.LogsRequest, seen: Seen
-    ) -> AsyncGenerator[LogChunk, None]:
-        """Yield what one node sends and the caller does not have yet. If the request says so, confirm it."""
-        confirmed = 0
-        silence_s = CONFIRM_S if request.consume else QUIET_S
-        responses = self._router.stream(
-            address, lambda s: s.output.Logs if request.consume else s.scheduler.Logs, request, silence_s
-        )
-        async with contextlib.aclosing(responses):
-            async for message in responses:
-                if message is not None:
-                    request.attempt = message.attempt
-                    if (fresh := seen.fresh(wire.LOG_CHUNK.from_message(message))) is not None:
-                        yield fresh
-                read = sum(seen.positions())
-                if request.consume and read - confirmed >= (CONFIRM_BYTES if message is not None else 1):
-                    await self._confirm(address, request, seen)
-                    confirmed = read
-        if request.consume and sum(seen.positions()) > confirmed:
-            with contextlib.suppress(
-                errors.Unavailable
-            ):  # the caller has everything, and the node gives up by itself
-                await self._confirm(address, request, seen)
-
-    async def _confirm(self, address: str, request: pb.LogsRequest, seen: Seen) -> None:
-        """Tell the node that runs the attempt how much of the output the caller has."""
-        stdout_bytes, stderr_bytes = seen.positions()
-        confirmation = pb.ConfirmOutputRequest(
-            task_id=request.task_id,
-            attempt=request.attempt,
-            stdout_bytes=stdout_bytes,
-            stderr_bytes=stderr_bytes,
-        )
-        await self._router.ask(address, lambda s: s.scheduler.ConfirmOutput, confirmation, CONFIRM_TIMEOUT_S)
+async def _confirm(router: Router, address: str, request: pb.LogsRequest, seen: Seen) -> None:
+    """Tell the node that runs the attempt how much of the output the caller has."""
+    stdout_bytes, stderr_bytes = seen.positions()
+    confirmation = pb.ConfirmOutputRequest(
+        task_id=request.task_id,
+        attempt=request.attempt,
+        stdout_bytes=stdout_bytes,
+        stderr_bytes=stderr_bytes,
+    )
+    await router.ask(address, lambda s: s.scheduler.ConfirmOutput, confirmation, CONFIRM_TIMEOUT_S)

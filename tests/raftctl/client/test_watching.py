@@ -303,7 +303,7 @@ def test_output_comes_from_another_node_if_the_first_one_is_cut_off(
     cluster: Cluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """A node that is cut off still answers the client, but cannot reach the node that has the output."""
-    monkeypatch.setattr(task_output, "LONGEST_PAUSE_S", 0.0)
+    monkeypatch.setattr(task_output, "PAUSES_S", (0.0, 0.0))
     cluster.submit()
     cluster.write("t1", b"one\n")
     cluster.nodes["n1"].always["Logs"] = Failure("peer_unreachable")
