@@ -3,16 +3,14 @@
 from __future__ import annotations
 
 import asyncio
+from contextlib import aclosing
 from pathlib import Path
 from typing import TYPE_CHECKING, BinaryIO
 
-from grpc import aio
-
 from raftctl.client import errors
-from raftctl.client.nodes import NodeInfo
 from raftctl.client.routing import diagnosis, survey
-from raftctl.client.routing.failures import more_useful
 from raftctl.client.routing.router import Router
+from raftctl.client.routing.tries import Tries
 from raftctl.errors import naming_file
 from raftd.pb import admin_pb2 as admin
 
@@ -50,44 +48,23 @@ async def write_backup(
         check_replaceable(
             path, members[0].cluster_id, "name another file, or add --force (in Python: force=True)"
         )
+    if leader := survey.leading(members):
+        router.nodes.set_leader(leader.name, router.nodes.address_of(leader.name) or leader.address)
     with naming_file(path), create_backup(path) as file:
-        await _receive(router, members, file, request, silence_s)
+        await _receive(router, file, request, silence_s)
         return await asyncio.to_thread(complete, file)
 
 
-async def _receive(
-    router: Router, members: list[NodeInfo], file: BinaryIO, request: admin.BackupRequest, silence_s: float
-) -> None:
-    failure: errors.RaftdError | None = None
-    # The leader has the most to do, so ask it last.
-    for info in sorted(members, key=lambda info: (info.role == "leader", info.name)):
+async def _receive(router: Router, file: BinaryIO, request: admin.BackupRequest, silence_s: float) -> None:
+    tries = Tries(router, rounds=1, prefer="follower")  # the leader has the most to do
+    while True:
         file.seek(0)
         file.truncate()
         try:
-            await _receive_from(router, info.address, file, request, silence_s)
+            pieces = router.download(await tries.next(), lambda s: s.backups.Backup, request, silence_s)
+            async with aclosing(pieces):
+                async for piece in pieces:
+                    file.write(piece.data)
             return
         except errors.Unavailable as error:
-            failure = more_useful(failure, error)
-    assert failure is not None, "there is at least one member"
-    raise failure
-
-
-async def _receive_from(
-    router: Router, address: str, file: BinaryIO, request: admin.BackupRequest, silence_s: float
-) -> None:
-    call = router.stubs(address).backups.Backup(request, metadata=router.metadata)
-    loop = asyncio.get_running_loop()
-    try:
-        with router.calling(address):
-            async with asyncio.timeout(silence_s) as limit:
-                async for response in call:
-                    file.write(response.data)
-                    limit.reschedule(loop.time() + silence_s)
-    except TimeoutError:
-        raise errors.NodeUnreachable(
-            f"{router.nodes.name_of(address)} sent nothing for {silence_s:g} s", "raftctl doctor"
-        ) from None
-    except aio.AioRpcError as error:
-        raise router._note_failure(address, error) from error
-    finally:
-        call.cancel()
+            await tries.failed(error)

@@ -37,7 +37,7 @@ def test_it_comes_from_a_follower_and_only_its_owner_can_read_it(cluster: Cluste
     make(cluster, tmp_path / "a.backup")
     assert is_whole(tmp_path / "a.backup")
     assert (tmp_path / "a.backup").stat().st_mode & 0o777 == 0o600
-    assert [node.name for node in cluster.nodes.values() if node.calls["Backup"]] == ["n2"]
+    assert [node.name for node in cluster.nodes.values() if node.calls["Backup"]] in (["n2"], ["n3"])
 
 
 @pytest.mark.cluster(3)
