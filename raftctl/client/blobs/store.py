@@ -3,15 +3,24 @@
 from __future__ import annotations
 
 import asyncio
+import hashlib
 import io
+import re
 from collections.abc import Callable
 from pathlib import Path
+from typing import BinaryIO
 
-from raftctl.client.blobs.transfer import Transfers
+from raftctl.client import errors
+from raftctl.client.blobs.transfer import FRAME_BYTES, STORED_BYTES_PER_S, Transfers
 from raftctl.client.models import BlobRef, BlobStat
 from raftctl.client.sender import Sender
 from raftd.base.replacing import replacing
+from raftd.pb import blobs_pb2 as pb
+from raftd.pb import scheduler_pb2
 from raftd.tasks.files import check_special
+
+_DIGEST = re.compile(r"[0-9a-f]{64}")
+_LOOK = "raftctl blob list"  # shows whether a change of names or blobs took effect
 
 
 class BlobStore:
@@ -22,6 +31,7 @@ class BlobStore:
     """
 
     def __init__(self, sender: Sender, on_moved: Callable[[], None]) -> None:
+        self._router = sender.router
         self._transfers = Transfers(sender.router, on_moved)
         self._timeout_s = sender.timeout_s
 
@@ -67,7 +77,9 @@ class BlobStore:
             data: the bytes.
             replicas: on how many nodes; 0 means a majority of the voters.
         """
-        return await self._transfers.put_bytes(data, replicas, self._timeout_s)
+        ref = BlobRef(hashlib.sha256(data).hexdigest(), len(data))
+        await self._put(ref, io.BytesIO(data), replicas)
+        return ref
 
     async def blob_put_file(self, path: str | Path, *, name: str = "", replicas: int = 0) -> BlobRef:
         """Store a file in the cluster; return its digest and size. Its size is not limited by memory.
@@ -86,10 +98,28 @@ class BlobStore:
         """
         check_special(Path(path))
         with await asyncio.to_thread(Path(path).open, "rb") as file:
-            ref = await self._transfers.put_file(file, replicas, self._timeout_s)
+            digest = (await asyncio.to_thread(hashlib.file_digest, file, "sha256")).hexdigest()
+            ref = BlobRef(digest, file.tell())
+            await self._put(ref, file, replicas)
         if name:
-            await self._transfers.name(ref.digest, name, self._timeout_s)
+            await self.blob_name(digest, name)
         return ref
+
+    async def _put(self, ref: BlobRef, file: BinaryIO, replicas: int) -> None:
+        """Upload a blob. A large one is not sent if the cluster has these bytes already."""
+        if replicas or ref.size_bytes < FRAME_BYTES or not await self._keep(ref):
+            await self._transfers.put(ref, file, replicas, self._timeout_s)
+
+    async def _keep(self, ref: BlobRef) -> bool:
+        """Restart the time after which the cluster deletes an unused blob. Return False if the blob is not there."""
+        blob = scheduler_pb2.BlobRef(digest=ref.digest, size_bytes=ref.size_bytes)
+        try:
+            await self._router.call(
+                lambda s: s.blobs.Record, pb.RecordBlobRequest(blob=blob), self._timeout_s
+            )
+        except errors.BlobNotFound:
+            return False
+        return True
 
     async def blob_stat(self, blob: str) -> BlobStat:
         """Return the size of a blob, its names, and which nodes have it.
@@ -100,7 +130,10 @@ class BlobStore:
         Raises:
             BlobNotFound: there is no such blob.
         """
-        return await self._transfers.stat(blob, self._timeout_s)
+        request = (
+            pb.StatBlobRequest(digest=blob) if _DIGEST.fullmatch(blob) else pb.StatBlobRequest(name=blob)
+        )
+        return _stat(await self._router.call(lambda s: s.blobs.Stat, request, self._timeout_s))
 
     async def blob_keep(self, digest: str) -> None:
         """Keep an unused blob for another ``blob_retention_ms`` (see `settings`).
@@ -110,8 +143,7 @@ class BlobStore:
         Raises:
             BlobNotFound: it was deleted already.
         """
-        ref = (await self.blob_stat(digest)).blob
-        await self._transfers.keep(ref, self._timeout_s)
+        await self._keep((await self.blob_stat(digest)).blob)
 
     async def blobs(self, *, unused: bool = False, name_prefix: str = "") -> list[BlobStat]:
         """Return all blobs.
@@ -120,8 +152,14 @@ class BlobStore:
             unused: only those that no task and no name refers to.
             name_prefix: only those with a name that begins with this.
         """
-        listing = self._transfers.list(unused=unused, name_prefix=name_prefix, timeout_s=self._timeout_s)
-        return [blob async for blob in listing]
+        found: list[BlobStat] = []
+        request = pb.ListBlobsRequest(unused=unused, name_prefix=name_prefix)
+        while True:
+            page = await self._router.call(lambda s: s.blobs.List, request, self._timeout_s)
+            found += map(_stat, page.blobs)
+            if not page.next_page_token:
+                return found
+            request.page_token = page.next_page_token
 
     async def blob_name(self, digest: str, name: str) -> BlobRef:
         """Give a blob a name. The cluster keeps the blob until the name is removed.
@@ -131,7 +169,9 @@ class BlobStore:
                 removed.
             BlobNotFound: there is no such blob.
         """
-        return await self._transfers.name(digest, name, self._timeout_s)
+        request = pb.NameBlobRequest(name=name, digest=digest)
+        answer = await self._router.call_once(lambda s: s.blobs.Name, request, self._timeout_s, _LOOK)
+        return BlobRef(answer.blob.digest, answer.blob.size_bytes)
 
     async def blob_remove(self, *blobs: str) -> int:
         """Remove blobs from the cluster; return how many.
@@ -143,7 +183,12 @@ class BlobStore:
             Rejected: `blobs` contains the digest of a blob that has a name or that a task refers to.
             BlobNotFound: no blob has one of the names.
         """
-        return await self._transfers.remove(blobs, self._timeout_s)
+        digests = [blob for blob in blobs if _DIGEST.fullmatch(blob)]
+        request = pb.RemoveBlobsRequest(
+            digests=digests, names=[blob for blob in blobs if blob not in digests]
+        )
+        answer = await self._router.call_once(lambda s: s.blobs.Remove, request, self._timeout_s, _LOOK)
+        return answer.removed_count
 
     async def blob_verify(self, blob: str) -> dict[str, bool]:
         """Let every node that has a blob read its copy and compare it with the digest. Damaged copies are replaced.
@@ -155,7 +200,19 @@ class BlobStore:
             For each node, whether its copy was intact.
         """
         stat = await self.blob_stat(blob)
-        return {
-            holder: await self._transfers.verify(stat.blob, holder, self._timeout_s)
-            for holder in stat.holders
-        }
+        request = pb.VerifyBlobRequest(digest=stat.blob.digest)
+        limit_s = self._timeout_s + stat.blob.size_bytes / STORED_BYTES_PER_S
+        intact = {}
+        for holder in stat.holders:
+            address = self._router.nodes.address_of(holder)
+            if address is None:
+                raise errors.NodeNotFound(f"the address of {holder} is not known")
+            intact[holder] = (
+                await self._router.ask(address, lambda s: s.blobs.Verify, request, limit_s)
+            ).was_intact
+        return intact
+
+
+def _stat(message: pb.StatBlobResponse) -> BlobStat:
+    blob = BlobRef(message.blob.digest, message.blob.size_bytes)
+    return BlobStat(blob, tuple(message.holders), message.local, tuple(message.names), message.user_count)

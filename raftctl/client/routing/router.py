@@ -5,14 +5,11 @@ Use `Router.call` only for requests that are safe to send twice, and `Router.cal
 
 from __future__ import annotations
 
-import asyncio
 import contextlib
-import random
 import time
-from collections.abc import Callable, Mapping
+from collections.abc import Callable
 
 from grpc import aio
-from msgspec import Struct, field
 
 from raftctl.client import errors
 from raftctl.client.routing import limits
@@ -111,56 +108,3 @@ class Router(Connections):
         # Ignore an error: the caller has its answer already, and the list is updated again later.
         with contextlib.suppress(aio.AioRpcError):
             self.nodes.note_members((await call).members)
-
-    def another(self, address: str, given_up: Mapping[str, int] | None = None) -> str:
-        """Return the address of another node, if possible one that answers. If no other is known, return `address`.
-
-        Args:
-            given_up: how often the caller could not use a node, although it may answer; by address.
-        """
-        refused = given_up or {}
-        return min(
-            self.nodes.order(),
-            key=lambda one: (
-                refused.get(one, 0),
-                self.nodes._failed.get(one, 0),
-                one == address,
-                random.random(),
-            ),
-            default=address,
-        )
-
-    async def reach_member(self, address: str, timeout_s: float) -> None:
-        """Check that a node answers before a blob is sent to it or requested from it.
-
-        Raises:
-            NotLeader: it is a worker, and so has no blobs for others. The client now knows the leader.
-            RaftdError: as `reach`.
-        """
-        info = await self.probe(address, timeout_s)
-        if info.role == "worker":
-            raise errors.NotLeader(f"{info.name} is a worker, and only members answer calls about blobs")
-
-
-class RoundTimes(Struct):
-    """Time limits for a request that is sent to one node after the other, in seconds.
-
-    When all nodes were asked without success, they are asked again with limits that are twice as long. So a slow
-    cluster can answer too.
-
-    Attributes:
-        probe_s: how long a node may take to show that it runs.
-        try_s: how long a node may take to answer the request.
-        pause_s: how long to wait before the nodes are asked again.
-    """
-
-    probe_s: float = field(default_factory=lambda: limits.FIRST_PROBE_S)
-    try_s: float = field(default_factory=lambda: limits.FIRST_TRY_S)
-    pause_s: float = field(default_factory=lambda: limits.FIRST_PAUSE_S)
-
-    async def pause(self, remaining_s: float) -> None:
-        """Wait before the nodes are asked again, at most for `remaining_s` seconds. Then double all time limits."""
-        await asyncio.sleep(min(max(remaining_s, 0.0), self.pause_s * random.uniform(0.5, 1.0)))
-        self.probe_s = min(self.probe_s * 2, limits.LONGEST_TRY_S)
-        self.try_s = min(self.try_s * 2, limits.LONGEST_TRY_S)
-        self.pause_s = min(self.pause_s * 2, limits.LONGEST_PAUSE_S)
