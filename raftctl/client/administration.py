@@ -10,7 +10,8 @@ from raftctl.client import nodes as n
 from raftctl.client.blobs.backups import SILENCE_S, write_backup
 from raftctl.client.reads.raft_watching import RaftWatcher
 from raftctl.client.routing import diagnosis, survey
-from raftctl.client.sender import Pick, Req, Res, Sender
+from raftctl.client.routing.connections import Pick, Req, Res
+from raftctl.client.sender import Sender
 from raftd.backup.archive import Checked
 from raftd.pb import admin_pb2 as admin
 

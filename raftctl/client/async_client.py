@@ -29,8 +29,9 @@ from raftctl.client.reads.follower_reads import FollowerReads
 from raftctl.client.reads.history import AttemptHistory, read_history
 from raftctl.client.reads.task_output import read_output
 from raftctl.client.reads.watching import Watcher, WatchFilter
+from raftctl.client.routing.connections import Pick
 from raftctl.client.routing.router import Router
-from raftctl.client.sender import Pick, Sender
+from raftctl.client.sender import Sender
 from raftctl.discovery import last
 from raftctl.discovery.endpoints import Endpoints
 from raftctl.discovery.find import find_endpoints

@@ -57,28 +57,26 @@ class Transfers:
             Unavailable: no node answered in time.
         """
         tries = Tries(self._router, timeout_s)
+        request = pb.GetBlobRequest(digest=digest)
         without: set[str] = set()  # the nodes that do not have the blob
         missing: errors.BlobNotFound | None = None
         member = ""  # the node that has sent `missing`
         while True:
             try:
-                address = await tries.next()
-                await self._check_member(address, tries)
-                request, first_s = (
-                    pb.GetBlobRequest(digest=digest),
-                    tries.left_s + size_bytes / STORED_BYTES_PER_S,
-                )
+                address = await self._next_member(tries)
+                first_s = tries.left_s + size_bytes / STORED_BYTES_PER_S
                 frames = self._router.download(address, lambda s: s.blobs.Get, request, timeout_s, first_s)
                 if await self._write(frames, file, tries) == digest:
                     return
+                name = self._router.nodes.name_of(address)
                 raise errors.BlobDamaged(
-                    f"{self._router.nodes.name_of(address)} sent {file.tell()} bytes that do not match blob {digest[:12]}"
+                    f"{name} sent {file.tell()} bytes that do not match blob {digest[:12]}"
                 )
             except (errors.Unavailable, errors.BlobNotFound, errors.BlobDamaged) as error:
                 if isinstance(error, errors.BlobNotFound):
-                    missing, member = error, address
+                    missing, member = error, tries.address
                 if isinstance(error, errors.BlobNotFound | errors.NotLeader):
-                    without.add(address)
+                    without.add(tries.address)
                 elif missing is not None:
                     # Forget the node that has failed if it was removed: it will never answer.
                     await self._router.refresh_members(member, tries.left_s)
@@ -114,12 +112,10 @@ class Transfers:
         full: set[str] = set()  # the nodes that have no space for the blob
         while True:
             try:
-                address = await tries.next()
-                await self._check_member(address, tries)
-                return await self._put_to(address, header, file, tries, timeout_s)
+                return await self._put_to(await self._next_member(tries), header, file, tries, timeout_s)
             except errors.Unavailable as error:
                 if isinstance(error, errors.DiskFull):
-                    full.add(address)
+                    full.add(tries.address)
                     if full.issuperset(self._router.nodes.addresses):
                         raise
                 await tries.failed(error)
@@ -155,12 +151,15 @@ class Transfers:
         finally:
             call.cancel()
 
-    async def _check_member(self, address: str, tries: Tries) -> None:
-        """Check that a node answers just now. A transfer waits long, so a paused node would use up the timeout.
+    async def _next_member(self, tries: Tries) -> str:
+        """Return the address of the next node, which has answered just now. A paused one would use up the timeout.
 
         Raises:
             NotLeader: it is a worker, and so has no blobs for others. The client now knows the leader.
+            Unavailable: it does not answer.
         """
+        address = await tries.next()
         info = await self._router.probe(address, min(tries.left_s, tries.probe_s))
         if info.role == "worker":
             raise errors.NotLeader(f"{info.name} is a worker, and only members answer calls about blobs")
+        return address

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-from collections.abc import AsyncGenerator, Awaitable, Callable, Iterable, Iterator, Sequence
+from collections.abc import AsyncGenerator, Awaitable, Callable, Iterable, Sequence
 
 from msgspec.structs import replace
 
@@ -36,6 +36,10 @@ class WatchFilter(Record):
     task_ids: Sequence[str] = ()
     to_index: int = 0
     without_tasks: bool = False
+
+
+class _Replaced(Exception):
+    """Another node leads. This is not an interruption that the caller must know about."""
 
 
 class Watcher:
@@ -79,37 +83,42 @@ class Watcher:
                     task_ids=about.task_ids,
                     without_tasks=about.without_tasks,
                 )
-                with self._waiting_for(address) as replaced:
-                    stream = self._router.stream(
-                        address, lambda s: s.scheduler.Watch, request, limits.SILENCE_S, replaced
-                    )
-                    async with contextlib.aclosing(stream) as responses:
-                        async for response in responses:
-                            self._waiting.check()
-                            if response is not None:
-                                batch = wire.watch_batch(response)
-                                next_index, reported = max(next_index, batch.next_index), False
-                                tries.progress(next_index)
-                                yield replace(batch, next_index=next_index)
-                    if replaced.done():
-                        tries.restart()  # continue with the new leader, even if it has failed before
-                    elif about.to_index:
-                        return
-                    else:
-                        raise errors.NodeUnreachable("the node has ended the stream")
+                async with contextlib.aclosing(self._batches(address, request)) as batches:
+                    async for batch in batches:
+                        next_index, reported = max(next_index, batch.next_index), False
+                        tries.progress(next_index)
+                        yield replace(batch, next_index=next_index)
+                return
+            except _Replaced:
+                tries.restart()  # continue with the new leader, even if it has failed before
             except errors.Unavailable as error:
                 if not reported:
                     reported = True
                     yield WatchBatch(changes=(), next_index=next_index, interruption=error.message)
                 await tries.failed(error)
 
-    @contextlib.contextmanager
-    def _waiting_for(self, address: str) -> Iterator[asyncio.Task[None]]:
-        """Count the block as waiting for tasks. Return an asyncio task that ends when another node leads."""
+    async def _batches(self, address: str, request: pb.WatchRequest) -> AsyncGenerator[WatchBatch, None]:
+        """Yield what one node sends. Return when it has sent everything up to `to_index`.
+
+        Raises:
+            _Replaced: another node leads.
+            RaftdError: the stream failed.
+        """
         replaced = asyncio.create_task(until_replaced(self._router, address))
+        stream = self._router.stream(
+            address, lambda s: s.scheduler.Watch, request, limits.SILENCE_S, replaced
+        )
         self._waiting.begin()
         try:
-            yield replaced
+            async with contextlib.aclosing(stream) as responses:
+                async for response in responses:
+                    self._waiting.check()
+                    if response is not None:
+                        yield wire.watch_batch(response)
+            if replaced.done():
+                raise _Replaced
+            if not request.to_index:
+                raise errors.NodeUnreachable("the node has ended the stream")
         finally:
             self._waiting.end()
             replaced.cancel()

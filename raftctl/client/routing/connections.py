@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import logging
-import math
 import os
 from collections.abc import AsyncGenerator, Callable, Iterable, Iterator
 from typing import Any, TypeAlias, TypeVar
@@ -281,7 +280,7 @@ class Connections:
                 with contextlib.suppress(aio.AioRpcError, asyncio.CancelledError):
                     await reading
 
-    async def reach(self, address: str, timeout_s: float, trusted_s: float = math.inf) -> None:
+    async def reach(self, address: str, timeout_s: float, trusted_s: float) -> None:
         """`probe` a node, unless it has answered its last request less than `trusted_s` seconds ago."""
         if not self.nodes.has_answered(address, trusted_s):
             await self.probe(address, timeout_s)

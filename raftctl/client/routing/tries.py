@@ -41,6 +41,7 @@ class Tries:
         pause: the pauses between rounds, in seconds, if they differ from those in `limits`.
 
     Attributes:
+        address: the node of the current try.
         error: the most useful error since the last progress; None if there was none.
         probe_s: how long a node may take in this round to show that it runs.
         answer_s: how long it may take in this round to answer a short request.
@@ -62,7 +63,7 @@ class Tries:
         self._prefer = prefer
         self._avoid = {} if avoid is None else avoid
         self._pause = pause or GrowingPause(limits.FIRST_PAUSE_S, limits.LONGEST_PAUSE_S)
-        self._address = ""  # of the current try
+        self.address = ""
         self._furthest = 0
         self.restart()
 
@@ -98,10 +99,10 @@ class Tries:
         if self.left_s <= 0:
             raise errors.NodeUnreachable("no node answered in time")
         while True:
-            address = self._address = self._choose()
+            address = self.address = self._choose()
             try:
                 if len(self._connections.nodes.addresses) > 1:  # otherwise there is no choice
-                    await self._connections.reach(address, min(self.left_s, self.probe_s))
+                    await self._connections.reach(address, min(self.left_s, self.probe_s), math.inf)
             except errors.Unavailable as error:
                 self._note(error)
                 if self._is_round_over or self.left_s <= 0:
@@ -138,7 +139,7 @@ class Tries:
 
     def _note(self, error: errors.RaftdError) -> errors.RaftdError:
         """Note the failure of the current try. Return the most useful error."""
-        self._failed.add(self._address)
+        self._failed.add(self.address)
         if isinstance(error, errors.ChangePending):  # the leader says so, and all nodes would ask the leader
             self._failed.update(self._connections.nodes.addresses)
             self.error = None
