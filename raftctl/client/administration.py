@@ -9,7 +9,7 @@ from raftctl.client import errors, wire
 from raftctl.client import nodes as n
 from raftctl.client.blobs.backups import SILENCE_S, write_backup
 from raftctl.client.reads.raft_watching import RaftWatcher
-from raftctl.client.routing import diagnosis, survey
+from raftctl.client.routing import diagnosis, limits, survey
 from raftctl.client.routing.connections import Pick, Req, Res
 from raftctl.client.sender import Sender
 from raftd.backup.archive import Checked
@@ -38,20 +38,13 @@ class Administration:
             NodeUnreachable: no node answers.
         """
         limit_s = self._sender.limit_s(timeout_s)
-        infos, _ = await survey.node_infos(self._router, min(limit_s, survey.NODE_ANSWERS_S))
-        leader = survey.leading(infos.values())
-        if leader is None and (named := next((info for info in infos.values() if info.leader_address), None)):
-            # With --address, the client may not know the leader yet. The nodes that have answered name it.
-            self._router.nodes.learn(named.leader or "", named.leader_address or "")
-            infos, _ = await survey.node_infos(self._router, min(limit_s, survey.NODE_ANSWERS_S))
-            leader = survey.leading(infos.values())
-        chosen = leader or max(infos.values(), key=lambda info: info.last_applied, default=None)
+        answers = await survey.ask_all(self._router, min(limit_s, limits.NODE_ANSWERS_S))
+        if survey.leading(answers.infos.values()) is None:
+            await answers.ask_named_leader()
+        leader = survey.leading(answers.infos.values())
+        chosen = leader or max(answers.infos.values(), key=lambda info: info.last_applied, default=None)
         if chosen is None:
             raise diagnosis.no_node_answers(self._router)
-        if leader is not None:
-            self._router.nodes.set_leader(
-                leader.name, self._router.nodes.address_of(leader.name) or leader.address
-            )
         answer = await self._ask(chosen.name, lambda s: s.admin.Members, admin.MembersRequest(), limit_s)
         return wire.membership(answer, chosen.name, leads=leader is not None)
 
@@ -151,12 +144,12 @@ class Administration:
         answer = await self._router.ask(address, lambda s: s.admin.NodeInfo, request, limit_s, worker)
         return wire.NODE_INFO.from_message(answer)
 
-    async def node_infos(self, *, timeout_s: float = survey.NODE_ANSWERS_S) -> dict[str, n.NodeInfo]:
+    async def node_infos(self, *, timeout_s: float = limits.NODE_ANSWERS_S) -> dict[str, n.NodeInfo]:
         """Return the `NodeInfo` of each known node that answers, by name."""
-        return (await survey.node_infos(self._router, timeout_s))[0]
+        return (await survey.ask_all(self._router, timeout_s)).infos
 
     async def ask_all_nodes(
-        self, *, timeout_s: float = survey.NODE_ANSWERS_S
+        self, *, timeout_s: float = limits.NODE_ANSWERS_S
     ) -> tuple[dict[str, n.NodeInfo], tuple[str, ...]]:
         """Return the `NodeInfo` of each member that answers, by name, and the names of the other members.
 
@@ -165,20 +158,15 @@ class Administration:
         Raises:
             NodeUnreachable: no node answers.
         """
-        asked = set(
-            self._router.nodes.addresses
-        )  # a copy, because the answers may add addresses to the router
-        infos, silent = await survey.node_infos(self._router, timeout_s)
-        if not infos:
+        answers = await survey.ask_all(self._router, timeout_s)
+        if not answers.infos:
             raise diagnosis.no_node_answers(self._router)
-        for member in await survey.members(self._router, timeout_s):
-            self._router.nodes.learn(member.name, member.address)
-        if asked != set(self._router.nodes.addresses):
-            infos, silent = await survey.node_infos(self._router, timeout_s)
-        return infos, survey.silent_names(self._router, infos, silent)
+        await survey.learn_members(self._router, timeout_s)
+        await answers.ask_new()
+        return answers.infos, answers.silent_names()
 
     def watch_raft(
-        self, *, follow: bool = True, answer_s: float = survey.NODE_ANSWERS_S
+        self, *, follow: bool = True, answer_s: float = limits.NODE_ANSWERS_S
     ) -> AsyncGenerator[n.RaftUpdate, None]:
         """Yield the elections, votes, cuts and other Raft events of all nodes. Works without a leader.
 
@@ -369,11 +357,9 @@ class Administration:
     async def _address_of(self, node: str, timeout_s: float) -> str:
         if ":" in node:
             return node
+        if self._router.nodes.address_of(node) is None:
+            await survey.learn_members(self._router, timeout_s)
         address = self._router.nodes.address_of(node)
-        if address is None:
-            for member in await survey.members(self._router, timeout_s):
-                self._router.nodes.learn(member.name, member.address)
-            address = self._router.nodes.address_of(node)
         if address is None:
             raise errors.NodeNotFound(f"there is no node {node!r}", "raftctl node list")
         return address

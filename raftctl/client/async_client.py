@@ -77,7 +77,7 @@ class AsyncClient(Caller, FileTransfers):
         self.title = endpoints.title
         self.place = endpoints.place
         self._noted = ("", "")  # the task id and the request id that the word ``last`` means
-        self._watcher = Watcher(self._router, self._current_status, calls.notice)
+        self._watcher = Watcher(self._router, self._sender.timeout_s, calls.notice)
 
     async def __aenter__(self) -> Self:
         return self
@@ -406,17 +406,6 @@ class AsyncClient(Caller, FileTransfers):
         """
         request = pb.StatusRequest(options=pb.ReadOptions(stale=stale), recent_count=recent_count)
         return wire.status(await self._sender.call(lambda s: s.scheduler.Status, request))
-
-    async def _current_status(self) -> m.Status:
-        """Return the state of the cluster. Unlike `status`, do not ask all nodes why the leader does not answer."""
-        answer = await self._router.call(
-            lambda s: s.scheduler.Status, pb.StatusRequest(), self._sender.timeout_s
-        )
-        status = wire.status(answer)
-        for row in status.nodes:
-            if row.is_member:
-                self._router.nodes.learn(row.name, row.address)
-        return status
 
     async def cluster_view(
         self,

@@ -12,7 +12,7 @@ from raftctl.cli.commands import Commands
 from raftctl.cli.options import Invocation, OutputFormat
 from raftctl.cli.running import stop_when_stdout_closes
 from raftctl.client.async_client import AsyncClient
-from raftctl.client.routing.survey import NODE_ANSWERS_S
+from raftctl.client.routing import limits
 from raftctl.cluster.membership import LEADER, check_member, named
 from raftctl.commands.status.event_lines import print_events, say_what_is_missing
 from raftctl.discovery.find import find_endpoints
@@ -35,7 +35,7 @@ async def status(asked: Invocation, client: AsyncClient) -> None:
       raftctl raft status
       raftctl raft status -o wide
     """
-    infos, silent = await client.admin.ask_all_nodes(timeout_s=asked.timeout_s(NODE_ANSWERS_S))
+    infos, silent = await client.admin.ask_all_nodes(timeout_s=asked.timeout_s(limits.NODE_ANSWERS_S))
     value, wide = views.data.raft(infos, silent, client.cluster), asked.format is OutputFormat.WIDE
     output.emit(
         asked, value, sorted(infos), lambda: views.raft.page(infos, silent, client.cluster, wide=wide)
@@ -64,7 +64,7 @@ async def timeline(
     """
     if follow:
         output.check_lines(asked)
-    updates = client.admin.watch_raft(follow=follow, answer_s=asked.timeout_s(NODE_ANSWERS_S))
+    updates = client.admin.watch_raft(follow=follow, answer_s=asked.timeout_s(limits.NODE_ANSWERS_S))
     async with aclosing(updates):
         first = await anext(updates)
         shown = first.events[-lines:]
@@ -101,7 +101,7 @@ async def log(
       raftctl raft log
       raftctl raft log n3 -n 50
     """
-    timeout_s = asked.timeout_s(NODE_ANSWERS_S)
+    timeout_s = asked.timeout_s(limits.NODE_ANSWERS_S)
     if node is None:
         infos, silent = await client.admin.ask_all_nodes(timeout_s=timeout_s)
         names = sorted(infos)
@@ -195,7 +195,7 @@ async def _check_answers(asked: Invocation, client: AsyncClient, target: str) ->
 
     Without this check, the leader would try for a whole election timeout to transfer the leadership to this node.
     """
-    infos, _ = await client.admin.ask_all_nodes(timeout_s=asked.timeout_s(NODE_ANSWERS_S))
+    infos, _ = await client.admin.ask_all_nodes(timeout_s=asked.timeout_s(limits.NODE_ANSWERS_S))
     if target not in infos:
         endpoints = find_endpoints(asked.cluster, asked.address)
         state = endpoints.absent().get(target)

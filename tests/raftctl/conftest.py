@@ -9,7 +9,7 @@ from collections.abc import Awaitable, Callable, Iterator
 import pytest
 
 from raftctl.client.async_client import AsyncClient
-from raftctl.client.routing import limits, survey
+from raftctl.client.routing import limits
 from raftctl.commands import kinds
 from raftctl.commands.waiting import messages
 from tests.raftctl.fake_server import FakeCluster
@@ -63,7 +63,7 @@ def _session(monkeypatch: pytest.MonkeyPatch) -> None:
 def _patient(monkeypatch: pytest.MonkeyPatch) -> None:
     """Give nodes more time to answer: on a busy machine a slow node must not count as down."""
     monkeypatch.setattr(limits, "FIRST_PROBE_S", 5.0)
-    monkeypatch.setattr(survey, "NODE_ANSWERS_S", 10.0)
+    monkeypatch.setattr(limits, "NODE_ANSWERS_S", 10.0)
     monkeypatch.setattr(messages, "EXPLAIN_S", 10.0)
     monkeypatch.setattr(kinds, "LOOK_TIMEOUT_S", 10.0)
 
@@ -72,7 +72,7 @@ def _patient(monkeypatch: pytest.MonkeyPatch) -> None:
 def _hanging(monkeypatch: pytest.MonkeyPatch, _patient: None) -> None:
     """Use the client's own timeouts instead of the longer ones of `_patient`, for tests of nodes that hang."""
     monkeypatch.setattr(limits, "FIRST_PROBE_S", 0.25)
-    monkeypatch.setattr(survey, "NODE_ANSWERS_S", 1.0)
+    monkeypatch.setattr(limits, "NODE_ANSWERS_S", 1.0)
 
 
 @pytest.fixture

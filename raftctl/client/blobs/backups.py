@@ -8,7 +8,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, BinaryIO
 
 from raftctl.client import errors
-from raftctl.client.routing import diagnosis, survey
+from raftctl.client.routing import diagnosis, limits, survey
 from raftctl.client.routing.router import Router
 from raftctl.client.routing.tries import Tries
 from raftctl.errors import naming_file
@@ -40,7 +40,7 @@ async def write_backup(
     # Not at the top: it is slow to import, and every client imports this module.
     from raftd.backup.archive import check_replaceable, complete, create_backup
 
-    infos, _ = await survey.node_infos(router, survey.NODE_ANSWERS_S)
+    infos = (await survey.ask_all(router, limits.NODE_ANSWERS_S)).infos
     members = [info for info in infos.values() if info.role != "worker"]
     if not members:
         raise diagnosis.no_node_answers(router)
@@ -48,8 +48,6 @@ async def write_backup(
         check_replaceable(
             path, members[0].cluster_id, "name another file, or add --force (in Python: force=True)"
         )
-    if leader := survey.leading(members):
-        router.nodes.set_leader(leader.name, router.nodes.address_of(leader.name) or leader.address)
     with naming_file(path), create_backup(path) as file:
         await _receive(router, file, request, silence_s)
         return await asyncio.to_thread(complete, file)

@@ -7,7 +7,7 @@ that has applied the most log entries. So it does not return the old state of a 
 
 from __future__ import annotations
 
-import asyncio
+import contextlib
 import re
 from collections import defaultdict
 from collections.abc import Iterable, Mapping
@@ -19,13 +19,13 @@ from raftctl.base.record import Record
 from raftctl.client import errors
 from raftctl.client.models import NodeRow, Quorum, Status
 from raftctl.client.nodes import NodeInfo
-from raftctl.client.routing import survey
+from raftctl.client.polling import Wait
+from raftctl.client.routing import limits, survey
 from raftctl.client.routing.diagnosis import no_node_answers
 from raftctl.client.routing.router import Router
 from raftd.pb import scheduler_pb2 as pb
 
 LEADER_S = 0.3  # how long `view_cluster` waits for the election of a leader
-POLL_S = 0.05
 RECENT_COUNT = 10  # how many ended tasks a status contains, unless the caller chooses another number
 
 
@@ -111,34 +111,32 @@ async def view_cluster(
     Raises:
         NodeUnreachable: no node answers at all.
     """
-    loop = asyncio.get_running_loop()
     request = None if stale else pb.StatusRequest(recent_count=recent_count)
-    give_up_at = loop.time() + min(timeout_s, leader_timeout_s)
-    answers = survey.Survey(router, min(timeout_s, survey.NODE_ANSWERS_S))
-    while True:
+    answers = survey.Survey(router, min(timeout_s, limits.NODE_ANSWERS_S))
+
+    async def lacks() -> str:
         await answers.ask(router.nodes.addresses, request, timeout_s)
-        # A task on a worker knows only its own node, which has no status. So also ask the leader that it names.
         if all(info.role == "worker" for info in answers.infos.values()):
-            for info in answers.infos.values():
-                router.nodes.learn(info.leader or "", info.leader_address or "")
-            await answers.ask(set(router.nodes.addresses) - answers.asked, request, timeout_s)
-        if answers.status is not None or stale or not answers.infos or loop.time() >= give_up_at:
-            break
-        await asyncio.sleep(POLL_S)
+            await answers.ask_named_leader(request, timeout_s)  # a task on a worker knows only its own node
+        return "" if answers.status is not None or stale or not answers.infos else "no node leads"
+
+    with contextlib.suppress(errors.WaitTimedOut):
+        await Wait(min(timeout_s, leader_timeout_s)).until(lacks)
     chosen, problem = answers.status, None
     if chosen is None:
         chosen = choose(await answers.stale_statuses(recent_count), answers.infos)
         if chosen is None:
             raise no_node_answers(router)
         problem = None if stale else answers.problem or _no_leader(chosen.quorum)
-    for row in chosen.nodes:
-        if row.is_member:
-            router.nodes.learn(row.name, row.address)
-    workers = [row for row in chosen.nodes if row.role == "worker" and row.health == "up" and row.address]
-    # With --address, the client knows only some nodes at first. It has learned the others from their answers.
-    await answers.ask([one for one in router.nodes.addresses if one not in answers.asked])
-    # Ask the workers, too. Do not add them to the router: it would send them requests that only members can answer.
-    await answers.ask([row.address for row in workers], names={row.address: row.name for row in workers})
+    router.nodes.learn_from(chosen)
+    await answers.ask_new()
+    # Ask the workers, too. They are not in the address book: they would get requests that only members can answer.
+    workers = {
+        row.address: row.name
+        for row in chosen.nodes
+        if row.role == "worker" and row.health == "up" and row.address
+    }
+    await answers.ask(workers, names=workers)
     absent = {name: why for name, why in answers.absent.items() if name not in answers.infos}
     silent = answers.silent_names()
     if answers.status is not None:

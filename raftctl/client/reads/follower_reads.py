@@ -41,11 +41,9 @@ class FollowerReads:
             NodeUnreachable: no node answers.
         """
         request = pb.StatusRequest(options=pb.ReadOptions(stale=True), recent_count=recent_count)
-        answer = await self._ask(lambda stubs: stubs.scheduler.Status, request)
-        for row in answer.nodes:
-            if row.role in ("voter", "learner"):
-                self._router.nodes.learn(row.name, row.address)
-        return wire.status(answer)
+        status = wire.status(await self._ask(lambda stubs: stubs.scheduler.Status, request))
+        self._router.nodes.learn_from(status)
+        return status
 
     async def newest_jobs(self, count: int) -> tuple[Job, ...]:
         """Return the latest jobs, newest first.

@@ -52,7 +52,7 @@ class RaftWatcher:
         Raises:
             RaftdError: no node answers, or all refuse to.
         """
-        await self._learn_members()
+        await survey.learn_members(self._router, self._answer_s)
         await asyncio.gather(*(self._read(address, follow=False) for address in self._router.nodes.addresses))
         if not self._last:
             refused = (error for error in self._silent.values() if not isinstance(error, errors.Unavailable))
@@ -68,7 +68,7 @@ class RaftWatcher:
                     async with asyncio.timeout(DISCOVER_S):
                         await self._changed.wait()
                 except TimeoutError:
-                    await self._learn_members()
+                    await survey.learn_members(self._router, self._answer_s)
                     continue
                 await asyncio.sleep(COLLECT_S)
                 yield self._take()
@@ -76,10 +76,6 @@ class RaftWatcher:
             for reader in readers.values():
                 reader.cancel()
             await asyncio.gather(*readers.values(), return_exceptions=True)
-
-    async def _learn_members(self) -> None:
-        for member in await survey.members(self._router, self._answer_s):
-            self._router.nodes.learn(member.name, member.address)
 
     def _take(self) -> RaftUpdate:
         """Return what has arrived since the last call."""

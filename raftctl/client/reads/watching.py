@@ -16,7 +16,7 @@ from msgspec.structs import replace
 from raftctl.base.record import Record
 from raftctl.client import errors, wire
 from raftctl.client.calls.waiting_notice import WaitingNotice
-from raftctl.client.models import Job, Status, Task, WatchBatch
+from raftctl.client.models import Job, Task, WatchBatch
 from raftctl.client.routing import limits
 from raftctl.client.routing.leaders import until_replaced
 from raftctl.client.routing.router import Router
@@ -47,17 +47,15 @@ class Watcher:
 
     Args:
         router: finds the nodes.
-        read_status: asks the leader for the status; may raise `Unavailable`.
+        timeout_s: how long to repeat a short request, in seconds.
         waiting: if the client runs in a task, tells the node when that task waits for others. The node can then run
             another task in the meantime.
     """
 
-    def __init__(
-        self, router: Router, read_status: Callable[[], Awaitable[Status]], waiting: WaitingNotice
-    ) -> None:
+    def __init__(self, router: Router, timeout_s: float, waiting: WaitingNotice) -> None:
         self._router = router
         self._waiting = waiting
-        self._read_status = read_status
+        self._timeout_s = timeout_s
 
     async def watch(self, from_index: int, about: WatchFilter) -> AsyncGenerator[WatchBatch, None]:
         """Yield all changes from log index `from_index` on; 0 means only new changes.
@@ -74,7 +72,7 @@ class Watcher:
             try:
                 address = await tries.next()
                 if next_index == 0:
-                    next_index = (await self._read_status()).read.applied_index + 1
+                    next_index = await self._next_index()
                     continue  # the answer may have come from a new leader
                 request = pb.WatchRequest(
                     from_index=next_index,
@@ -96,6 +94,12 @@ class Watcher:
                     reported = True
                     yield WatchBatch(changes=(), next_index=next_index, interruption=error.message)
                 await tries.failed(error)
+
+    async def _next_index(self) -> int:
+        """Ask the leader for the index of the next log entry."""
+        answer = await self._router.call(lambda s: s.scheduler.Status, pb.StatusRequest(), self._timeout_s)
+        self._router.nodes.learn_from(wire.status(answer))
+        return answer.read.applied_index + 1
 
     async def _batches(self, address: str, request: pb.WatchRequest) -> AsyncGenerator[WatchBatch, None]:
         """Yield what one node sends. Return when it has sent everything up to `to_index`.

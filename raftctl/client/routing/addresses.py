@@ -5,6 +5,7 @@ import time
 from collections import Counter
 from collections.abc import Iterable
 
+from raftctl.client.models import Status
 from raftctl.discovery.endpoints import Endpoints
 from raftd.pb.admin_pb2 import Member
 
@@ -58,6 +59,12 @@ class AddressBook:
         """Remember the name and address of a node."""
         if address and (address not in self._names or (name and not self._names[address])):
             self._names[address] = name
+
+    def learn_from(self, status: Status) -> None:
+        """Remember the members that a status lists."""
+        for row in status.nodes:
+            if row.is_member:
+                self.learn(row.name, row.address)
 
     def set_leader(self, name: str, address: str) -> None:
         """Remember the leader."""

@@ -7,7 +7,7 @@ from collections.abc import Sequence
 
 from raftctl.client import errors
 from raftctl.client.nodes import NodeInfo
-from raftctl.client.routing import survey
+from raftctl.client.routing import limits, survey
 from raftctl.client.routing.router import Router
 from raftctl.discovery.endpoints import GO_THERE, NO_FILES, RUNNING_ON, after_lost_majority
 
@@ -47,13 +47,12 @@ async def explain(router: Router, failure: errors.Unavailable) -> errors.RaftdEr
 
 
 async def _explained(router: Router, failure: errors.Unavailable) -> errors.RaftdError:
-    answers = survey.Survey(router, survey.NODE_ANSWERS_S)
-    await answers.ask(router.nodes.addresses)
+    answers = await survey.ask_all(router, limits.NODE_ANSWERS_S)
     infos = answers.infos
     if not infos:
         return no_node_answers(router)
-    known = await survey.members(router, survey.NODE_ANSWERS_S)
-    strangers = [one.address for one in known if one.voter and one.address not in router.nodes.addresses]
+    known = await survey.learn_members(router, limits.NODE_ANSWERS_S)
+    strangers = [one.address for one in known if one.voter and one.address not in answers.asked]
     if strangers and survey.leading(infos.values()) is None:
         return _only_some_asked(failure, list(infos.values()), strangers)
     voters = [member.name for member in known if member.voter]

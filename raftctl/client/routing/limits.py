@@ -22,6 +22,9 @@ LAST_TRY_S = 1.0
 TRUSTED_S = 30.0
 """Before a request that must not be sent twice, check that the node still answers if it has not for this long."""
 
+NODE_ANSWERS_S = 1.0
+"""If all nodes are asked at the same time, a node is shown as silent after this long without an answer."""
+
 SILENCE_S = 2.0
 """If a node sends nothing on a stream for this long, check whether it is still useful."""
 

@@ -13,8 +13,6 @@ from raftctl.client.routing.router import Router
 from raftd.pb import admin_pb2 as admin
 from raftd.pb import scheduler_pb2 as pb
 
-NODE_ANSWERS_S = 1.0  # after this long without an answer, a node is shown as silent
-
 
 class Survey:
     """Asks all nodes at the same time, and collects the answers.
@@ -32,6 +30,7 @@ class Survey:
 
     def __init__(self, router: Router, answer_s: float) -> None:
         self._router = router
+        self._nodes = router.nodes
         self._answer_s = answer_s
         self._worker_names: dict[str, str] = {}
         self.absent: Mapping[str, str] = {}
@@ -55,7 +54,7 @@ class Survey:
         Args:
             names: the names of workers by address, because the router does not know workers.
         """
-        known = frozenset(self._router.nodes.addresses)
+        known = frozenset(self._nodes.addresses)
         self._worker_names |= names or {}
         self.absent = self._router.endpoints.absent()  # read this again: a paused node may have been resumed
 
@@ -79,13 +78,23 @@ class Survey:
 
         await asyncio.gather(*map(one, addresses))
 
+    async def ask_new(self, request: pb.StatusRequest | None = None, timeout_s: float = 0.0) -> None:
+        """`ask` the known nodes that were not asked yet. With ``--address``, the client knows only some at first."""
+        await self.ask([one for one in self._nodes.addresses if one not in self.asked], request, timeout_s)
+
+    async def ask_named_leader(self, request: pb.StatusRequest | None = None, timeout_s: float = 0.0) -> None:
+        """`ask` the leader that the nodes have named, if it was not asked yet."""
+        for info in self.infos.values():
+            self._nodes.learn(info.leader or "", info.leader_address or "")
+        await self.ask_new(request, timeout_s)
+
     async def _info(self, address: str) -> NodeInfo | None:
         worker = self._worker_names.get(address, "")
-        name = worker or self._router.nodes.name_of(address)
+        name = worker or self._nodes.name_of(address)
         if self.absent.get(name) == "paused":  # a paused node accepts connections but never answers
             return None
         # Clients send their tokens only to members, and members ask the workers.
-        asked = self._router.nodes.best if worker else address
+        asked = self._nodes.best if worker else address
         try:
             request, asked_ms = admin.NodeInfoRequest(), now_ms()
             answer = await self._router.ask(
@@ -97,7 +106,7 @@ class Survey:
         except errors.Unavailable:
             return None
         if not worker:
-            self._router.nodes.learn(info.name, address)
+            self._nodes.learn(info.name, address)
         return info
 
     async def stale_statuses(self, recent_count: int) -> list[Status]:
@@ -113,40 +122,36 @@ class Survey:
                 return None
             return wire.status(answer)
 
-        there = [address for address in self._router.nodes.addresses if address in self.asked - self.silent]
+        there = [address for address in self._nodes.addresses if address in self.asked - self.silent]
         answers = await asyncio.gather(*map(one, there))
         return [answer for answer in answers if answer is not None]
 
-    @property
-    def silent_members(self) -> tuple[str, ...]:
-        """The addresses of members that did not answer."""
-        return tuple(address for address in self._router.nodes.addresses if address in self.silent)
-
     def silent_names(self) -> tuple[str, ...]:
-        """The names of the nodes that did not answer. A node with several addresses is named once."""
-        workers = [name for address, name in self._worker_names.items() if address in self.silent]
-        return (*silent_names(self._router, self.infos, self.silent_members), *workers)
+        """Return the names of the nodes that did not answer at any of their addresses."""
+        names = {
+            address: self._nodes.name_of(address) for address in self._nodes.addresses
+        } | self._worker_names
+        silent = dict.fromkeys(name for address, name in names.items() if address in self.silent)
+        return tuple(name for name in silent if name not in self.infos)
 
 
-async def node_infos(router: Router, timeout_s: float) -> tuple[dict[str, NodeInfo], tuple[str, ...]]:
-    """Return the `NodeInfo` of each known node that answers, by name, and the addresses that do not answer."""
-    survey = Survey(router, timeout_s)
-    await survey.ask(router.nodes.addresses)
-    return survey.infos, survey.silent_members
+async def ask_all(router: Router, answer_s: float) -> Survey:
+    """Ask all known nodes for their `NodeInfo`. If one of them leads, remember it."""
+    answers = Survey(router, answer_s)
+    await answers.ask_new()
+    if leader := leading(answers.infos.values()):
+        router.nodes.set_leader(leader.name, router.nodes.address_of(leader.name) or leader.address)
+    return answers
 
 
-def silent_names(router: Router, infos: Mapping[str, NodeInfo], silent: Iterable[str]) -> tuple[str, ...]:
-    """Return the names of the nodes that did not answer at any of their addresses."""
-    names = dict.fromkeys(router.nodes.name_of(address) for address in silent)
-    return tuple(name for name in names if name not in infos)
-
-
-async def members(router: Router, timeout_s: float) -> tuple[Member, ...]:
-    """Return the members that the first answering node knows; empty if no node answers."""
+async def learn_members(router: Router, timeout_s: float) -> tuple[Member, ...]:
+    """Add the members that the first answering node knows to the address book. Return them; none if no node answers."""
     try:
         answer = await router.call(lambda s: s.admin.Members, admin.MembersRequest(), timeout_s)
     except errors.Unavailable:
         return ()
+    for member in answer.members:
+        router.nodes.learn(member.name, member.address)
     return wire.membership(answer, "", leads=False).members
 
 

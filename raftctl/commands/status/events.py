@@ -14,7 +14,7 @@ from raftctl.cli.ids import Want, named
 from raftctl.cli.options import Invocation
 from raftctl.cli.running import stop_when_stdout_closes, task_group
 from raftctl.client.async_client import AsyncClient
-from raftctl.client.routing.survey import NODE_ANSWERS_S
+from raftctl.client.routing import limits
 from raftctl.commands.status.event_lines import EventPrinter, print_events, say_what_is_missing
 
 app = Commands()
@@ -66,7 +66,7 @@ async def events(
         if follow and ends:
             await printer.show_changes(last + 1, 0)
         return
-    answer_s = asked.timeout_s(NODE_ANSWERS_S)
+    answer_s = asked.timeout_s(limits.NODE_ANSWERS_S)
     async with aclosing(client.admin.watch_raft(follow=follow, answer_s=answer_s)) as updates:
         first = await anext(updates)
         say_what_is_missing(asked, first, first.events)

@@ -12,7 +12,7 @@ import pytest
 from raftctl.client.async_client import AsyncClient
 from raftctl.client.models import Quorum
 from raftctl.client.reads import cluster_view
-from raftctl.client.routing import survey
+from raftctl.client.routing import limits
 from raftd.errors import ExitCode
 from tests.raftctl.commands.conftest import Shell
 from tests.raftctl.fake_server import FakeCluster
@@ -135,7 +135,7 @@ def test_a_cluster_that_is_down_is_unreachable(shell: Shell, cluster: FakeCluste
 def endless(monkeypatch: pytest.MonkeyPatch) -> None:
     """Make the default timeouts endless, so that a test hangs if a command waits for them."""
     monkeypatch.setattr("raftctl.discovery.endpoints.DEFAULT_TIMEOUT_S", 3_600.0)
-    monkeypatch.setattr(survey, "NODE_ANSWERS_S", 3_600.0)
+    monkeypatch.setattr(limits, "NODE_ANSWERS_S", 3_600.0)
 
 
 @pytest.mark.usefixtures("endless")
