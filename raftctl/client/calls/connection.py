@@ -7,6 +7,7 @@ what is sent, and what is sent again.
 from __future__ import annotations
 
 import asyncio
+import time
 from collections import deque
 from typing import Protocol
 
@@ -47,10 +48,6 @@ class Observer(Protocol):
 
     def failed(self, error: errors.RaftdError) -> None:
         """The cluster refuses to serve this client. Nothing is tried until `start` is called again."""
-
-
-class _EndError(Exception):
-    """The connection is not needed any more, or another node leads."""
 
 
 class Runs:
@@ -124,25 +121,23 @@ class Runs:
     async def _stream(self, address: str, tries: Tries) -> None:
         """Use a stream to this node until the stream is idle, or until another node leads."""
         stream = Stream(self._router.stubs(address).scheduler.Run(metadata=self._router.metadata))
-        self._received_at_s = _now_s()
+        self._received_at_s = time.monotonic()
         self._end = asyncio.get_running_loop().create_future()
         works = [
             asyncio.ensure_future(work)
             for work in (
                 self._write(stream),
                 self._read(stream, tries),
-                self._end_when_replaced(address),
-                self._end_when_idle(),
+                until_replaced(self._router, address, self._report),  # a paused leader cannot end the stream
+                self._until_idle(),
                 self._end,
             )
         ]
         try:
             with self._router.calling(address):
-                done, _ = await asyncio.wait(works, return_when=asyncio.FIRST_EXCEPTION)
+                done, _ = await asyncio.wait(works, return_when=asyncio.FIRST_COMPLETED)
                 for work in done:
                     work.result()
-        except _EndError:
-            return
         finally:
             stream.call.cancel()
             for work in works:
@@ -151,23 +146,18 @@ class Runs:
             self._observer.disconnected()
             await asyncio.gather(*works, return_exceptions=True)
 
-    async def _end_when_replaced(self, address: str) -> None:
-        """End the stream when another node leads. A leader that is paused or isolated cannot end it itself."""
-        await until_replaced(self._router, address, self._report)
-        raise _EndError
-
     def _report(self, why: errors.Unavailable | None) -> None:
         if why is None:
             self._observer.heard()
         else:
             self._observer.interrupted(why)
 
-    async def _end_when_idle(self) -> None:
-        """End the stream when it was not needed for `LINGER_S` seconds."""
+    async def _until_idle(self) -> None:
+        """Return when the stream was not needed for `LINGER_S` seconds."""
         while True:
             await asyncio.sleep(LINGER_S)
-            if self._observer.is_idle and _now_s() - self._received_at_s >= LINGER_S:
-                raise _EndError
+            if self._observer.is_idle and time.monotonic() - self._received_at_s >= LINGER_S:
+                return
 
     # --- messages -----------------------------------------------------------------------------------------------------
 
@@ -188,10 +178,6 @@ class Runs:
         """Receive messages until the stream ends."""
         while True:
             response = await stream.read()
-            self._received_at_s = _now_s()
+            self._received_at_s = time.monotonic()
             if self._observer.received(response):
                 tries.restart()
-
-
-def _now_s() -> float:
-    return asyncio.get_running_loop().time()
