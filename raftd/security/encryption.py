@@ -221,11 +221,6 @@ def open_channel(
     return grpc.aio.secure_channel(*encryption.channel(address, options, store_id))
 
 
-def open_blocking_channel(address: str, options: Options, encryption: Encryption) -> grpc.Channel:
-    """Open a channel as ``open_channel`` does, for programs without an event loop."""
-    return grpc.secure_channel(*encryption.channel(address, options, 0))
-
-
 @cache
 def _silence_handshakes() -> None:
     """Prevent gRPC from printing a line for each failed handshake. ``explain_refusal`` says the same once.

@@ -16,7 +16,6 @@ from grpc_reflection.v1alpha.proto_reflection_descriptor_database import ProtoRe
 from raftctl import Backoff, Client, Submission
 from raftctl.client.errors import InvalidRequest, PayloadTooLarge
 from raftctl.client.user import user_name
-from raftd.security.encryption import open_blocking_channel
 from tests.e2e.conftest import Cluster, lend, plain_cluster, shell
 from tests.e2e.test_leases import token
 from tests.support import wait_until
@@ -184,7 +183,7 @@ def test_a_client_without_generated_code_uses_reflection(three: Cluster) -> None
     leader = three.leader()
     follower = next(node for name, node in three.nodes().items() if name != leader)
     signed = [("authorization", f"Bearer {three.token}")]
-    with open_blocking_channel(follower["address"], (), three.encryption()) as channel:
+    with grpc.secure_channel(*three.encryption().channel(follower["address"], (), 0)) as channel:
         pool = DescriptorPool(ProtoReflectionDescriptorDatabase(channel))
 
         def call(service: str, name: str, request: dict[str, Any], metadata: Any = None) -> dict[str, Any]:

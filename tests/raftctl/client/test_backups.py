@@ -40,12 +40,12 @@ def test_it_comes_from_a_follower_and_only_its_owner_can_read_it(cluster: Cluste
     assert [node.name for node in cluster.nodes.values() if node.calls["Backup"]] in (["n2"], ["n3"])
 
 
-@pytest.mark.cluster(3)
+@pytest.mark.cluster(2)
 def test_another_node_is_asked_if_one_breaks_off(cluster: Cluster, tmp_path: Path) -> None:
     cluster.nodes["n2"].always["Backup"] = Failure("unavailable", after_messages=1)
     make(cluster, tmp_path / "a.backup")
     assert is_whole(tmp_path / "a.backup")
-    assert cluster.nodes["n3"].calls["Backup"] == 1
+    assert [node.calls["Backup"] for node in cluster.nodes.values()] == [1, 1]
 
 
 @pytest.mark.parametrize("damaged", [False, True])

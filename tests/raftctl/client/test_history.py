@@ -48,9 +48,7 @@ def test_the_history_is_read_from_a_follower(ran: Cluster) -> None:
     assert ran.nodes["n1"].calls["ListAttempts"] == 0, "n1 leads"
 
 
-def test_another_node_sends_the_history_if_one_does_not_answer(
-    ran: Cluster, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_another_node_sends_the_history_if_one_does_not_answer(ran: Cluster) -> None:
     ran.stop("n2")
 
     async def use(client: AsyncClient) -> None:
