@@ -1,4 +1,4 @@
-"""Fixtures for the tests of the client and the commands: a fake cluster, and clients with short timeouts."""
+"""Fixtures for the tests of the client and the commands: a cluster in this process, and clients with short timeouts."""
 
 from __future__ import annotations
 
@@ -12,27 +12,15 @@ from raftctl.client.async_client import AsyncClient
 from raftctl.client.routing import limits
 from raftctl.commands import kinds
 from raftctl.commands.waiting import messages
-from tests.raftctl.fake_server import FakeCluster
 from tests.raftctl.harness.cluster import Cluster
 from tests.raftctl.harness.functions import Functions
 
 
-def _is_converted(request: pytest.FixtureRequest) -> bool:
-    return "FakeCluster" not in vars(request.module)
-
-
 @pytest.fixture
-def cluster(request: pytest.FixtureRequest) -> Iterator[Cluster | FakeCluster]:
+def cluster(request: pytest.FixtureRequest) -> Iterator[Cluster]:
     """Return a cluster of one member, n1. For more members or other settings: ``@pytest.mark.cluster(3, slots=1)``."""
     mark = request.node.get_closest_marker("cluster", pytest.mark.cluster.mark)
-    with Cluster(*mark.args, **mark.kwargs) if _is_converted(request) else FakeCluster() as made:
-        yield made
-
-
-@pytest.fixture
-def five() -> Iterator[FakeCluster]:
-    """Return a cluster of five nodes with the leader n1."""
-    with FakeCluster(5) as made:
+    with Cluster(*mark.args, **mark.kwargs) as made:
         yield made
 
 
@@ -45,9 +33,9 @@ def slots(cluster: Cluster) -> Iterator[Functions]:
 
 @pytest.fixture
 def joined(
-    cluster: FakeCluster, monkeypatch: pytest.MonkeyPatch, tmp_path_factory: pytest.TempPathFactory
+    cluster: Cluster, monkeypatch: pytest.MonkeyPatch, tmp_path_factory: pytest.TempPathFactory
 ) -> str:
-    """Choose the fake cluster with RAFTCTL_JOIN_FILE, also for child processes. Return the path of the file."""
+    """Choose the cluster with RAFTCTL_JOIN_FILE, also for child processes. Return the path of the file."""
     path = cluster.write_join_file(tmp_path_factory.mktemp("joined") / "n1.join")
     monkeypatch.setenv("RAFTCTL_JOIN_FILE", path)
     return path
@@ -84,7 +72,7 @@ def _impatient(monkeypatch: pytest.MonkeyPatch, _hanging: None) -> None:
 
 
 def with_client(
-    cluster: Cluster | FakeCluster, use: Callable[[AsyncClient], Awaitable[None]], timeout_s: float = 10.0
+    cluster: Cluster, use: Callable[[AsyncClient], Awaitable[None]], timeout_s: float = 10.0
 ) -> None:
     """Run `use` with a client of the cluster, in a new event loop."""
 

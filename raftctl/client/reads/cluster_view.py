@@ -141,7 +141,7 @@ async def view_cluster(
     silent = answers.silent_names()
     if answers.status is not None:
         # An old join file also names members that were replaced. The leader does not list them any more.
-        known = {*router.nodes.addresses, *(row.name for row in chosen.nodes)}
+        known = {*router.nodes.addresses, *(row.name for row in chosen.nodes if not row.is_removed)}
         silent = tuple(name for name in silent if name in known)
     return ClusterView(
         _without_absent(_with_infos(chosen, answers.infos), absent),

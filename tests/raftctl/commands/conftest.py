@@ -1,4 +1,4 @@
-"""Running command lines in this process, against the fake cluster."""
+"""Running command lines in this process, against the fixture `cluster`."""
 
 from __future__ import annotations
 
@@ -10,7 +10,6 @@ import pytest
 
 from raftctl.cli.dispatch import run
 from raftctl.discovery import last
-from tests.raftctl.fake_server import FakeCluster
 from tests.raftctl.harness.cluster import Cluster
 
 
@@ -29,35 +28,21 @@ class Ran:
 
 
 class Shell:
-    """A shell that adds the address of the fake cluster to every command."""
+    """A shell that adds the addresses of the cluster to every command."""
 
-    def __init__(self, cluster: Cluster | FakeCluster, capture: pytest.CaptureFixture[str]) -> None:
+    def __init__(self, cluster: Cluster, capture: pytest.CaptureFixture[str]) -> None:
         self._cluster = cluster
         self._capture = capture
         last.note_leader("")  # the leader of an earlier test may have had a port that this cluster has now
 
     def __call__(self, *words: str) -> Ran:
-        addresses = ",".join(node.address for node in self._cluster.nodes.values())
+        addresses = ",".join(node.address for node in self._cluster.nodes.values() if not node.is_worker)
         code = run(["--address", addresses, *words])
         said = self._capture.readouterr()
         return Ran(code, said.out, said.err)
 
 
 @pytest.fixture
-def shell(cluster: FakeCluster, capsys: pytest.CaptureFixture[str], joined: str) -> Shell:
+def shell(cluster: Cluster, capsys: pytest.CaptureFixture[str], joined: str) -> Shell:
     """Return a shell for the fixture `cluster`."""
     return Shell(cluster, capsys)
-
-
-@pytest.fixture
-def shell5(
-    five: FakeCluster,
-    capsys: pytest.CaptureFixture[str],
-    monkeypatch: pytest.MonkeyPatch,
-    tmp_path_factory: pytest.TempPathFactory,
-) -> Shell:
-    """Return a shell for a cluster of five with the leader n1."""
-    monkeypatch.setenv(
-        "RAFTCTL_JOIN_FILE", five.write_join_file(tmp_path_factory.mktemp("joined") / "n1.join")
-    )
-    return Shell(five, capsys)

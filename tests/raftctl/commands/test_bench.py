@@ -1,4 +1,4 @@
-"""``raftctl bench`` against the fake cluster: its figures, and its notes about slow disks and busy machines."""
+"""``raftctl bench`` against a cluster: its figures, and its notes about slow disks and busy machines."""
 
 from __future__ import annotations
 
@@ -13,21 +13,21 @@ from raftctl.commands.bench.measurements import Conditions, Figure, Measurement,
 from raftd.errors import ExitCode
 from tests.raftctl.commands.conftest import Shell
 from tests.raftctl.conftest import with_client
-from tests.raftctl.fake_server import FakeCluster
-from tests.raftctl.fake_slots import FakeSlots
+from tests.raftctl.harness.cluster import Cluster
+from tests.raftctl.harness.functions import Functions
 
 
 @pytest.fixture
-def slots(cluster: FakeCluster, monkeypatch: pytest.MonkeyPatch) -> Iterator[FakeSlots]:
+def slots(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> Iterator[Functions]:
     """Slots that run the tasks of the benchmark. In these tests, the benchmark submits only a few."""
     monkeypatch.setattr(measurements, "ROUND_S", 0.0)
     monkeypatch.setattr(measurements, "BURST", 5)
     monkeypatch.setattr(measurements, "CALLERS", 3)
-    with FakeSlots(cluster) as made:
+    with Functions(cluster) as made:
         yield made
 
 
-def test_everything_is_measured_and_deleted(shell: Shell, cluster: FakeCluster, slots: FakeSlots) -> None:
+def test_everything_is_measured_and_deleted(shell: Shell, cluster: Cluster, slots: Functions) -> None:
     value = shell("bench", "--duration", "0s", "-o", "json").value
     rows = {one["name"]: one for one in value["measurements"]}
     assert tuple(rows) == tuple(measurements.MEASUREMENTS)
@@ -36,11 +36,11 @@ def test_everything_is_measured_and_deleted(shell: Shell, cluster: FakeCluster, 
         assert rows[name]["per_second"] is None
     assert all(rows[name]["per_second"] > 0 for name in ("commits", "bulk", "array", "calls"))
     assert value["skipped"] == {}
-    assert (cluster.tasks, cluster.jobs) == ({}, {})
+    assert (cluster.tasks, shell("job", "list", "-q").out) == ({}, "")
 
 
 def test_the_results_fit_into_a_terminal(
-    shell: Shell, slots: FakeSlots, monkeypatch: pytest.MonkeyPatch
+    shell: Shell, slots: Functions, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("COLUMNS", "80")
     ran = shell("bench", "--duration", "0s")
@@ -50,8 +50,8 @@ def test_the_results_fit_into_a_terminal(
     assert max(map(len, ran.out.splitlines())) <= 80
 
 
-def test_calls_need_a_node_that_allows_them(shell: Shell, cluster: FakeCluster, slots: FakeSlots) -> None:
-    cluster.kinds.discard("python")
+@pytest.mark.cluster(allow=())
+def test_calls_need_a_node_that_allows_them(shell: Shell, cluster: Cluster, slots: Functions) -> None:
     value = shell("bench", "--duration", "0s", "-o", "json").value
     assert list(value["skipped"]) == ["call", "calls"]
     ran = shell("bench", "calls")
@@ -62,8 +62,8 @@ def test_calls_need_a_node_that_allows_them(shell: Shell, cluster: FakeCluster, 
     )
 
 
-def test_other_work_goes_on_and_is_mentioned(shell: Shell, cluster: FakeCluster, slots: FakeSlots) -> None:
-    slots.hold()
+def test_other_work_goes_on_and_is_mentioned(shell: Shell, cluster: Cluster, slots: Functions) -> None:
+    cluster.hold()
     shell("submit", "noop")
     ran = shell("bench", "commit", "--duration", "0s", "-q")
     assert (ran.out, ran.err) == ("commit\n", "")
@@ -72,7 +72,7 @@ def test_other_work_goes_on_and_is_mentioned(shell: Shell, cluster: FakeCluster,
     assert list(cluster.tasks) == ["t1"]
 
 
-def test_an_interrupted_run_leaves_nothing(cluster: FakeCluster, slots: FakeSlots) -> None:
+def test_an_interrupted_run_leaves_nothing(cluster: Cluster, slots: Functions) -> None:
     """The interrupted benchmark also deletes the tasks that it was submitting, although it does not know their ids."""
 
     async def interrupt(client: AsyncClient) -> None:
@@ -91,7 +91,7 @@ def test_an_interrupted_run_leaves_nothing(cluster: FakeCluster, slots: FakeSlot
             await measuring
 
     with_client(cluster, interrupt)
-    assert cluster.by_request
+    assert cluster.asked("Submit")
     assert cluster.tasks == {}
 
 

@@ -6,6 +6,7 @@ import os
 from collections.abc import Iterator
 from pathlib import Path
 
+import grpc
 import pytest
 from plumbum import local
 
@@ -14,7 +15,8 @@ from raftctl.cluster import spawn
 from raftctl.discovery import defaults
 from raftctl.discovery.cluster_files import ClusterDirectory
 from raftd.errors import ExitCode
-from tests.raftctl.fake_server import FakeCluster
+from tests.raftctl.harness.cluster import Cluster
+from tests.raftctl.harness.faults import EVERYTHING, Failure
 
 DIGEST = "ab" * 32
 
@@ -76,13 +78,15 @@ READS = ("node list", "status", "raft members", "cluster wait --for leader")
 
 
 @pytest.fixture(scope="module")
-def servers() -> Iterator[tuple[FakeCluster, FakeCluster]]:
+def servers() -> Iterator[tuple[Cluster, Cluster]]:
     """Start two clusters: the default one, and the one that the user means."""
-    with FakeCluster(3, token="one") as default, FakeCluster(3, token="two") as meant:
+    with Cluster() as default, Cluster() as meant:
+        for cluster in (default, meant):  # so that no command changes or waits for anything
+            cluster.refuse(EVERYTHING, Failure("refused", status=grpc.StatusCode.PERMISSION_DENIED))
         yield default, meant
 
 
-def choose(way: str, meant: FakeCluster, file: str, monkeypatch: pytest.MonkeyPatch) -> list[str]:
+def choose(way: str, meant: Cluster, file: str, monkeypatch: pytest.MonkeyPatch) -> list[str]:
     """Choose the cluster `meant` in one of the possible ways. Return the options for the command line."""
     addresses = ",".join(node.address for node in meant.nodes.values())
     match way:
@@ -107,7 +111,7 @@ def files(directory: ClusterDirectory) -> dict[str, bytes]:
 @pytest.mark.parametrize("way", ["--address", "RAFTCTL_ADDRESS", "-c", "RAFTCTL_CLUSTER", "cluster use"])
 @pytest.mark.parametrize("command", [*REMOTE, *LOCAL, *READS])
 def test_a_command_uses_only_the_chosen_cluster(
-    servers: tuple[FakeCluster, FakeCluster],
+    servers: tuple[Cluster, Cluster],
     tmp_path: Path,
     monkeypatch: pytest.MonkeyPatch,
     command: str,

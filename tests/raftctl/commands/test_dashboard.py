@@ -9,7 +9,7 @@ import pytest
 from raftctl.commands.dashboard import page_server
 from raftd.errors import ExitCode
 from tests.raftctl.commands.conftest import Shell
-from tests.raftctl.fake_server import FakeCluster
+from tests.raftctl.harness.cluster import Cluster
 
 
 def test_without_the_packages_the_command_says_what_to_install(
@@ -30,9 +30,8 @@ def test_a_port_in_use_is_reported(shell: Shell) -> None:
     assert ran.out == ""
 
 
-def test_without_a_cluster_the_command_fails_at_once(shell: Shell, cluster: FakeCluster) -> None:
-    for name in ("n1", "n2", "n3"):
-        cluster.stop(name)
-    ran = shell("dashboard", "--port", "0", "--timeout", "1s")
+def test_without_a_cluster_the_command_fails_at_once(shell: Shell, cluster: Cluster) -> None:
+    cluster.stop("n1")
+    ran = shell("dashboard", "--port", "0", "--timeout", "100ms")
     assert ran.code == ExitCode.UNAVAILABLE
     assert ran.out == ""

@@ -7,6 +7,7 @@ import os
 import re
 import subprocess
 import sys
+import time
 from collections.abc import Callable
 from pathlib import Path
 
@@ -19,12 +20,15 @@ from raftctl.commands.doctor import Situation
 from raftctl.discovery.cluster_files import MARK_VARIABLE, ClusterDirectory
 from raftctl.discovery.process import identify
 from raftd.errors import ExitCode
+from raftd.pb.admin_pb2 import PeerProgress
+from raftd.scheduler.commands import SetEligibility
+from raftd.scheduler.model import Eligibility
 from tests.operations import rows, shape
 from tests.raftctl.commands.conftest import Shell
-from tests.raftctl.fake_server import FakeCluster
+from tests.raftctl.harness.cluster import Cluster
 from tests.support import wait_until
 
-HOUR_US = 3_600_000_000
+HOUR_S = 3_600
 
 
 def test_a_renderer_that_loads_slowly_is_a_finding(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -33,6 +37,7 @@ def test_a_renderer_that_loads_slowly_is_a_finding(monkeypatch: pytest.MonkeyPat
     assert "takes more than 0 s" in doctor._renderer().message
 
 
+@pytest.mark.cluster(3)
 def test_a_healthy_cluster_has_no_errors(shell: Shell) -> None:
     ran = shell("doctor")
     assert ran.code == 0
@@ -43,8 +48,9 @@ def test_a_healthy_cluster_has_no_errors(shell: Shell) -> None:
     ]
 
 
-def test_faults_of_nodes_are_errors_with_a_next_step(shell: Shell, cluster: FakeCluster) -> None:
-    cluster.nodes["n2"].disk_full = True
+@pytest.mark.cluster(3)
+def test_faults_of_nodes_are_errors_with_a_next_step(shell: Shell, cluster: Cluster) -> None:
+    cluster.nodes["n2"].lie("NodeInfo", disk_full=True)
     cluster.stop("n3")
     ran = shell("doctor")
     assert ran.code == ExitCode.ERROR
@@ -55,22 +61,25 @@ def test_faults_of_nodes_are_errors_with_a_next_step(shell: Shell, cluster: Fake
     assert "error    the disk of n2 is full\n         try: free some disk space" in ran.out
 
 
-def set_all(cluster: FakeCluster, eligibility: str) -> None:
-    for node in cluster.nodes.values():
-        node.eligibility = eligibility
+def cordon_all(cluster: Cluster) -> None:
+    cluster.propose(*(SetEligibility(name, Eligibility.CORDONED) for name in cluster.nodes))
 
 
-FAULTS: dict[Situation, Callable[[FakeCluster], object]] = {
+FAULTS: dict[Situation, Callable[[Cluster], object]] = {
     Situation.NODE_DOWN: lambda cluster: cluster.stop("n2"),
-    Situation.DISK_FULL: lambda cluster: setattr(cluster.nodes["n2"], "disk_full", True),
-    Situation.DISK_LOST: lambda cluster: setattr(cluster.nodes["n2"], "lost_entries", True),
-    Situation.WRONG_CLOCK: lambda cluster: setattr(cluster.nodes["n2"], "clock_ahead_us", 2 * HOUR_US),
-    Situation.SLOW_NODE: lambda cluster: setattr(cluster.nodes["n2"], "late_ms", 900),
-    Situation.CERTIFICATE: lambda cluster: setattr(
-        cluster.nodes["n2"], "old_certificate_ends_ms", 1_800_000_000_000
+    Situation.DISK_FULL: lambda cluster: cluster.nodes["n2"].lie("NodeInfo", disk_full=True),
+    Situation.DISK_LOST: lambda cluster: cluster.nodes["n1"].lie(
+        "NodeInfo", peers=[PeerProgress(name="n2", progress="lost")]
     ),
-    Situation.UPGRADE: lambda cluster: setattr(cluster.nodes["n2"], "version", "0.0.9"),
-    Situation.RESTORE: lambda cluster: set_all(cluster, "cordoned"),
+    Situation.WRONG_CLOCK: lambda cluster: cluster.nodes["n2"].lie(
+        "NodeInfo", clock_ms=round(time.time() + 2 * HOUR_S) * 1000
+    ),
+    Situation.SLOW_NODE: lambda cluster: cluster.nodes["n2"].lie("NodeInfo", late_ms=900),
+    Situation.CERTIFICATE: lambda cluster: cluster.nodes["n2"].lie(
+        "NodeInfo", old_certificate_ends_ms=1_800_000_000_000
+    ),
+    Situation.UPGRADE: lambda cluster: cluster.nodes["n2"].lie("NodeInfo", version="0.0.9"),
+    Situation.RESTORE: cordon_all,
 }
 """What a test does to a cluster for each situation. A lost majority needs files, and has a test of its own."""
 
@@ -80,8 +89,9 @@ def test_the_page_has_a_row_for_each_situation() -> None:
 
 
 @pytest.mark.parametrize("situation", FAULTS)
+@pytest.mark.cluster(3)
 def test_a_situation_is_named_with_the_words_of_the_page(
-    shell: Shell, cluster: FakeCluster, situation: Situation
+    shell: Shell, cluster: Cluster, situation: Situation
 ) -> None:
     FAULTS[situation](cluster)
     found = [one for one in shell("doctor", "-o", "json").value if one["see"]]
@@ -90,16 +100,16 @@ def test_a_situation_is_named_with_the_words_of_the_page(
 
 
 @pytest.mark.usefixtures("_impatient")
+@pytest.mark.cluster(3)
 def test_a_lost_majority_is_named(
-    cluster: FakeCluster, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch, tmp_path: Path
+    cluster: Cluster, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
-    """The fake nodes have no files, so the nodes that do not answer are lost."""
+    """These nodes have no files in the directory of the cluster, so the nodes that do not answer are lost."""
     monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path))
     monkeypatch.setattr(doctor, "check_machine", lambda: iter(()))
     cluster.register("default")
-    cluster.no_leader("n1")
-    for name in ("n2", "n3"):
-        cluster.pause(name)
+    cluster.no_leader()
+    cluster.stop("n2", "n3")
     assert run(["doctor", "-o", "json"]) == ExitCode.ERROR
     found = json.loads(capsys.readouterr().out)
     ((message, see),) = ((one["message"], one["see"]) for one in found if one["see"])
@@ -107,8 +117,9 @@ def test_a_lost_majority_is_named(
     assert rows()[Situation.MAJORITY_LOST].messages[0] in shape(message)
 
 
-def test_nodes_with_different_states_are_errors(shell: Shell, cluster: FakeCluster) -> None:
-    cluster.nodes["n1"].other_states = ["n2", "n3"]
+@pytest.mark.cluster(3)
+def test_nodes_with_different_states_are_errors(shell: Shell, cluster: Cluster) -> None:
+    cluster.nodes["n1"].lie("NodeInfo", other_states=["n2", "n3"])
     cluster.stop("n3")
     ran = shell("doctor")
     assert ran.code == ExitCode.ERROR
@@ -117,23 +128,25 @@ def test_nodes_with_different_states_are_errors(shell: Shell, cluster: FakeClust
     assert "n3 does not answer" not in ran.out
 
 
-def test_a_certificate_that_is_not_renewed_is_reported(shell: Shell, cluster: FakeCluster) -> None:
-    cluster.nodes["n2"].old_certificate_ends_ms = 1_700_000_000_000
+@pytest.mark.cluster(2)
+def test_a_certificate_that_is_not_renewed_is_reported(shell: Shell, cluster: Cluster) -> None:
+    cluster.nodes["n2"].lie("NodeInfo", old_certificate_ends_ms=1_700_000_000_000)
     assert re.search(
         "warning  the certificate of n2 ends at 2023-11-1[45] .* not renewed", shell("doctor").out
     )
     assert re.search("n2 .*certificate not renewed", shell("status").out)
 
 
-def test_nodes_with_an_old_version_are_shown(shell: Shell, cluster: FakeCluster) -> None:
-    cluster.nodes["n2"].version = "0.1.0"
+@pytest.mark.cluster(2)
+def test_nodes_with_an_old_version_are_shown(shell: Shell, cluster: Cluster) -> None:
+    cluster.nodes["n2"].lie("NodeInfo", version="0.1.0")
     assert f"warning  raftctl has version {__version__}, but n2 has 0.1.0\n" in shell("doctor").out
     assert re.search(r"n2 .*version 0\.1\.0", shell("status").out)
     assert "version 0.2" not in shell("status").out
 
 
 @pytest.fixture
-def local(cluster: FakeCluster, monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> ClusterDirectory:
+def local(cluster: Cluster, monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> ClusterDirectory:
     """The files of a cluster whose only node has never run."""
     monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path))
     monkeypatch.setattr(doctor, "_renderer", lambda: doctor.Finding("ok", "the renderer is here"))

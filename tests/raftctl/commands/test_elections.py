@@ -9,27 +9,31 @@ import pytest
 from raftd.errors import ExitCode
 from raftd.pb import admin_pb2 as pb
 from tests.raftctl.commands.conftest import Shell
-from tests.raftctl.commands.test_watch import submit, typed
-from tests.raftctl.fake_server import FakeCluster
+from tests.raftctl.commands.test_watch import typed
+from tests.raftctl.harness.cluster import Cluster
 from tests.support import wait_until
 
-CHANGED_US = 1_700_000_000_000_000
-"""When the fake cluster changes tasks."""
+ELECTED_US = 1_700_000_000_000_000
 
 
 @pytest.fixture
-def election(cluster: FakeCluster) -> FakeCluster:
+def election(cluster: Cluster) -> Cluster:
     """Return a cluster of which n3 is down, and n2 has restarted during the election."""
-    cluster.raft_event("n1", "n1 asks for votes in term 2", CHANGED_US - 2_000, event="asks_for_votes")
-    cluster.raft_event("n2", "n2 votes for n1 in term 2", CHANGED_US - 1_500)
-    cluster.raft_event("n1", "n1 leads in term 2", CHANGED_US + 2_000, event="leads")
-    cluster.nodes["n2"].raft_since_us = CHANGED_US - 1_500
+    asks = pb.RaftEvent(
+        time_us=ELECTED_US - 2_000, event="asks_for_votes", message="n1 asks for votes in term 2"
+    )
+    votes = pb.RaftEvent(time_us=ELECTED_US - 1_500, event="voted", message="n2 votes for n1 in term 2")
+    leads = pb.RaftEvent(time_us=ELECTED_US + 2_000, event="leads", message="n1 leads in term 2")
+    asks.number, votes.number, leads.number, leads.term = 1, 1, 2, 2
+    cluster.nodes["n1"].lie("WatchRaft", events=[asks, leads])
+    cluster.nodes["n2"].lie("WatchRaft", events=[votes], since_us=votes.time_us)
     cluster.stop("n3")
     return cluster
 
 
+@pytest.mark.cluster(3)
 def test_the_timeline_shows_the_events_of_all_nodes_and_what_is_missing(
-    shell: Shell, election: FakeCluster
+    shell: Shell, election: Cluster
 ) -> None:
     ran = shell("raft", "timeline")
     assert [line[14:] for line in ran.out.splitlines()] == [
@@ -57,11 +61,15 @@ def test_the_timeline_shows_the_events_of_all_nodes_and_what_is_missing(
     }
 
 
-def test_events_contain_the_elections_in_the_order_of_time(shell: Shell, election: FakeCluster) -> None:
-    submit(election)
+@pytest.mark.cluster(2)
+def test_events_contain_the_elections_in_the_order_of_time(shell: Shell, cluster: Cluster) -> None:
+    cluster.submit()
+    index = cluster.index
+    cluster.no_leader()
+    cluster.lead("n2")
     shown = [json.loads(line) for line in shell("events", "-o", "json").out.splitlines()]
-    assert [event["change"] for event in shown] == ["asks_for_votes", "voted", "submitted", "leads"]
-    assert [event["index"] for event in shown] == [None, None, election.index, None]
+    found = [(one["change"], one["index"]) for one in shown if one["change"] in ("leads", "submitted")]
+    assert found == [("leads", None), ("submitted", index), ("leads", None)]
     submitted = shell("events", "--from-index", "1").out
     assert "t1     submitted" in submitted
     assert "votes" not in submitted, "an index selects changes in the log"
@@ -69,27 +77,30 @@ def test_events_contain_the_elections_in_the_order_of_time(shell: Shell, electio
 
 @pytest.mark.parametrize("words", [("events", "--follow"), ("raft", "timeline", "--follow")])
 @pytest.mark.usefixtures("joined")
-def test_new_events_are_printed_until_ctrl_c(election: FakeCluster, words: tuple[str, ...]) -> None:
-    with typed(election, *words) as following:
+@pytest.mark.cluster(2)
+def test_new_events_are_printed_until_ctrl_c(cluster: Cluster, words: tuple[str, ...]) -> None:
+    with typed(cluster, *words) as following:
         following.line("n1 leads in term 2")
         if words[0] == "events":
-            wait_until(election.all_watched, 20, "the watch is open")
-            submit(election)
+            wait_until(cluster.all_watched, 20, "the watch is open")
+            cluster.submit()
             following.line("t1     submitted")
-        election.raft_event("n2", "n2 asks for votes in term 3", CHANGED_US + 5_000)
+        cluster.lead("n2")
         following.line("n2 asks for votes in term 3")
         assert following.interrupt() == ExitCode.INTERRUPTED
         assert len([line for line in following.out if "n1 leads" in line]) == 1, "each event is printed once"
 
 
-def test_the_logs_of_all_nodes_are_side_by_side(shell: Shell, cluster: FakeCluster) -> None:
+@pytest.mark.cluster(3)
+def test_the_logs_of_all_nodes_are_side_by_side(shell: Shell, cluster: Cluster) -> None:
     """n1 was cut off and has an entry that the others do not have. n3 lacks the last entry."""
     for name, terms, commit_index in (("n1", (1, 2, 2), 2), ("n2", (1, 2, 3, 3), 4), ("n3", (1, 2, 3), 2)):
-        cluster.nodes[name].log = pb.ReadLogResponse(
+        cluster.nodes[name].lie(
+            "ReadLog",
             entries=[
                 pb.LogRow(index=index, term=term, content="no-op" if term == 3 else "submit")
                 for index, term in enumerate(terms, 1)
-            ],
+            ][-3:],
             commit_index=commit_index,
             last_index=len(terms),
         )

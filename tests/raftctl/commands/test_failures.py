@@ -9,20 +9,21 @@ import pytest
 from raftctl.client.user import user_name
 from raftd.errors import ExitCode
 from raftd.pb import scheduler_pb2 as pb
+from raftd.scheduler.commands import Cancel, Occupy
 from tests.raftctl.commands.conftest import Shell
-from tests.raftctl.fake_server import Failure, FakeCluster
+from tests.raftctl.harness.cluster import Cluster
 
 FAILED = pb.TASK_STATE_FAILED
 
 
 @pytest.fixture
-def prices(shell: Shell, cluster: FakeCluster) -> None:
+def prices(shell: Shell, cluster: Cluster) -> None:
     """Run an array of four tasks; two of them fail for the same reason, and one for another."""
     shell("submit", "noop", "--array", "0-3", "--name", "prices")
     for number, reason in ((1, "ValueError: price -1"), (2, "exit status 3"), (4, "ValueError: price -4")):
-        cluster.logs[f"t{number}"] = [(False, b"one\ntwo\n"), (True, b"Traceback\n%d\n" % number)]
+        cluster.write(f"t{number}", b"one\ntwo\n", b"Traceback\n%d\n" % number)
         cluster.end(f"t{number}", FAILED, reason=reason)
-    cluster.logs["t3"] = [(False, b"fine\n")]
+    cluster.write("t3", b"fine\n")
     cluster.end("t3")
 
 
@@ -54,57 +55,49 @@ def test_a_job_groups_its_failures(shell: Shell) -> None:
 def test_the_output_of_failed_tasks(shell: Shell) -> None:
     ran = shell("logs", "j1", "--failed", "--tail", "3")
     assert ran.out == "two\n" * 3
-    first = ["==> t1 prices[0] <==", "Traceback", "1", "t1 failed on n2 in 1.0s: ValueError: price -1"]
+    first = ["==> t1 prices[0] <==", "Traceback", "1", "t1 failed on n1 in 0ms: ValueError: price -1"]
     assert ran.err.splitlines()[:4] == first
     assert shell("logs", "t3", "--failed").err == "none of these tasks has failed\n"
     assert shell("logs", "j1").out == "one\ntwo\n" * 2 + "fine\n" + "one\ntwo\n"
 
 
-def test_logs_has_one_line_for_all_tasks_that_were_cancelled_before_they_ran(shell: Shell) -> None:
-    shell("submit", "noop", "--array", "0-99")
-    shell("cancel", "j1")
-    assert shell("logs", "j1").err.splitlines() == [
-        "t1 cancelled",
-        "99 more tasks ended in the same way without running; to see all: raftctl task list --job j1",
-    ]
-
-
-def test_logs_counts_the_failed_tasks_that_it_leaves_out(shell: Shell, cluster: FakeCluster) -> None:
+def test_logs_counts_the_tasks_that_it_leaves_out(shell: Shell, cluster: Cluster) -> None:
     shell("submit", "noop", "--array", "0-3")
-    for task_id in ("t2", "t3"):
-        cluster.tasks[task_id].state, cluster.tasks[task_id].reason = FAILED, "it waited too long"
-    said = [
-        "t2 failed: it waited too long",
+    cluster.propose(Cancel(2, None), Cancel(3, None))
+    assert shell("logs", "j1").err.splitlines() == [
+        "t2 cancelled: cancelled",
         "1 more task ended in the same way without running; to see all: raftctl task list --job j1",
+    ], "pending tasks are not counted"
+    shell("submit", "noop", "--array", "0-1", "--queue-timeout", "1ms")
+    shell("wait", "j2")
+    assert shell("logs", "j2", "--failed").err.splitlines() == [
+        f"t5 failed: {cluster.tasks['t5'].reason}",
+        "1 more task ended in the same way without running; to see all: raftctl task list --job j2",
     ]
-    assert shell("logs", "j1", "--failed").err.splitlines() == said
-    assert shell("logs", "j1").err.splitlines() == said, "pending tasks are not counted"
 
 
 def test_a_task_that_was_cancelled_before_it_started_has_no_missing_output(
-    shell: Shell, cluster: FakeCluster
+    shell: Shell, cluster: Cluster
 ) -> None:
     shell("submit", "noop", "--array", "0-0")
-    cluster.end("t1", pb.TASK_STATE_CANCELLED, reason="too many failures")
-    cluster.tasks["t1"].attempts[0].started_at_ms = 0
-    for node in cluster.nodes.values():
-        node.always["LogsStart"] = Failure("logs_gone", "no node has the output")
-    assert shell("logs", "j1").err == "t1 cancelled on n2: too many failures\n"
+    cluster.call(lambda: cluster.nodes["n1"].slots.set_added(0, False))  # no attempt can begin in this slot
+    cluster.propose(Occupy(1, "n1", 1, 0))
+    shell("cancel", "j1")
+    shell("wait", "j1")
+    assert shell("logs", "j1").err == f"t1 cancelled on n1: cancelled by {user_name()}\n"
 
 
 @pytest.mark.usefixtures("prices")
-def test_a_name_means_the_newest_task_or_job_with_it(
-    shell: Shell, cluster: FakeCluster, tmp_path: Path
-) -> None:
+def test_a_name_means_the_newest_task_or_job_with_it(shell: Shell, cluster: Cluster, tmp_path: Path) -> None:
     assert shell("job", "info", "prices", "-q").out == "j1\n"
     shell("submit", "noop", "--name", "exp1")
     shell("submit", "noop", "--name", "exp1")
     shell("submit", "noop")
     assert shell("task", "info", "exp1", "-q").out == "t6\n"
     assert shell("task", "list", "--name", "exp1", "-q").out == "t5\nt6\n"
-    cluster.logs["t6"] = [(False, b"six\n")]
+    cluster.write("t6", b"six\n")
     assert shell("logs", "exp1").out == "six\n"
-    assert shell("cancel", "exp1").out == "t6 cancelled\n"
+    assert shell("cancel", "exp1", "-q").out == "t6\n"
     ran = shell("logs", "exp2")
     assert (ran.code, ran.err.splitlines()[0]) == (
         ExitCode.NOT_FOUND,
@@ -113,16 +106,13 @@ def test_a_name_means_the_newest_task_or_job_with_it(
 
 
 @pytest.mark.usefixtures("_session")
-def test_last_is_what_this_terminal_has_submitted(shell: Shell, cluster: FakeCluster) -> None:
+def test_last_is_what_this_terminal_has_submitted(shell: Shell, cluster: Cluster) -> None:
     shell("submit", "noop")
-    other = pb.Submission(kind="noop", request_id="another terminal", owner=user_name())
-    cluster.accept(pb.SubmitRequest(submissions=[other]))
+    cluster.submit(owner=user_name())  # from another terminal
     assert shell("task", "info", "last", "-q").out == "t1\n"
     shell("submit", "noop", "--array", "0-1")
-    cluster.accept(
-        pb.SubmitRequest(submissions=[pb.Submission(kind="noop", request_id="x", owner=user_name())])
-    )
+    cluster.submit(owner=user_name())
     assert shell("task", "info", "last", "-q").out == "t3\nt4\n"
     assert shell("job", "info", "last", "-q").out == "j1\n"
-    cluster.tasks["t3"].request_id = "of a new cluster"
+    cluster.nodes["n1"].lies["Get"] = lambda got: setattr(got.task, "request_id", "of a new cluster")
     assert shell("task", "info", "last", "-q").out == "t5\n", "the last task of this user"

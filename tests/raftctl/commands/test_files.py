@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import hashlib
 import io
 import os
 import shutil
@@ -15,10 +14,10 @@ import pytest
 
 from raftd.errors import ExitCode
 from raftd.pb import scheduler_pb2 as pb
-from raftd.scheduler.file_names import INLINE_BYTES, SURROUNDINGS, files_for
+from raftd.scheduler.file_names import INLINE_BYTES, SURROUNDINGS
 from raftd.tasks.files import files_below, pack, unpack
 from tests.raftctl.commands.conftest import Shell
-from tests.raftctl.fake_server import FakeCluster
+from tests.raftctl.harness.cluster import Cluster
 
 
 @pytest.fixture(autouse=True)
@@ -32,13 +31,20 @@ def here(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     return directory
 
 
-def sent(cluster: FakeCluster, task_id: str) -> dict[str, bytes]:
+def sent(cluster: Cluster, task_id: str) -> dict[str, bytes]:
     """Return the contents of the files that a task reads."""
-    return {name: cluster.blobs[digest] for name, digest in cluster.tasks[task_id].files.items()}
+    files = cluster.tasks[task_id].files
+    return {name: cluster.blob_path(digest).read_bytes() for name, digest in files.items()}
+
+
+def payload(cluster: Cluster, task_id: str) -> bytes:
+    """Return the payload of a task, which the leader may have stored as a blob."""
+    spec = cluster.spec(task_id)
+    return spec.payload if spec.payload_ref is None else cluster.blobs[spec.payload_ref.digest]
 
 
 def test_input_files_are_sent_under_the_names_that_were_typed(
-    shell: Shell, cluster: FakeCluster, here: Path, tmp_path: Path
+    shell: Shell, cluster: Cluster, here: Path, tmp_path: Path
 ) -> None:
     (tmp_path / "other").write_text("other")
     wanted = (
@@ -63,37 +69,33 @@ def test_input_files_are_sent_under_the_names_that_were_typed(
     assert list(cluster.tasks["t1"].outputs) == ["*.png"]
 
 
-def test_files_of_earlier_tasks_are_named_by_their_ids(
-    shell: Shell, cluster: FakeCluster, here: Path
-) -> None:
+def test_files_of_earlier_tasks_are_named_by_their_ids(shell: Shell, cluster: Cluster, here: Path) -> None:
     (here / "t1:local").write_text("local")
-    shell("submit", "--out", "a", "noop")
-    wanted = ("t1:b-*.csv", "j3", "last:c", "t1-t2:d", "t1:local", "b.csv")
+    cluster.submit(outputs=("*",))
+    shell("submit", "--array", "1-1", "--out", "*", "noop")
+    shell("submit", "--out", "*", "noop")
+    wanted = ("t1:b-*.csv", "j1", "last:c", "t1-t2:d", "t1:local", "b.csv")
     ran = shell("submit", *[word for name in wanted for word in ("--in", name)], "noop")
-    assert ran.out == "submitted t2\n", ran.err
-    assert list(cluster.tasks["t2"].inputs) == ["t1:b-*.csv", "j3", "t1:c", "t1:d", "t2:d"]
-    assert sent(cluster, "t2") == {"t1:local": b"local", "b.csv": b"b.csv"}
+    assert ran.out == "submitted t4\n", ran.err
+    assert list(cluster.tasks["t4"].inputs) == ["t1:b-*.csv", "j1", "t3:c", "t1:d", "t2:d"]
+    assert sent(cluster, "t4") == {"t1:local": b"local", "b.csv": b"b.csv"}
 
 
-def test_no_note_names_a_file_that_an_earlier_task_returns(shell: Shell, cluster: FakeCluster) -> None:
-    cluster.kinds.add("shell")
+def test_no_note_names_a_file_that_an_earlier_task_returns(shell: Shell, cluster: Cluster) -> None:
+    cluster.submit(outputs=("*.csv",))
     ran = shell("submit", "--in", "t1:*.csv", "shell", "--", "wc", "b.csv", "train.py")
     assert (
         ran.err == "note: the task runs in its own directory, without train.py; to send it: --in train.py\n"
     )
 
 
-def test_in_an_array_each_task_gets_its_own_file(shell: Shell, cluster: FakeCluster, here: Path) -> None:
+def test_in_an_array_each_task_gets_its_own_file(shell: Shell, cluster: Cluster, here: Path) -> None:
     for index in (4, 8):
         (here / f"part {index}").write_text(f"{index}")
     ran = shell("submit", "--in", "b.csv", "--in", "part {}", "--array", "4,8", "noop")
     assert ran.code == 0, ran.err
-    for index in (4, 8):
-        files = files_for(cluster.tasks["t1"].files.items(), index)
-        assert {name: cluster.blobs[digest] for name, digest in files.items()} == {
-            "b.csv": b"b.csv",
-            f"part {index}": f"{index}".encode(),
-        }
+    for task_id, index in (("t1", 4), ("t2", 8)):
+        assert sent(cluster, task_id) == {"b.csv": b"b.csv", f"part {index}": f"{index}".encode()}
     ran = shell("submit", "--in", "part {}", "--array", "4,5", "noop")
     assert ran.err.startswith("error: part 5: No such file or directory")
 
@@ -114,7 +116,7 @@ def test_in_an_array_each_task_gets_its_own_file(shell: Shell, cluster: FakeClus
     ],
 )
 def test_mistakes_are_explained_before_anything_is_submitted(
-    shell: Shell, cluster: FakeCluster, tmp_path: Path, words: tuple[str, ...], expected: str
+    shell: Shell, cluster: Cluster, tmp_path: Path, words: tuple[str, ...], expected: str
 ) -> None:
     (tmp_path / "x").mkdir()
     (tmp_path / "x" / "train.py").write_text("another")
@@ -124,7 +126,7 @@ def test_mistakes_are_explained_before_anything_is_submitted(
     assert not cluster.tasks
 
 
-def test_what_is_not_a_file_cannot_be_sent(shell: Shell, cluster: FakeCluster, here: Path) -> None:
+def test_what_is_not_a_file_cannot_be_sent(shell: Shell, cluster: Cluster, here: Path) -> None:
     """Nobody writes to this pipe, so a program that read it would wait forever."""
     os.mkfifo("data/pipe")
     for words in (("submit", "--in", "data/pipe", "noop"), ("blob", "put", "data/pipe")):
@@ -153,17 +155,15 @@ def test_what_is_not_a_file_cannot_be_sent(shell: Shell, cluster: FakeCluster, h
 
 
 def test_a_file_that_an_argument_names_and_that_is_not_sent_gets_a_note(
-    shell: Shell, cluster: FakeCluster
+    shell: Shell, cluster: Cluster
 ) -> None:
-    cluster.kinds.add("shell")
     ran = shell("submit", "--in", "b.csv", "shell", "--", "python", "train.py", "b.csv", "--epochs", "3")
     assert (
         ran.err == "note: the task runs in its own directory, without train.py; to send it: --in train.py\n"
     )
 
 
-def test_without_a_shared_directory_the_files_must_be_sent(shell: Shell, cluster: FakeCluster) -> None:
-    cluster.kinds.add("shell")
+def test_without_a_shared_directory_the_files_must_be_sent(shell: Shell, cluster: Cluster) -> None:
     ran = shell("submit", "shell", "--", "python", "train.py")
     assert ran.err == (
         "note: the task runs in its own directory, without train.py; to send it: --in train.py\n"
@@ -177,7 +177,7 @@ def test_without_a_shared_directory_the_files_must_be_sent(shell: Shell, cluster
 
 
 def test_standard_input_can_have_any_size(
-    shell: Shell, cluster: FakeCluster, here: Path, monkeypatch: pytest.MonkeyPatch
+    shell: Shell, cluster: Cluster, here: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     (here / "small").write_bytes(b"s" * INLINE_BYTES)
     (here / "large").write_bytes(b"l" * (INLINE_BYTES + 1))
@@ -186,13 +186,13 @@ def test_standard_input_can_have_any_size(
     with (here / "large").open("rb") as stdin:
         monkeypatch.setattr("sys.stdin", io.TextIOWrapper(stdin))
         shell("submit", "noop", "--stdin", "-")
-    assert (len(cluster.payloads["t1"]), sent(cluster, "t1")) == (INLINE_BYTES, {})
+    assert (len(payload(cluster, "t1")), sent(cluster, "t1")) == (INLINE_BYTES, {})
     for task_id in ("t2", "t3"):
-        assert (cluster.payloads[task_id], sent(cluster, task_id)) == (b"", {"-": b"l" * (INLINE_BYTES + 1)})
+        assert (payload(cluster, task_id), sent(cluster, task_id)) == (b"", {"-": b"l" * (INLINE_BYTES + 1)})
 
 
 def test_a_small_standard_input_needs_no_disk(
-    shell: Shell, cluster: FakeCluster, here: Path, monkeypatch: pytest.MonkeyPatch
+    shell: Shell, cluster: Cluster, here: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """In many containers, the directory for temporary files has less space than a large input must leave free."""
     monkeypatch.setattr(shutil, "disk_usage", lambda _: SimpleNamespace(free=1_000_000))
@@ -200,13 +200,12 @@ def test_a_small_standard_input_needs_no_disk(
     with (here / "small").open("rb") as stdin:
         monkeypatch.setattr("sys.stdin", io.TextIOWrapper(stdin))
         assert shell("submit", "noop", "--stdin", "-").err == ""
-    assert cluster.payloads["t1"] == b"s" * INLINE_BYTES
+    assert payload(cluster, "t1") == b"s" * INLINE_BYTES
 
 
 def test_a_program_gets_variables_and_a_directory_from_another_machine(
-    shell: Shell, cluster: FakeCluster, here: Path, monkeypatch: pytest.MonkeyPatch
+    shell: Shell, cluster: Cluster, here: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    cluster.kinds.add("shell")
     monkeypatch.setenv("SECRET", "tiger")
     for words in (("--in", "b.csv"), ("--cwd", ".")):
         ran = shell("submit", "-v", *words, "--inherit-env", "SECRET", "--env", "A=1", "shell", "--", "true")
@@ -230,24 +229,15 @@ def test_a_program_gets_variables_and_a_directory_from_another_machine(
     assert ran.code == ExitCode.USAGE
 
 
-def returns(cluster: FakeCluster, task_id: str, files: dict[str, bytes]) -> None:
-    """Let a task succeed with these output files."""
-    for name, data in files.items():
-        digest = hashlib.sha256(data).hexdigest()
-        cluster.blobs[digest] = data
-        cluster.tasks[task_id].output_files[name].CopyFrom(pb.BlobRef(digest=digest, size_bytes=len(data)))
-    cluster.end(task_id)
-
-
 def test_output_files_are_written_to_a_directory(
-    shell: Shell, cluster: FakeCluster, here: Path, tmp_path: Path
+    shell: Shell, cluster: Cluster, here: Path, tmp_path: Path
 ) -> None:
     shell("submit", "noop", "--array", "3-4")
     assert shell("task", "result", "j1", "--into", "out").code == ExitCode.ERROR
     pack(files_below(here / "data"), tmp_path / "archive")
     archive = (tmp_path / "archive").read_bytes()
-    returns(cluster, "t1", {"a b/frame_3": b"3", "log": b"one", "plots/": archive})
-    returns(cluster, "t2", {"frame_4": b"4", "log": b"two"})
+    cluster.end("t1", files={"a b/frame_3": b"3", "log": b"one", "plots/": archive})
+    cluster.end("t2", files={"frame_4": b"4", "log": b"two"})
 
     ran = shell("task", "result", "j1", "--into", "out")
     assert ran.err.startswith("error: t1 and t2 have both returned log\ntry: --into 'out/{}'")
@@ -269,12 +259,12 @@ def test_output_files_are_written_to_a_directory(
 
 
 def test_the_files_of_a_job_are_written_although_one_task_failed(
-    shell: Shell, cluster: FakeCluster, here: Path
+    shell: Shell, cluster: Cluster, here: Path
 ) -> None:
     shell("submit", "noop", "--array", "1-3")
     cluster.end("t1", pb.TASK_STATE_FAILED)
-    returns(cluster, "t2", {"frame_2": b"2"})
-    returns(cluster, "t3", {"frame_3": b"3"})
+    cluster.end("t2", files={"frame_2": b"2"})
+    cluster.end("t3", files={"frame_3": b"3"})
     ran = shell("task", "result", "j1", "--into", "out")
     assert ran.out == "wrote 2 files (2 B) to out\n"
     assert ran.code == ExitCode.TASK_FAILED
@@ -286,9 +276,8 @@ def test_the_files_of_a_job_are_written_although_one_task_failed(
 
 
 def test_a_project_is_sent_without_the_files_that_git_ignores(
-    shell: Shell, cluster: FakeCluster, here: Path, tmp_path: Path
+    shell: Shell, cluster: Cluster, here: Path, tmp_path: Path
 ) -> None:
-    cluster.kinds.add("shell")
     words = ("submit", "--project", ".", "shell", "--", "python", "train.py")
     assert shell(*words).err.startswith("error: . has neither uv.lock nor requirements.txt")
     for name in ("requirements.txt", ".venv/lib/x.py", "build/x"):

@@ -12,11 +12,10 @@ from raftctl.client.reads.peek import newest_tasks
 from raftctl.discovery.find import find_endpoints
 from raftd.backup.archive import Restoration, checksum_of, encode_about, encode_member
 from raftd.errors import ExitCode
-from raftd.pb.scheduler_pb2 import Submission, SubmitRequest
 from raftd.security import join_file
 from tests.backup.test_archive import ABOUT, WHOLE, content
 from tests.raftctl.commands.conftest import Shell
-from tests.raftctl.fake_server import CERTIFICATES, FakeCluster
+from tests.raftctl.harness.cluster import CERTIFICATES, Cluster
 
 HOSTS = ("m1:7411", "m2:7411")
 
@@ -26,7 +25,7 @@ def _in_directory(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(tmp_path)
 
 
-def write_file_of(cluster: FakeCluster) -> join_file.JoinFile:
+def write_file_of(cluster: Cluster) -> join_file.JoinFile:
     """Write the join file of the member n1, and return its contents."""
     return join_file.read(Path(cluster.write_join_file(Path("n1.join"))))
 
@@ -89,7 +88,7 @@ def test_prepare_replaces_files_only_with_force(capsys: pytest.CaptureFixture[st
 
 @pytest.mark.parametrize("way", ["--join-file", "RAFTCTL_JOIN_FILE"])
 def test_a_join_file_contains_the_addresses_and_the_token(
-    cluster: FakeCluster, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str], way: str
+    cluster: Cluster, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str], way: str
 ) -> None:
     write_file_of(cluster)
     monkeypatch.setenv("RAFTCTL_TOKEN", "of another cluster")
@@ -99,7 +98,7 @@ def test_a_join_file_contains_the_addresses_and_the_token(
     else:
         monkeypatch.setenv(way, "n1.join")
         words = []
-    cluster.accept(SubmitRequest(submissions=[Submission(request_id="r", kind="noop")]))
+    cluster.submit()
     assert run([*words, "task", "list", "-o", "name"]) == ExitCode.OK
     assert capsys.readouterr().out == "t1\n"
     assert newest_tasks(find_endpoints(address="@n1.join"), 10) == {"t1": "noop (pending)"}, "for Tab"
@@ -107,8 +106,9 @@ def test_a_join_file_contains_the_addresses_and_the_token(
     assert way in capsys.readouterr().err
 
 
+@pytest.mark.cluster(3)
 def test_an_address_needs_the_name_of_its_cluster_or_a_join_file(
-    cluster: FakeCluster, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str], tmp_path: Path
+    cluster: Cluster, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str], tmp_path: Path
 ) -> None:
     monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path))
     monkeypatch.setenv("RAFTCTL_TOKEN", cluster.token)
@@ -125,9 +125,7 @@ def test_an_address_needs_the_name_of_its_cluster_or_a_join_file(
     assert [node.calls["List"] for node in cluster.nodes.values()] == [0, 4, 0]
 
 
-def test_in_a_task_the_address_of_its_node_is_used(
-    cluster: FakeCluster, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_in_a_task_the_address_of_its_node_is_used(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
     """A task can inherit RAFTCTL_JOIN_FILE from the program that has submitted it."""
     Path("trusted.pem").write_text(CERTIFICATES)
     monkeypatch.setenv("RAFTCTL_JOIN_FILE", "missing.join")
@@ -139,36 +137,38 @@ def test_in_a_task_the_address_of_its_node_is_used(
     assert run(["submit", "noop"]) == ExitCode.USAGE
 
 
-def test_an_invitation_is_written_to_a_file_and_can_be_withdrawn(shell: Shell, cluster: FakeCluster) -> None:
+def test_an_invitation_is_written_to_a_file_and_can_be_withdrawn(shell: Shell, cluster: Cluster) -> None:
     ran = shell("cluster", "invite", "gpu", "--role", "worker", "--expires", "1d", "--allow", "python")
     assert ran.out == "gpu.join  for workers, valid for 1d0h\n"
     assert "raftd run --join-file gpu.join" in ran.err
     assert shell("-q", "cluster", "invite", "anna", "--role", "viewer").out == "anna.join\n"
 
     worker, person = (join_file.read(Path(f"{name}.join")) for name in ("gpu", "anna"))
-    assert (worker.role, worker.token, worker.allow) == ("worker", "token-of-gpu", ("python",))
+    assert (worker.role, worker.allow) == ("worker", ("python",))
+    assert len({cluster.token, worker.token, person.token}) == 3
     assert (person.role, person.signing_key, person.allow) == ("viewer", "", ())
     assert [address for _, address in worker.addresses] == [node.address for node in cluster.nodes.values()]
 
     rows = shell("cluster", "invitations", "-o", "json").value
-    assert [(row["name"], row["expires_in_ms"]) for row in rows] == [("gpu", 86_400_000), ("anna", None)]
+    left_ms = {row["name"]: row["expires_in_ms"] for row in rows}
+    assert left_ms == {"gpu": pytest.approx(86_400_000, rel=0.01), "anna": None}
     assert shell("cluster", "uninvite", "gpu").out == "withdrew the invitation gpu\n"
     assert shell("cluster", "uninvite", "gpu").code == ExitCode.NOT_FOUND
     assert shell("cluster", "invitations", "-o", "name").out == "anna\n"
 
 
-def test_renew_key_names_the_members_that_do_not_have_the_new_key(shell: Shell, cluster: FakeCluster) -> None:
-    ran = shell("cluster", "renew-key")
-    assert ran.out == "the cluster has a new signing key; the old one is accepted for 2d0h more\n"
-    assert "write new join files" in ran.err
+@pytest.mark.cluster(3)
+def test_renew_key_names_the_members_that_do_not_have_the_new_key(shell: Shell, cluster: Cluster) -> None:
     cluster.stop("n3")
-    assert (
-        "n3 does not have the new key yet, and must be back within 2d0h" in shell("cluster", "renew-key").err
-    )
+    ran = shell("cluster", "renew-key")
+    assert ran.out == "the cluster has a new signing key; the old one is accepted for 1d23h more\n"
+    assert "n3 does not have the new key yet, and must be back within 1d23h" in ran.err
+    assert "n2" not in ran.err
+    assert "write new join files" in ran.err
 
 
 def test_a_new_member_gets_a_join_file_if_the_command_has_the_signing_key(
-    cluster: FakeCluster, capsys: pytest.CaptureFixture[str]
+    cluster: Cluster, capsys: pytest.CaptureFixture[str]
 ) -> None:
     used = write_file_of(cluster)
     add = ["--join-file", "n1.join", "node", "add", "n4", "--at", "n4:7421", "--timeout", "0.1s"]
@@ -194,7 +194,7 @@ def test_a_new_member_gets_a_join_file_if_the_command_has_the_signing_key(
 
 
 def test_an_invitation_contains_the_certificates_of_the_file_that_was_used(
-    cluster: FakeCluster, capsys: pytest.CaptureFixture[str]
+    cluster: Cluster, capsys: pytest.CaptureFixture[str]
 ) -> None:
     used = write_file_of(cluster)
     assert run(["--join-file", "n1.join", "cluster", "invite", "anna", "--role", "viewer"]) == ExitCode.OK
@@ -213,9 +213,9 @@ def test_an_invitation_contains_the_certificates_of_the_file_that_was_used(
     ],
 )
 def test_wrong_invitations_are_not_sent(
-    shell: Shell, cluster: FakeCluster, words: tuple[str, ...], message: str
+    shell: Shell, cluster: Cluster, words: tuple[str, ...], message: str
 ) -> None:
     ran = shell("cluster", "invite", "anna", *words)
     assert (ran.code, message in ran.err) == (ExitCode.USAGE, True), ran
     assert not Path("anna.join").exists()
-    assert not cluster.membership.invitations
+    assert not cluster.asked("Invite")

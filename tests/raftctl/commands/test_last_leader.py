@@ -8,10 +8,10 @@ import pytest
 
 from raftctl.discovery import last
 from tests.raftctl.commands.conftest import Shell
-from tests.raftctl.fake_server import FakeCluster
+from tests.raftctl.harness.cluster import Cluster
 
 
-def asked_by(shell: Shell, cluster: FakeCluster, *words: str) -> set[str]:
+def asked_by(shell: Shell, cluster: Cluster, *words: str) -> set[str]:
     """Run a command that must succeed. Return the nodes that it has asked who they are."""
     before = {name: node.calls["NodeInfo"] for name, node in cluster.nodes.items()}
     ran = shell(*words)
@@ -25,7 +25,8 @@ def _no_second_opinion(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("raftctl.client.routing.limits.ASK_OTHER_S", 3_600.0)
 
 
-def test_only_the_first_command_searches_for_the_leader(shell: Shell, cluster: FakeCluster) -> None:
+@pytest.mark.cluster(3)
+def test_only_the_first_command_searches_for_the_leader(shell: Shell, cluster: Cluster) -> None:
     cluster.lead("n3")
     assert asked_by(shell, cluster, "submit", "noop") == {"n1", "n3"}
     assert asked_by(shell, cluster, "status") == {"n1", "n2", "n3"}
@@ -33,7 +34,8 @@ def test_only_the_first_command_searches_for_the_leader(shell: Shell, cluster: F
     assert asked_by(shell, cluster, "task", "list") == {"n3"}
 
 
-def test_a_new_leader_replaces_the_lost_one(shell: Shell, cluster: FakeCluster) -> None:
+@pytest.mark.cluster(3)
+def test_a_new_leader_replaces_the_lost_one(shell: Shell, cluster: Cluster) -> None:
     cluster.lead("n3")
     shell("submit", "noop")
     cluster.stop("n3")
@@ -42,7 +44,8 @@ def test_a_new_leader_replaces_the_lost_one(shell: Shell, cluster: FakeCluster) 
     assert asked_by(shell, cluster, "submit", "noop") == {"n2"}
 
 
-def test_a_submission_alone_corrects_the_noted_leader(shell: Shell, cluster: FakeCluster) -> None:
+@pytest.mark.cluster(3)
+def test_a_submission_alone_corrects_the_noted_leader(shell: Shell, cluster: Cluster) -> None:
     """A follower would forward the submission, and the answer does not name the leader."""
     cluster.lead("n2")
     last.note_leader(cluster.nodes["n3"].address)
@@ -50,17 +53,18 @@ def test_a_submission_alone_corrects_the_noted_leader(shell: Shell, cluster: Fak
     assert last.noted_leader() == cluster.nodes["n2"].address
 
 
-def test_the_leader_of_another_cluster_gets_no_call(
-    shell: Shell, cluster: FakeCluster, five: FakeCluster
-) -> None:
+@pytest.mark.cluster(2)
+def test_the_leader_of_another_cluster_gets_no_call(shell: Shell, cluster: Cluster) -> None:
     """It would get the token of this cluster."""
-    last.note_leader(five.nodes["n1"].address)
-    assert asked_by(shell, cluster, "submit", "noop") == {"n1"}
-    assert not five.nodes["n1"].calls
+    with Cluster() as other:
+        last.note_leader(other.nodes["n1"].address)
+        assert asked_by(shell, cluster, "submit", "noop") == {"n1"}
+        assert not other.nodes["n1"].calls
 
 
+@pytest.mark.cluster(2)
 def test_commands_work_if_the_leader_cannot_be_noted(
-    shell: Shell, cluster: FakeCluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    shell: Shell, cluster: Cluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path))
     (tmp_path / "raftctl" / "_leader").mkdir(parents=True)
@@ -68,12 +72,12 @@ def test_commands_work_if_the_leader_cannot_be_noted(
     assert [path.name for path in (tmp_path / "raftctl").glob("_leader*")] == ["_leader"]
 
 
-def test_a_node_that_knows_no_leader_is_not_asked_first_again(shell: Shell, cluster: FakeCluster) -> None:
+@pytest.mark.cluster(3)
+def test_a_node_that_knows_no_leader_is_not_asked_first_again(shell: Shell, cluster: Cluster) -> None:
     """A leader that was cut off still answers with --stale, and its answers become older and older."""
     cluster.lead("n3")
     shell("submit", "noop")
     cluster.lead("n1")
-    cluster.no_leader("n3")
-    del cluster.nodes["n3"].always["List"]
+    cluster.nodes["n3"].lie("NodeInfo", leader="", leader_address="")
     shell("task", "list", "--stale")
     assert asked_by(shell, cluster, "task", "list", "--stale") == {"n1"}

@@ -13,81 +13,80 @@ from raftctl.client.reads import task_output
 from raftctl.commands.task import affected
 from raftd.errors import ExitCode
 from raftd.pb import scheduler_pb2 as pb
+from raftd.scheduler.commands import Cancel
 from raftd.scheduler.file_names import STDOUT_RESULT_BYTES
 from tests.raftctl.commands.conftest import Shell
 from tests.raftctl.commands.test_work import Later
-from tests.raftctl.fake_server import Failure, FakeCluster
+from tests.raftctl.harness.cluster import Cluster
+from tests.raftctl.harness.faults import Failure
 from tests.support import wait_until
 
 
 @pytest.fixture(autouse=True)
-def _programs(cluster: FakeCluster, monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
-    cluster.kinds.add("shell")
+def _programs(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
     monkeypatch.chdir(tmp_path)
     monkeypatch.setattr(sys, "stdin", io.TextIOWrapper(io.BytesIO()))
 
 
-def started(shell: Shell, cluster: FakeCluster, *words: str) -> Later:
+def started(shell: Shell, cluster: Cluster, *words: str) -> Later:
     running = Later(shell, *words)
     wait_until(cluster.all_watched, 30, "the watch is open")
     return running
 
 
-def test_run_fails_if_a_part_of_stdout_is_missing(shell: Shell, cluster: FakeCluster) -> None:
-    cluster.logs["t1"] = [(False, b"one\n"), (True, 5_000_000)]
-    cluster.logs["t2"] = [(False, b"begin\n"), (False, 5_000_000), (False, b"end\n")]
+@pytest.mark.cluster(output_limit_bytes=1024)
+def test_run_fails_if_a_part_of_stdout_is_missing(shell: Shell, cluster: Cluster) -> None:
     running = started(shell, cluster, "run", "-q", "--array", "1-2", "cat", "{}")
+    cluster.write("t1", b"one\n", b"x" * 5_000)
+    cluster.write("t2", b"begin\n" + b"x" * 5_000 + b"end\n")
     cluster.end("t1")
     cluster.end("t2")
     ran = running.result()
-    assert (ran.code, ran.out) == (ExitCode.NOT_RUN, "one\nbegin\nend\n")
+    assert (ran.code, ran.out.replace("x", "")) == (ExitCode.NOT_RUN, "one\nbegin\nend\n")
     assert "error: a part of the stdout of t2 is missing\n" in ran.err
 
 
 @pytest.mark.parametrize("size", [0, STDOUT_RESULT_BYTES - 1, STDOUT_RESULT_BYTES])
 def test_a_short_stdout_survives_the_loss_of_its_node(
-    shell: Shell, cluster: FakeCluster, monkeypatch: pytest.MonkeyPatch, size: int
+    shell: Shell, cluster: Cluster, monkeypatch: pytest.MonkeyPatch, size: int
 ) -> None:
     """The result of a program is the end of its stdout. If it has the full size, there may have been more."""
     monkeypatch.setattr(task_output, "PAUSES_S", (0.0, 0.0))
-    for node in cluster.nodes.values():
-        node.always["LogsStart"] = Failure("peer_unreachable")
+    cluster.refuse("Logs", Failure("peer_unreachable"))
     running = started(shell, cluster, "run", "--array", "1-1", "cat", "{}")
     cluster.end("t1", inline=b"x" * size)
     ran = running.result()
     assert (ran.code, ran.out) == ((0, "x" * size) if size < STDOUT_RESULT_BYTES else (ExitCode.NOT_RUN, ""))
 
 
-def test_tasks_that_never_ran_share_one_line(shell: Shell, cluster: FakeCluster) -> None:
+def test_tasks_that_never_ran_share_one_line(shell: Shell, cluster: Cluster) -> None:
     running = started(shell, cluster, "run", "--array", "1-50", "false", "{}")
-    with cluster.changed:
-        for task in cluster.tasks.values():
-            task.state, task.reason = pb.TASK_STATE_CANCELLED, "too many failures"
-            cluster._change("cancelled", task)
+    cluster.propose(Cancel(None, 1))
     lines = running.result().err.splitlines()
-    assert lines[1:] == ["t1 cancelled: too many failures", "j1 ended: 50 cancelled"]
+    assert lines[1:] == ["t1 cancelled: cancelled", "j1 ended: 50 cancelled"]
 
 
 def test_a_terminal_shows_no_headings_if_the_output_goes_to_a_file(
-    shell: Shell, cluster: FakeCluster, monkeypatch: pytest.MonkeyPatch
+    shell: Shell, cluster: Cluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("TERM", "dumb")  # no line of progress
     monkeypatch.setattr(sys.stderr, "isatty", lambda: True)
-    cluster.logs["t1"] = cluster.logs["t2"] = [(False, b"out\n")]
     running = started(shell, cluster, "run", "--array", "1-2", "cat", "{}")
+    cluster.write("t1", b"out\n")
+    cluster.write("t2", b"out\n")
     cluster.end("t1")
     cluster.end("t2", pb.TASK_STATE_FAILED, reason="exit status 1")
     assert [line.split()[1] for line in running.result().err.splitlines() if "==>" in line] == ["t2"]
 
 
-def test_submit_waits_for_all_tasks_of_a_file(shell: Shell, cluster: FakeCluster) -> None:
+def test_submit_waits_for_all_tasks_of_a_file(shell: Shell, cluster: Cluster) -> None:
     Path("tasks.json").write_text('[{"kind": "noop"}, {"kind": "noop"}]')
     waiting = started(shell, cluster, "submit", "--file", "tasks.json", "--wait")
     cluster.end("t1")
     cluster.end("t2", pb.TASK_STATE_FAILED, reason="boom")
     ran = waiting.result()
     assert ran.code == ExitCode.TASK_FAILED
-    assert ran.out == "submitted 2: t1 t2\nt1 succeeded on n2 in 1.0s\nt2 failed on n2 in 1.0s: boom\n"
+    assert ran.out == "submitted 2: t1 t2\nt1 succeeded on n1 in 0ms\nt2 failed on n1 in 0ms: boom\n"
 
     waiting = Later(shell, "submit", "--file", "tasks.json", "--wait", "-o", "json")
     wait_until(lambda: "t4" in cluster.tasks, 30, "the tasks are accepted")
@@ -96,20 +95,20 @@ def test_submit_waits_for_all_tasks_of_a_file(shell: Shell, cluster: FakeCluster
     assert [task["state"] for task in waiting.result().value] == ["succeeded", "failed"]
 
 
-def test_logs_means_the_last_task_and_cancel_all_every_task(shell: Shell, cluster: FakeCluster) -> None:
+def test_logs_means_the_last_task_and_cancel_all_every_task(shell: Shell, cluster: Cluster) -> None:
     shell("submit", "noop")
     shell("submit", "noop")
-    cluster.logs["t2"] = [(False, b"one\ntwo\n")]
+    cluster.write("t2", b"one\ntwo\n")
     assert shell("logs", "--tail", "1").out == "two\n"
     assert shell("cancel", "--all").code == 0
+    shell("wait", "t2")
     assert {task.state for task in cluster.tasks.values()} == {pb.TASK_STATE_CANCELLED}
 
 
-def test_the_tasks_of_a_file_are_named_if_the_wait_fails(shell: Shell, cluster: FakeCluster) -> None:
+def test_the_tasks_of_a_file_are_named_if_the_wait_fails(shell: Shell, cluster: Cluster) -> None:
     """Otherwise, the user would not know their ids, and might submit them again."""
     Path("tasks.json").write_text('[{"kind": "noop"}, {"kind": "noop"}]')
-    for node in cluster.nodes.values():
-        node.always["Watch"] = Failure("refused")
+    cluster.refuse("Watch", Failure("refused"))
     ran = shell("submit", "--file", "tasks.json", "--wait", "-o", "json")
     assert ran.code != 0
     assert "t1 t2 continue in the cluster" in ran.err
@@ -117,7 +116,7 @@ def test_the_tasks_of_a_file_are_named_if_the_wait_fails(shell: Shell, cluster: 
 
 @pytest.mark.parametrize("words", ["run cat", "run --each-line - cat {}", "submit --file -"])
 def test_the_timeout_ends_the_wait_for_stdin(
-    shell: Shell, cluster: FakeCluster, monkeypatch: pytest.MonkeyPatch, words: str
+    shell: Shell, cluster: Cluster, monkeypatch: pytest.MonkeyPatch, words: str
 ) -> None:
     source, target = os.pipe()
     with open(source) as stdin, open(target, "wb"):
@@ -132,14 +131,13 @@ def test_a_note_says_that_the_braces_of_find_become_the_index(shell: Shell) -> N
     assert "index" not in shell("submit", "--each", "dir=a,b", "--each", "text={}", *find, "{text}", "+").err
 
 
-def test_the_name_of_an_array_also_means_its_retried_tasks(shell: Shell, cluster: FakeCluster) -> None:
+def test_the_name_of_an_array_also_means_its_retried_tasks(shell: Shell, cluster: Cluster) -> None:
     def ids(*words: str) -> list[str]:
         return shell(*words, "-o", "name").out.split()
 
-    shell("submit", "--name", "ex", "--array", "1-3", "noop", "{}")
+    shell("submit", "--name", "ex", "--array", "1-3", "sleep", "{}")
     cluster.end("t2", pb.TASK_STATE_FAILED)
     shell("retry", "t2")
-    cluster.tasks["t4"].name, cluster.tasks["t4"].array_index = "ex", 2  # as a real cluster sets them
     assert ids("task", "info", "ex") == ["t1", "t4", "t3"]
     assert ids("job", "info", "ex") == ["j1"]
     for task_id in ("t1", "t3", "t4"):
@@ -149,12 +147,12 @@ def test_the_name_of_an_array_also_means_its_retried_tasks(shell: Shell, cluster
 
 
 def test_cancel_all_cancels_what_runs_last(
-    shell: Shell, cluster: FakeCluster, monkeypatch: pytest.MonkeyPatch
+    shell: Shell, cluster: Cluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Among the others, the newest is first: it may wait for the end of an older one."""
     monkeypatch.setattr(affected, "_TOGETHER", 1)
     for words in (["--array", "1-1"], [], ["--array", "1-1"], []):
         shell("submit", "noop", *words)
-    cluster.tasks["t1"].state = pb.TASK_STATE_RUNNING
+    cluster.start("t1")
     assert shell("cancel", "all").code == 0
-    assert sorted(cluster.tasks, key=lambda one: cluster.tasks[one].changed_index) == ["t4", "t3", "t2", "t1"]
+    assert [list(request.ids) for request in cluster.requests("Cancel")] == [["t4"], ["j2"], ["t2"], ["j1"]]

@@ -17,7 +17,7 @@ from raftctl.client.errors import TaskNotFound, Unauthenticated
 from raftd.errors import ExitCode
 from raftd.pb import scheduler_pb2 as pb
 from tests.raftctl.commands.conftest import Ran, Shell
-from tests.raftctl.fake_server import FakeCluster
+from tests.raftctl.harness.cluster import Cluster
 from tests.raftctl.terminal import on_terminal
 from tests.raftctl.test_printable import is_control
 from tests.support import wait_until
@@ -25,10 +25,10 @@ from tests.support import wait_until
 HOSTILE = "\x1b[2J\x9b31m\r\n\t\u202e[red]"
 
 
-def test_the_name_of_a_task_cannot_control_the_terminal(shell: Shell, cluster: FakeCluster) -> None:
-    shell("submit", "noop", HOSTILE)
+def test_the_name_of_a_task_cannot_control_the_terminal(shell: Shell, cluster: Cluster) -> None:
+    shell("submit", "shell", "echo", HOSTILE)
     shell("submit", "noop", "--name", HOSTILE)
-    shell("submit", "noop", HOSTILE, "--array", "0-1", "--name", HOSTILE)
+    shell("submit", "shell", "echo", HOSTILE, "--array", "0-1", "--name", HOSTILE)
     cluster.end("t1", pb.TASK_STATE_FAILED, reason=HOSTILE)
     for words in (
         ("status",),
@@ -53,7 +53,7 @@ def test_the_name_of_a_task_cannot_control_the_terminal(shell: Shell, cluster: F
         assert text
         assert not [character for character in text.replace("\n", "") if is_control(character)], words
     value = shell("task", "info", "t1", "-o", "json").value
-    assert (value["args"], value["reason"]) == ([HOSTILE], HOSTILE)
+    assert (value["args"], value["reason"]) == (["echo", HOSTILE], HOSTILE)
     assert shell("-o", "json", "task", "list").value[1]["name"] == HOSTILE
 
 

@@ -11,13 +11,11 @@ from raftctl.client.async_client import AsyncClient
 from raftctl.client.models import Condition, Dependency, Submission
 from raftd.errors import ExitCode
 from tests.raftctl.commands.conftest import Ran, Shell
-from tests.raftctl.fake_server import FakeCluster
 
 
 @pytest.fixture(autouse=True)
-def sent(cluster: FakeCluster, monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> list[Submission]:
+def sent(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> list[Submission]:
     """Return the submissions that commands send. The commands run in an empty directory, with an empty stdin."""
-    cluster.kinds.add("shell")
     monkeypatch.chdir(tmp_path)
     monkeypatch.setattr(sys, "stdin", io.TextIOWrapper(io.BytesIO()))
     submissions: list[Submission] = []
@@ -65,8 +63,8 @@ def test_only_an_attached_program_needs_its_own_exit_code_for_failures_of_raftct
 
 
 def test_after_and_in_take_every_way_to_name_work(shell: Shell, sent: list[Submission]) -> None:
-    shell("run", "-d", "--name", "map", "--array", "1-2", "echo", "{}")
-    shell("run", "-d", "--name", "a:b", "true")
+    shell("run", "-d", "--name", "map", "--out", "*", "--array", "1-2", "echo", "{}")
+    shell("run", "-d", "--name", "a:b", "--out", "*", "true")
     after = ("map", "t1,t2:any", "a:b:any,last")
     inputs = ("map:*.csv", "a:b:c", "t1,last")
     ran = shell("run", "-d", *(f"--after={one}" for one in after), *(f"--in={one}" for one in inputs), "true")
@@ -81,7 +79,7 @@ def test_after_and_in_take_every_way_to_name_work(shell: Shell, sent: list[Submi
 
 
 def test_a_file_can_name_earlier_work(shell: Shell, sent: list[Submission]) -> None:
-    shell("run", "-d", "--name", "map", "true")
+    shell("run", "-d", "--name", "map", "--out", "*", "true")
     Path("one.json").write_text('{"kind": "noop", "after": ["last:any"], "inputs": ["map:out"]}')
     assert shell("submit", "--file", "one.json").code == 0
     assert (sent[-1].after, sent[-1].inputs) == ((Dependency("t1", Condition.ANY),), ("t1:out",))

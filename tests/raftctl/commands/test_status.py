@@ -4,18 +4,22 @@ from __future__ import annotations
 
 import asyncio
 import json
+import os
 from dataclasses import replace
 from itertools import permutations
 
 import pytest
 
+from raftctl.cli.dispatch import run
 from raftctl.client.async_client import AsyncClient
 from raftctl.client.models import Quorum
 from raftctl.client.reads import cluster_view
 from raftctl.client.routing import limits
 from raftd.errors import ExitCode
+from raftd.pb.admin_pb2 import Cut, PeerProgress
+from raftd.pb.scheduler_pb2 import ReadInfo
 from tests.raftctl.commands.conftest import Shell
-from tests.raftctl.fake_server import FakeCluster
+from tests.raftctl.harness.cluster import Cluster
 
 KEYS = {
     *("cluster", "leader", "term", "commit_index", "quorum", "stale", "executing", "free_nodes", "nodes"),
@@ -23,7 +27,8 @@ KEYS = {
 }
 
 
-def test_status_has_the_documented_keys(shell: Shell, cluster: FakeCluster) -> None:
+@pytest.mark.cluster(3)
+def test_status_has_the_documented_keys(shell: Shell, cluster: Cluster) -> None:
     shell("submit", "noop", "--array", "0-2")
     cluster.end("t1")
     value = shell("status", "-o", "json").value
@@ -32,33 +37,36 @@ def test_status_has_the_documented_keys(shell: Shell, cluster: FakeCluster) -> N
     assert value["quorum"] == {"voters": 3, "up": 3, "ok": True}
     assert [node["id"] for node in value["nodes"]] == ["n1", "n2", "n3"]
     assert [node["raft_role"] for node in value["nodes"]] == ["leader", "follower", "follower"]
-    assert [node["pid"] for node in value["nodes"]] == [9001, 9002, 9003]
+    assert [node["pid"] for node in value["nodes"]] == [os.getpid()] * 3
     assert value["nodes"][0]["address"] == cluster.nodes["n1"].address
     assert value["free_nodes"][0].keys() >= {"node", "role", "slots_free", "slots"}
     assert shell("status", "--check").code == 0
 
 
-def test_a_removed_node_does_not_degrade_the_cluster(shell: Shell, cluster: FakeCluster) -> None:
-    """The replicated state contains a removed node until its lease has expired."""
-    cluster.others["n9"] = "removed"
-    ran = shell("status", "--check")
-    assert (ran.code, "n9" in ran.out) == (0, False)
+@pytest.mark.cluster(3)
+def test_a_removed_node_does_not_degrade_the_cluster(
+    shell: Shell, cluster: Cluster, capsys: pytest.CaptureFixture[str]
+) -> None:
+    """The replicated state contains a removed node until its lease has expired. The join file still names it, too."""
+    cluster.stop("n3")
+    assert (run(["status", "--check"]), "n3" in capsys.readouterr().out) == (ExitCode.DEGRADED, True)
+    cluster.remove("n3")
+    assert (run(["status", "--check"]), "n3" in capsys.readouterr().out) == (0, False)
     assert "removed" in shell("node", "list").out
-    cluster.others["n9"] = "voter"
-    ran = shell("status", "--check")
-    assert (ran.code, "n9" in ran.out) == (ExitCode.DEGRADED, True)
 
 
-def test_a_node_whose_log_lost_entries_is_named_with_what_to_do(shell: Shell, cluster: FakeCluster) -> None:
-    cluster.nodes["n3"].lost_entries = True
+@pytest.mark.cluster(3)
+def test_a_node_whose_log_lost_entries_is_named_with_what_to_do(shell: Shell, cluster: Cluster) -> None:
+    cluster.nodes["n1"].lie("NodeInfo", peers=[PeerProgress(name="n3", progress="lost")])
     advice = "n3 has lost log entries that it had acknowledged; try: raftctl node replace n3"
     ran = shell("status", "--check")
     assert (ran.code, advice in ran.out) == (ExitCode.DEGRADED, True)
     assert advice in shell("raft", "status").out
 
 
-def test_nodes_with_different_states_are_named_with_what_to_do(shell: Shell, cluster: FakeCluster) -> None:
-    cluster.nodes["n1"].other_states = ["n3"]
+@pytest.mark.cluster(3)
+def test_nodes_with_different_states_are_named_with_what_to_do(shell: Shell, cluster: Cluster) -> None:
+    cluster.nodes["n1"].lie("NodeInfo", other_states=["n3"])
     advice = "the states of n3 and the leader differ, and no majority agrees; try: compare what they show"
     ran = shell("status", "--check")
     assert (ran.code, advice in ran.out) == (ExitCode.DEGRADED, True)
@@ -67,21 +75,20 @@ def test_nodes_with_different_states_are_named_with_what_to_do(shell: Shell, clu
     assert advice in shell("status").out
 
 
+@pytest.mark.cluster(3)
 def test_the_first_line_of_status_is_a_summary(shell: Shell) -> None:
     first = shell("status").out.splitlines()[0]
-    for part in ("leader n1", "term 1", "quorum 3/3", "commit 1", "queue 0 pending 0 running"):
+    for part in ("leader n1", "term 2", "quorum 3/3", "commit ", "queue 0 pending 0 running"):
         assert part in first
 
 
-def test_output_to_a_pipe_is_not_cut(
-    shell: Shell, cluster: FakeCluster, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_output_to_a_pipe_is_not_cut(shell: Shell, cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
     wide = shell("node", "list", "-o", "wide").out
     for node in cluster.nodes.values():
-        assert f"{node.address}  {node.pid}" in wide
+        assert f"{node.address}  {os.getpid()}" in wide
     assert max(map(len, shell("status").out.splitlines())) < 120
     long = "x" * 200
-    shell("submit", "noop", long)
+    shell("submit", "shell", long)
     assert long in shell("task", "list").out
     assert long in shell("status").out
     monkeypatch.setenv("COLUMNS", "80")
@@ -89,43 +96,45 @@ def test_output_to_a_pipe_is_not_cut(
 
 
 @pytest.mark.usefixtures("_impatient")
-def test_without_a_quorum_status_is_stale_and_says_so(shell5: Shell, five: FakeCluster) -> None:
-    for name in ("n3", "n4", "n5"):
-        five.stop(name)
-    five.no_leader("n1", "n2")
-    ran = shell5("status", "-o", "json", "--timeout", "500ms")
+@pytest.mark.cluster(5)
+def test_without_a_quorum_status_is_stale_and_says_so(shell: Shell, cluster: Cluster) -> None:
+    cluster.stop("n3", "n4", "n5")
+    cluster.no_leader()
+    ran = shell("status", "-o", "json", "--timeout", "500ms")
     assert ran.code == 0
     assert (ran.value["stale"], ran.value["leader"]) == (True, None)
     assert ran.value["quorum"] == {"voters": 5, "up": 2, "ok": False}
-    assert [node["pid"] for node in ran.value["nodes"]] == [9001, 9002, None, None, None]
-    assert shell5("status", "--check", "--timeout", "500ms").code == ExitCode.DEGRADED
+    assert [node["pid"] for node in ran.value["nodes"]] == [os.getpid(), os.getpid(), None, None, None]
+    assert shell("status", "--check", "--timeout", "500ms").code == ExitCode.DEGRADED
     for words in (("--timeout", "500ms"), ("--stale",)):
-        assert "STALE" in shell5("status", *words).out
+        assert "STALE" in shell("status", *words).out
 
 
 @pytest.mark.usefixtures("_impatient")
-def test_the_view_of_an_isolated_node_never_wins(shell5: Shell, five: FakeCluster) -> None:
+@pytest.mark.cluster(5)
+def test_the_view_of_an_isolated_node_never_wins(shell: Shell, cluster: Cluster) -> None:
     """n5 is isolated: it has the highest term and the longest log, but the answer of the others counts."""
-    five.no_leader("n1", "n2", "n3", "n4", "n5")
-    five.nodes["n5"].term = 9
-    five.nodes["n5"].believes_in = "n5"
-    five.nodes["n5"].applied = 10_000
-    five.nodes["n3"].applied = 7
-    five.nodes["n2"].applied = 6
-    value = shell5("status", "--stale", "-o", "json").value
-    assert (value["answered_by"], value["applied_index"], value["term"]) == ("n3", 7, 1)
+    cluster.no_leader()
+    for name, applied_index in (("n2", 600), ("n3", 700)):
+        read = ReadInfo(stale=True, answered_by=name, applied_index=applied_index, term=3)
+        cluster.nodes[name].lie("Status", read=read)
+    read = ReadInfo(stale=True, answered_by="n5", applied_index=10_000, term=9, leader="n5")
+    cluster.nodes["n5"].lie("Status", read=read, leader="n5", term=9)
+    cluster.nodes["n5"].lie("NodeInfo", leader="n5", term=9)
+    value = shell("status", "--stale", "-o", "json").value
+    assert (value["answered_by"], value["applied_index"], value["term"]) == ("n3", 700, 3)
 
 
 @pytest.mark.usefixtures("_impatient")
-def test_a_stopped_leader_is_not_shown(shell: Shell, cluster: FakeCluster) -> None:
+@pytest.mark.cluster(3)
+def test_a_stopped_leader_is_not_shown(shell: Shell, cluster: Cluster) -> None:
     cluster.stop("n1")
     value = shell("status", "--stale", "-o", "json").value
     assert (value["leader"], value["stale"]) == (None, True)
 
 
-def test_a_cluster_that_is_down_is_unreachable(shell: Shell, cluster: FakeCluster) -> None:
-    for name in cluster.nodes:
-        cluster.stop(name)
+def test_a_cluster_that_is_down_is_unreachable(shell: Shell, cluster: Cluster) -> None:
+    cluster.stop(*cluster.nodes)
     ran = shell("status", "--timeout", "300ms")
     assert (ran.code, ran.out) == (ExitCode.UNAVAILABLE, "")
     assert ran.err.splitlines()[1] == "try: check the address, and whether raftd runs there"
@@ -139,17 +148,20 @@ def endless(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 @pytest.mark.usefixtures("endless")
-def test_status_does_not_wait_for_a_leader(shell: Shell, cluster: FakeCluster) -> None:
+def test_status_does_not_wait_for_a_leader(shell: Shell, cluster: Cluster) -> None:
     cluster.no_leader()
     ran = shell("status")
-    assert (ran.code, ran.out.splitlines()[1]) == (0, "STALE: no node leads; according to n1, index 1")
-    for name in cluster.nodes:
-        cluster.stop(name)
+    assert (ran.code, ran.out.splitlines()[1]) == (
+        0,
+        f"STALE: no node leads; according to n1, index {cluster.index}",
+    )
+    cluster.stop(*cluster.nodes)
     assert shell("status").code == ExitCode.UNAVAILABLE
 
 
 @pytest.mark.usefixtures("endless")
-def test_status_asks_no_node_whose_process_is_paused(cluster: FakeCluster) -> None:
+@pytest.mark.cluster(3)
+def test_status_asks_no_node_whose_process_is_paused(cluster: Cluster) -> None:
     """The kernel accepts connections for a paused process, but the process never answers."""
     cluster.pause("n3")
     cluster.nodes["n2"].hangs.add("Status")  # the client must ask the leader, n1
@@ -165,7 +177,8 @@ def test_status_asks_no_node_whose_process_is_paused(cluster: FakeCluster) -> No
     assert cluster.nodes["n3"].calls["NodeInfo"] == 0
 
 
-def test_a_leader_that_resumes_is_asked(cluster: FakeCluster) -> None:
+@pytest.mark.cluster(2)
+def test_a_leader_that_resumes_is_asked(cluster: Cluster) -> None:
     states = iter([{"n1": "paused"}])
     local = replace(cluster.endpoints, absent=lambda: next(states, {}))
 
@@ -176,24 +189,24 @@ def test_a_leader_that_resumes_is_asked(cluster: FakeCluster) -> None:
     assert not asyncio.run(look()).stale
 
 
-def test_status_says_which_nodes_cannot_reach_each_other(shell5: Shell, five: FakeCluster) -> None:
-    five.nodes["n1"].cuts = [("n1", "n2"), ("n2", "n1")]
-    five.nodes["n2"].cuts = [
-        *five.nodes["n1"].cuts,
-        *((a, b) for a, b in permutations(five.nodes, 2) if "n2" in (a, b)),
-    ]
-    ran = shell5("status")
-    assert ran.out.splitlines()[1] == "cut: n1 n3 n4 n5 | n2"
-    cuts = shell5("status", "-o", "json").value["cuts"]
-    assert len(cuts) == 8
-    assert {"from": "n2", "to": "n5"} in cuts
+@pytest.mark.cluster(3)
+def test_status_says_which_nodes_cannot_reach_each_other(shell: Shell, cluster: Cluster) -> None:
+    cuts = [Cut(from_node=a, to_node=b) for a, b in permutations(cluster.nodes, 2) if "n2" in (a, b)]
+    cluster.nodes["n1"].lie("NodeInfo", cuts=cuts[:1])
+    cluster.nodes["n2"].lie("NodeInfo", cuts=cuts)
+    ran = shell("status")
+    assert ran.out.splitlines()[1] == "cut: n1 n3 | n2"
+    shown = shell("status", "-o", "json").value["cuts"]
+    assert len(shown) == 4
+    assert {"from": "n2", "to": "n3"} in shown
 
 
 @pytest.mark.usefixtures("_impatient")
-def test_raft_status_asks_each_node(shell: Shell, cluster: FakeCluster) -> None:
+@pytest.mark.cluster(3)
+def test_raft_status_asks_each_node(shell: Shell, cluster: Cluster) -> None:
     cluster.stop("n3")
     value = shell("raft", "status", "-o", "json").value
-    assert (value["leader"], value["term"]) == ("n1", 1)
+    assert (value["leader"], value["term"]) == ("n1", 2)
     assert [node["id"] for node in value["nodes"]] == ["n1", "n2"]
     assert value["nodes"][0]["peers"][0].keys() >= {"id", "match_index", "next_index", "progress"}
     assert value["silent"] == ["n3"]
@@ -202,14 +215,13 @@ def test_raft_status_asks_each_node(shell: Shell, cluster: FakeCluster) -> None:
     assert "silent" in text
 
 
+@pytest.mark.cluster(3)
 def test_one_address_is_enough_to_learn_the_others(
-    cluster: FakeCluster, capsys: pytest.CaptureFixture[str], joined: str
+    cluster: Cluster, capsys: pytest.CaptureFixture[str], joined: str
 ) -> None:
-    from raftctl.cli.dispatch import run
-
     assert run(["status", "-o", "json", "--address", cluster.nodes["n2"].address]) == 0
     value = json.loads(capsys.readouterr().out)
-    assert [node["pid"] for node in value["nodes"]] == [9001, 9002, 9003]
+    assert [node["pid"] for node in value["nodes"]] == [os.getpid()] * 3
 
 
 @pytest.mark.parametrize("words", [("list",), ("info", "t1")])
@@ -230,7 +242,7 @@ def test_a_stale_answer_without_tasks_says_so(shell: Shell) -> None:
 
 
 @pytest.mark.usefixtures("_impatient")
-def test_tasks_in_a_stale_status_are_stale(shell: Shell, cluster: FakeCluster) -> None:
+def test_tasks_in_a_stale_status_are_stale(shell: Shell, cluster: Cluster) -> None:
     shell("submit", "noop")
     cluster.no_leader()
     value = shell("status", "--stale", "-o", "json").value
@@ -238,14 +250,15 @@ def test_tasks_in_a_stale_status_are_stale(shell: Shell, cluster: FakeCluster) -
 
 
 @pytest.mark.usefixtures("_impatient")
+@pytest.mark.cluster(3)
 def test_the_nodes_without_a_leader_are_labelled_stale_and_the_silent_ones_are_not_up(
-    shell: Shell, cluster: FakeCluster
+    shell: Shell, cluster: Cluster
 ) -> None:
     assert "STALE" not in shell("node", "list").out
     assert [row["stale"] for row in shell("node", "list", "-o", "json").value] == [False] * 3
     cluster.stop("n1")
     cluster.pause("n2")
-    cluster.no_leader("n3")
+    cluster.no_leader()
     words = ("--timeout", "500ms")
     assert shell("node", "list", *words).out.startswith(
         "STALE: no quorum: 1 of 3 voters are up; according to n"

@@ -7,7 +7,7 @@ import pytest
 from raftctl.client.models import LogChunk, OutputStream
 from raftctl.commands.waiting.printing import last_lines
 from tests.raftctl.commands.conftest import Shell
-from tests.raftctl.fake_server import FakeCluster
+from tests.raftctl.harness.cluster import Cluster
 
 
 @pytest.mark.parametrize(
@@ -28,17 +28,15 @@ def test_the_last_lines_of_an_output(pieces: list[bytes], count: int | None, lef
 
 
 @pytest.mark.parametrize("words", [(), ("-f",)])
-def test_logs_and_events_begin_near_the_end(
-    words: tuple[str, ...], shell: Shell, cluster: FakeCluster
-) -> None:
-    cluster.logs["t1"] = [(False, b"one\ntwo\n"), (True, b"three\n")]
-    shell("submit", "noop")
+def test_logs_and_events_begin_near_the_end(words: tuple[str, ...], shell: Shell, cluster: Cluster) -> None:
+    cluster.submit()
+    cluster.write("t1", b"one\ntwo\n", b"three\n")
     cluster.end("t1")
     ran = shell("logs", *words, "--tail", "2", "t1")
     assert (ran.code, ran.out, ran.err) == (0, "two\n", "three\n")
 
 
-def test_the_last_changes(shell: Shell, cluster: FakeCluster) -> None:
+def test_the_last_changes(shell: Shell, cluster: Cluster) -> None:
     for _ in range(3):
         shell("submit", "noop")
     everything = shell("events").out.splitlines()

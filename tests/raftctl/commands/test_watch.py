@@ -21,7 +21,7 @@ import pytest
 
 from raftd.errors import ExitCode
 from raftd.pb import scheduler_pb2
-from tests.raftctl.fake_server import FakeCluster
+from tests.raftctl.harness.cluster import Cluster
 from tests.support import wait_until
 
 CONTROL = re.compile(r"\x1b\[[0-9;?]*[A-Za-z]")
@@ -35,7 +35,7 @@ class Typed:
 
     def __init__(
         self,
-        cluster: FakeCluster,
+        cluster: Cluster,
         *words: str,
         terminal: tuple[int, int] | None = None,
         reads: int | None = None,
@@ -96,7 +96,7 @@ class Typed:
 
 @contextmanager
 def typed(
-    cluster: FakeCluster, *words: str, terminal: tuple[int, int] | None = None, reads: int | None = None
+    cluster: Cluster, *words: str, terminal: tuple[int, int] | None = None, reads: int | None = None
 ) -> Iterator[Typed]:
     running = Typed(cluster, *words, terminal=terminal, reads=reads)
     try:
@@ -107,20 +107,16 @@ def typed(
         running.end()
 
 
-def submit(cluster: FakeCluster) -> None:
-    with cluster.changed:
-        cluster._accept(scheduler_pb2.Submission(kind="noop", request_id=f"r{cluster.index}"))
-
-
-def test_into_a_pipe_every_change_is_a_line_through_a_change_of_leader(cluster: FakeCluster) -> None:
+@pytest.mark.cluster(3)
+def test_into_a_pipe_every_change_is_a_line_through_a_change_of_leader(cluster: Cluster) -> None:
     with typed(cluster, "status", "--watch") as watching:
         watching.line("leader n1")
         wait_until(cluster.all_watched, 10, "the watch is open")
-        submit(cluster)
+        cluster.submit()
         assert "t1     submitted" in watching.line("t1 ")
-        cluster.lead("n2", term=2)
+        cluster.lead("n2")
         cluster.stop("n1")
-        assert "n2 leads after n1, term 2" in watching.line(" leads ")
+        assert "n2 leads after n1, term 3" in watching.line(" leads after ")
         assert "2 of 3 voters are up" in watching.line(" voters ")
         cluster.end("t1")
         assert "t1     succeeded" in watching.line("succeeded")
@@ -128,50 +124,50 @@ def test_into_a_pipe_every_change_is_a_line_through_a_change_of_leader(cluster: 
         assert not any("Traceback" in line for line in watching.err)
 
 
-def test_a_small_terminal_shows_the_leader_above_a_long_queue(cluster: FakeCluster) -> None:
-    for _ in range(40):
-        submit(cluster)
+@pytest.mark.cluster(3)
+def test_a_small_terminal_shows_the_leader_above_a_long_queue(cluster: Cluster) -> None:
+    cluster.submit(count=40)
     with typed(cluster, "status", "--watch", terminal=(24, 80)) as watching:
         watching.line("leader n1")
-        cluster.lead("n2", term=2)
+        cluster.lead("n2")
         cluster.stop("n1")
-        assert "n2 leads after n1, term 2" in watching.line(" leads ")
+        assert "n2 leads after n1, term 3" in watching.line(" leads after ")
         assert "2 of 3 voters are up" in watching.line(" voters ")
         assert watching.interrupt() == ExitCode.INTERRUPTED
 
 
-def test_a_new_leader_is_shown_with_the_previous_one(cluster: FakeCluster) -> None:
+@pytest.mark.cluster(2)
+def test_a_new_leader_is_shown_with_the_previous_one(cluster: Cluster) -> None:
     with typed(cluster, "status", "--watch") as watching:
         watching.line("leader n1")
         cluster.no_leader()
-        assert "n1 no longer leads, and there is no new leader yet" in watching.line(" leads")
-        for node in cluster.nodes.values():
-            node.always.clear()
-        cluster.lead("n2", term=2)
-        assert "n2 leads after n1, term 2" in watching.line(" leads")
+        assert "n1 no longer leads, and there is no new leader yet" in watching.line(" no longer ")
+        cluster.lead("n2")
+        assert "n2 leads after n1, term 4" in watching.line(" leads after ")
         watching.interrupt()
         assert not any(" voters " in line for line in watching.out)  # shown only if their number changes
 
 
-def test_as_json_every_line_is_a_status_with_its_changes(cluster: FakeCluster) -> None:
+def test_as_json_every_line_is_a_status_with_its_changes(cluster: Cluster) -> None:
     with typed(cluster, "status", "--watch", "-o", "json") as watching:
         first: dict[str, Any] = json.loads(watching.line("{"))
-        assert (first["leader"], first["changes"]) == ("n1", [])
+        assert first["leader"] == "n1"
+        assert not any(change["task_id"] for change in first["changes"])
         wait_until(cluster.all_watched, 10, "the watch is open")
-        submit(cluster)
+        cluster.submit()
         second = json.loads(watching.line("submitted"))
         assert second["pending"] == 1
-        assert [change["task_id"] for change in second["changes"]] == ["t1"]
+        assert [change["task_id"] for change in second["changes"] if change["task_id"]] == ["t1"]
         watching.interrupt()
         assert all(json.loads(line)["cluster"] for line in watching.out)
 
 
 @pytest.mark.parametrize("words", [("submit", "noop", "--wait"), ("task", "wait", "t1")])
 def test_after_ctrl_c_the_task_continues_and_can_be_cancelled(
-    cluster: FakeCluster, words: tuple[str, ...]
+    cluster: Cluster, words: tuple[str, ...]
 ) -> None:
     if words[0] == "task":
-        submit(cluster)
+        cluster.submit()
     with typed(cluster, *words) as waiting:
         wait_until(cluster.all_watched, 10, "it waits")
         assert waiting.interrupt() == ExitCode.INTERRUPTED
@@ -180,8 +176,7 @@ def test_after_ctrl_c_the_task_continues_and_can_be_cancelled(
     assert cluster.nodes["n1"].calls["Cancel"] == 0
 
 
-def test_ctrl_c_cancels_the_tasks_of_run(cluster: FakeCluster) -> None:
-    cluster.kinds.add("shell")
+def test_ctrl_c_cancels_the_tasks_of_run(cluster: Cluster) -> None:
     with typed(cluster, "run", "--array", "1-2", "ls") as running:
         wait_until(cluster.all_watched, 10, "it waits")
         assert running.interrupt() == ExitCode.INTERRUPTED
@@ -198,11 +193,10 @@ def test_ctrl_c_cancels_the_tasks_of_run(cluster: FakeCluster) -> None:
         ("events", "--follow"),
     ],
 )
-def test_a_command_ends_when_its_reader_does(cluster: FakeCluster, words: tuple[str, ...]) -> None:
+def test_a_command_ends_when_its_reader_does(cluster: Cluster, words: tuple[str, ...]) -> None:
     """As in ``raftctl status --watch | head -1``. Nothing changes, so the command prints no second line."""
-    submit(cluster)
-    cluster.logs["t1"] = [(False, b"first line\n")]
-    cluster.tasks["t1"].attempts.add(number=1)  # it runs
+    cluster.submit()
+    cluster.write("t1", b"first line\n")
     with typed(cluster, *words, reads=1) as running:
         assert running.end() == ExitCode.ERROR
         assert (len(running.out), running.err) == (1, [])

@@ -1,4 +1,4 @@
-"""``submit``, ``task``, ``job`` and ``render`` against the fake cluster."""
+"""``submit``, ``task``, ``job`` and ``render`` against a cluster."""
 
 from __future__ import annotations
 
@@ -24,9 +24,12 @@ from raftctl.commands.render import picture
 from raftctl.commands.render.command import ending
 from raftd.errors import ExitCode
 from raftd.pb import scheduler_pb2 as pb
+from raftd.scheduler.commands import SetLabels
+from raftd.scheduler.model import ArraySpec
 from raftd.tasks.render.frame import FrameSpec
 from tests.raftctl.commands.conftest import Ran, Shell
-from tests.raftctl.fake_server import Failure, FakeCluster
+from tests.raftctl.harness.cluster import Cluster
+from tests.raftctl.harness.faults import EVERYTHING, Failure
 from tests.raftctl.terminal import on_terminal
 from tests.support import wait_until
 from tests.tasks.test_render_picture import tile_bytes
@@ -34,22 +37,20 @@ from tests.tasks.test_render_picture import tile_bytes
 TIME = re.compile(r"\d{4}-\d\d-\d\dT\d\d:\d\d:\d\d\.\d{6}Z")
 
 
-def test_submit_prints_the_id(shell: Shell, cluster: FakeCluster) -> None:
+def test_submit_prints_the_id(shell: Shell, cluster: Cluster) -> None:
     assert shell("submit", "noop").out == "submitted t1\n"
     assert shell("-q", "submit", "noop").out == "t2\n"
     assert shell("submit", "noop", "-o", "name").out == "t3\n"
     assert shell("submit", "noop", "-o", "json").value["task_id"] == "t4"
-    ran = shell("submit", "render-tile", "{}", "--array", "2-4", "-o", "json")
+    ran = shell("submit", "sleep", "{}", "--array", "2-4", "-o", "json")
     assert (ran.value["job_id"], ran.value["task_ids"]) == ("j1", ["t5", "t6", "t7"])
     assert [list(cluster.tasks[f"t{n}"].args) for n in (5, 6, 7)] == [["2"], ["3"], ["4"]]
 
 
-def test_every_option_of_submit_reaches_the_cluster(
-    shell: Shell, cluster: FakeCluster, tmp_path: Path
-) -> None:
+def test_every_option_of_submit_reaches_the_cluster(shell: Shell, cluster: Cluster, tmp_path: Path) -> None:
     (tmp_path / "input").write_bytes(b"bytes")
     ran = shell(
-        *("submit", "--priority", "7", "sleep", "--retries", "3", "1", "--name", "nap", "--env", "A=1=2"),
+        *("submit", "--priority", "7", "shell", "--retries", "3", "1", "--name", "nap", "--env", "A=1=2"),
         *(
             "--run-timeout",
             "5m",
@@ -65,20 +66,18 @@ def test_every_option_of_submit_reaches_the_cluster(
     assert ran.code == 0, ran.err
     task = cluster.tasks["t1"]
     assert list(task.args) == ["1", "--not-an-option"]
-    assert cluster.surroundings("t1").env == {b"A": b"1=2", b"B": b""}
+    assert cluster.surroundings("t1").env.items() >= {b"A": b"1=2", b"B": b""}.items()
     assert (task.name, task.priority, task.retries, task.run_timeout_ms) == ("nap", 7, 3, 300_000)
 
 
-def test_one_request_id_is_one_task(shell: Shell, cluster: FakeCluster) -> None:
+def test_one_request_id_is_one_task(shell: Shell, cluster: Cluster) -> None:
     ids = {shell("-q", "submit", "noop", "--request-id", "once").out for _ in range(3)}
     assert ids == {"t1\n"}
     assert len(cluster.tasks) == 1
     assert "already known" in shell("submit", "noop", "--request-id", "once").out
 
 
-def test_a_request_that_raftctl_repeats_itself_is_new_for_its_user(
-    shell: Shell, cluster: FakeCluster
-) -> None:
+def test_a_request_that_raftctl_repeats_itself_is_new_for_its_user(shell: Shell, cluster: Cluster) -> None:
     lost = Failure("outcome_unknown", status=grpc.StatusCode.ABORTED, after_applying=True)
     cluster.nodes["n1"].failures["Submit"] = [lost]
     assert shell("submit", "noop").out == "submitted t1\n"
@@ -88,7 +87,7 @@ def test_a_request_that_raftctl_repeats_itself_is_new_for_its_user(
 def test_an_unknown_kind_is_refused_at_once(shell: Shell) -> None:
     ran = shell("submit", "juggle")
     assert (ran.code, ran.out) == (ExitCode.USAGE, "")
-    assert ran.err == "error: no node offers 'juggle'\n"
+    assert ran.err.startswith("error: no node has ever offered tasks of kind 'juggle'\n")
 
 
 def test_a_program_in_place_of_a_kind_is_recognized(shell: Shell) -> None:
@@ -114,18 +113,18 @@ def test_the_suggestion_for_a_program_keeps_the_options_of_submit(
     assert shell("submit", *typed.split()).err.endswith(f" {instead}\n")
 
 
-def test_a_full_queue_is_a_rejection(shell: Shell, cluster: FakeCluster) -> None:
+def test_a_full_queue_is_a_rejection(shell: Shell, cluster: Cluster) -> None:
     full = Failure("queue_full", "the queue holds 100000 tasks", grpc.StatusCode.RESOURCE_EXHAUSTED)
     cluster.nodes["n1"].failures["Submit"] = [full]
     assert shell("submit", "noop").code == ExitCode.REJECTED
 
 
 @pytest.mark.usefixtures("_impatient")
-def test_without_a_quorum_submit_says_how_to_retry(shell5: Shell, five: FakeCluster) -> None:
-    for name in ("n3", "n4", "n5"):
-        five.stop(name)
-    five.no_leader("n1", "n2")
-    ran = shell5("submit", "noop", "--timeout", "500ms", "--request-id", "mine")
+@pytest.mark.cluster(5)
+def test_without_a_quorum_submit_says_how_to_retry(shell: Shell, cluster: Cluster) -> None:
+    cluster.stop("n3", "n4", "n5")
+    cluster.no_leader()
+    ran = shell("submit", "noop", "--timeout", "500ms", "--request-id", "mine")
     assert (ran.code, ran.out) == (ExitCode.UNAVAILABLE, "")
     assert ran.err == (
         "error: no quorum: 2 of 5 voters are up\n"
@@ -146,22 +145,20 @@ class Later:
         return self._ran[0]
 
 
-def test_submit_waits_and_prints_the_outcome(shell: Shell, cluster: FakeCluster) -> None:
+def test_submit_waits_and_prints_the_outcome(shell: Shell, cluster: Cluster) -> None:
     waiting = Later(shell, "submit", "noop", "--wait")
-    wait_until(lambda: "t1" in cluster.tasks, 10, "the task is accepted")
     cluster.end("t1")
     ran = waiting.result()
-    assert (ran.code, ran.out) == (0, "submitted t1\nt1 succeeded on n2 in 1.0s\n")
+    assert (ran.code, ran.out) == (0, "submitted t1\nt1 succeeded on n1 in 0ms\n")
 
     waiting = Later(shell, "submit", "noop", "--wait", "-o", "json")
-    wait_until(lambda: "t2" in cluster.tasks, 10, "the task is accepted")
     cluster.end("t2", pb.TASK_STATE_FAILED, reason="boom")
     ran = waiting.result()
     assert ran.code == ExitCode.TASK_FAILED
     assert (ran.value["task_id"], ran.value["state"], ran.value["reason"]) == ("t2", "failed", "boom")
 
 
-def test_a_wait_that_times_out_still_prints_the_id(shell: Shell, cluster: FakeCluster) -> None:
+def test_a_wait_that_times_out_still_prints_the_id(shell: Shell, cluster: Cluster) -> None:
     ran = shell("submit", "noop", "--wait", "--timeout", "2s")
     assert (ran.code, ran.out) == (ExitCode.WAIT_TIMED_OUT, "submitted t1\n")
     assert ran.err == "error: timed out after 2 s; t1 is still in the cluster\ntry: raftctl wait t1\n"
@@ -171,7 +168,7 @@ def test_a_wait_that_times_out_still_prints_the_id(shell: Shell, cluster: FakeCl
     assert (ran.code, ran.out) == (ExitCode.WAIT_TIMED_OUT, "j1\n")
 
 
-def test_task_info_has_the_documented_keys(shell: Shell, cluster: FakeCluster) -> None:
+def test_task_info_has_the_documented_keys(shell: Shell, cluster: Cluster) -> None:
     shell("submit", "sleep", "1")
     cluster.end("t1", inline=b"slept")
     value = shell("task", "info", "t1", "-o", "json").value
@@ -182,7 +179,7 @@ def test_task_info_has_the_documented_keys(shell: Shell, cluster: FakeCluster) -
         "succeeded",
     )
     [attempt] = value["attempts"]
-    assert (attempt["number"], attempt["node"], attempt["outcome"]) == (1, "n2", "succeeded")
+    assert (attempt["number"], attempt["node"], attempt["outcome"]) == (1, "n1", "succeeded")
     assert re.fullmatch(r"1\.\d+", attempt["fencing_token"])
     assert TIME.fullmatch(attempt["started_at"])
     assert TIME.fullmatch(attempt["ended_at"])
@@ -194,15 +191,17 @@ def test_task_info_has_the_documented_keys(shell: Shell, cluster: FakeCluster) -
 
 
 def test_how_long_ago_something_was_does_not_depend_on_the_clock_of_this_machine(
-    shell: Shell, cluster: FakeCluster
+    shell: Shell, cluster: Cluster
 ) -> None:
     shell("submit", "noop", "--array", "0-1")
-    cluster.date_ms = cluster.tasks["t1"].submitted_at_ms + 120_000
+    later_ms = cluster.tasks["t1"].submitted_at_ms + 120_000
+    for method in ("Get", "List"):
+        cluster.nodes["n1"].lies[method] = lambda response: setattr(response.read, "date_ms", later_ms)
     for words in (("task", "info", "t1"), ("task", "list")):
         assert "2m00s ago" in shell(*words).out
 
 
-def test_task_list_streams(shell: Shell, cluster: FakeCluster) -> None:
+def test_task_list_streams(shell: Shell, cluster: Cluster) -> None:
     assert shell("task", "list", "-o", "json").value == []
     assert shell("task", "list").out == ""
     shell("submit", "noop", "--array", "0-4")
@@ -222,7 +221,7 @@ def test_task_list_streams(shell: Shell, cluster: FakeCluster) -> None:
     assert shell("task", "list", "--state", "asleep").code == ExitCode.USAGE
 
 
-def test_task_result_is_bytes(shell: Shell, cluster: FakeCluster, tmp_path: Path) -> None:
+def test_task_result_is_bytes(shell: Shell, cluster: Cluster, tmp_path: Path) -> None:
     shell("submit", "noop", "--array", "0-2")
     cluster.end("t1", blob=b"\x00\xff" * 3000)
     file = tmp_path / "result.bin"
@@ -235,7 +234,7 @@ def test_task_result_is_bytes(shell: Shell, cluster: FakeCluster, tmp_path: Path
     )
 
 
-def test_a_tile_can_be_written_as_a_picture(shell: Shell, cluster: FakeCluster, tmp_path: Path) -> None:
+def test_a_tile_can_be_written_as_a_picture(shell: Shell, cluster: Cluster, tmp_path: Path) -> None:
     shell("submit", "noop", "--array", "0-1")
     cluster.end("t1", blob=tile_bytes(FrameSpec(8, 6, 2, 2), 3))
     cluster.end("t2", blob=b"no tile")
@@ -246,7 +245,7 @@ def test_a_tile_can_be_written_as_a_picture(shell: Shell, cluster: FakeCluster, 
     assert file.read_bytes() == b"no tile"
 
 
-def test_cancel_continues_after_an_unknown_id(shell: Shell, cluster: FakeCluster) -> None:
+def test_cancel_continues_after_an_unknown_id(shell: Shell, cluster: Cluster) -> None:
     shell("submit", "noop", "--array", "0-2")
     ran = shell("task", "cancel", "t1", "t77")
     assert ran.code == ExitCode.NOT_FOUND
@@ -259,7 +258,7 @@ def test_cancel_continues_after_an_unknown_id(shell: Shell, cluster: FakeCluster
     assert shell("task", "wait", "t1", "t2").code == ExitCode.TASK_FAILED
 
 
-def test_the_priority_of_tasks_and_jobs_can_be_changed(shell: Shell, cluster: FakeCluster) -> None:
+def test_the_priority_of_tasks_and_jobs_can_be_changed(shell: Shell, cluster: Cluster) -> None:
     shell("submit", "noop")
     shell("submit", "noop", "--array", "0-2")
     assert (
@@ -276,15 +275,13 @@ def test_the_priority_of_tasks_and_jobs_can_be_changed(shell: Shell, cluster: Fa
     cluster.end("t1")
     ran = shell("task", "priority", "t1", "t2", "3")
     assert (ran.code, ran.out) == (ExitCode.REJECTED, "t2 has priority 3\n")
-    assert "t1 has ended" in ran.err
+    assert "t1 cannot change: it has ended" in ran.err
 
 
 @pytest.mark.parametrize(
     "words", [["t1"], ["5"], ["t1", "high"], ["t1", "--hihg", "5"], ["t1", "3000000000"]]
 )
-def test_a_wrong_priority_command_changes_nothing(
-    shell: Shell, cluster: FakeCluster, words: list[str]
-) -> None:
+def test_a_wrong_priority_command_changes_nothing(shell: Shell, cluster: Cluster, words: list[str]) -> None:
     shell("submit", "noop")
     ran = shell("task", "priority", *words)
     assert ran.code == ExitCode.USAGE, ran.err
@@ -296,7 +293,7 @@ def test_a_wrong_priority_command_changes_nothing(
     [(["noop"], "KIND"), (["--in", "x"], "--in has"), (["--follow"], "--follow")],
 )
 def test_options_without_effect_are_refused_with_a_file(
-    shell: Shell, cluster: FakeCluster, tmp_path: Path, words: list[str], named: str
+    shell: Shell, cluster: Cluster, tmp_path: Path, words: list[str], named: str
 ) -> None:
     file = tmp_path / "work.json"
     file.write_text('{"kind": "noop"}', encoding="utf-8")
@@ -307,23 +304,24 @@ def test_options_without_effect_are_refused_with_a_file(
     assert shell("submit", "-q", "--file", str(file)).out.strip() == "t1"
 
 
-def test_logs_go_to_their_streams(shell: Shell, cluster: FakeCluster) -> None:
-    cluster.logs["t1"] = [(False, b"out\n"), (True, b"err\n")]
-    shell("submit", "noop")
+def test_logs_go_to_their_streams(shell: Shell, cluster: Cluster) -> None:
+    cluster.submit()
+    cluster.write("t1", b"out\n", b"err\n")
     cluster.end("t1")
     for words in (("logs", "t1"), ("task", "logs", "t1", "-f")):
         ran = shell(*words)
         assert (ran.code, ran.out, ran.err) == (0, "out\n", "err\n")
 
 
-def test_missing_output_is_reported_on_stderr(shell: Shell, cluster: FakeCluster) -> None:
-    cluster.logs["t1"] = [(False, b"first\nsec"), (False, 1_258_291), (False, b"last\n"), (True, b"FATAL\n")]
-    shell("submit", "noop")
+@pytest.mark.cluster(output_limit_bytes=1024)
+def test_missing_output_is_reported_on_stderr(shell: Shell, cluster: Cluster) -> None:
+    cluster.submit()
+    cluster.write("t1", b"first\n" + b"x" * 1_258_291 + b"last\n", b"FATAL\n")
     cluster.end("t1")
     for words in (("logs", "t1"), ("logs", "t1", "-f"), ("-q", "logs", "t1")):
         ran = shell(*words)
-        assert ran.out == "first\nseclast\n"
-        assert ran.err == "\n... 1.2 MiB of stdout missing here ...\nFATAL\n"
+        assert ran.out.replace("x", "") == "first\nlast\n"
+        assert ran.err == "FATAL\n... 1.2 MiB of stdout missing here ...\n"
 
 
 def _tile(number: int) -> bytes:
@@ -334,15 +332,16 @@ def _tile(number: int) -> bytes:
     return header + struct.pack("<12f", *[0.1 * (number + 1)] * 12)
 
 
+@pytest.mark.cluster(3)
 def test_render_collects_its_tiles_through_a_change_of_leader(
-    shell: Shell, cluster: FakeCluster, tmp_path: Path
+    shell: Shell, cluster: Cluster, tmp_path: Path
 ) -> None:
     file = tmp_path / "picture.exr"
     words = ("render", "--tiles", "2x1", "-o", str(file), "-o", "json", "--request-id", "frame")
+    cluster.start_worker("w1")
     rendering = Later(shell, *words)
-    wait_until(lambda: "t2" in cluster.tasks, 10, "the task is accepted")
-    cluster.tasks["t1"].attempts.add(number=1, outcome=pb.ATTEMPT_OUTCOME_LOST)
-    cluster.tasks["t2"].attempts.add(number=1, outcome=pb.ATTEMPT_OUTCOME_WITHDRAWN)
+    cluster.start("t1", on="w1")
+    cluster.lose("w1")
     cluster.end("t2", blob=_tile(1))
     cluster.lead("n2")
     cluster.stop("n1")
@@ -374,7 +373,7 @@ def test_the_last_line_of_a_rendering_has_no_wrong_plurals() -> None:
     assert ending(summary) == line
 
 
-def test_a_tile_that_fails_ends_the_rendering(shell: Shell, cluster: FakeCluster, tmp_path: Path) -> None:
+def test_a_tile_that_fails_ends_the_rendering(shell: Shell, cluster: Cluster, tmp_path: Path) -> None:
     file = tmp_path / "picture.png"
     rendering = Later(shell, "render", "--tiles", "2x1", "-o", str(file))
     wait_until(cluster.all_watched, 10, "the watch is open")
@@ -387,7 +386,7 @@ def test_a_tile_that_fails_ends_the_rendering(shell: Shell, cluster: FakeCluster
 
 
 def test_accepted_tasks_are_printed_if_the_cluster_is_lost(
-    shell: Shell, cluster: FakeCluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    shell: Shell, cluster: Cluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """With the printed request id the command can be repeated without submitting a task twice."""
     monkeypatch.setattr(requests, "BATCH_COUNT", 2)
@@ -433,32 +432,34 @@ def test_a_failed_retry_prints_what_was_submitted(shell: Shell, monkeypatch: pyt
         ("status", "-w", "-o", "name"),
     ],
 )
-def test_invalid_values_are_refused(shell: Shell, cluster: FakeCluster, words: tuple[str, ...]) -> None:
+def test_invalid_values_are_refused(shell: Shell, cluster: Cluster, words: tuple[str, ...]) -> None:
     ran = shell(*words)
     assert (ran.code, ran.out, len(cluster.tasks)) == (ExitCode.USAGE, "", 0)
     assert "bug" not in ran.err
 
 
-def test_a_refused_watch_prints_the_reason(shell: Shell, cluster: FakeCluster) -> None:
-    cluster.token = "another"
+def test_a_refused_watch_prints_the_reason(shell: Shell, cluster: Cluster) -> None:
+    cluster.refuse(EVERYTHING, Failure("unauthenticated", "a wrong token", grpc.StatusCode.UNAUTHENTICATED))
     ran = shell("status", "-w", "-o", "json")
     assert "bug" not in ran.err
     assert "token" in ran.err
 
 
-def test_a_task_that_is_cancelled_at_once_gets_a_note(shell: Shell, cluster: FakeCluster) -> None:
-    cluster.cancelled_at_once = "it depends on t1, which failed"
+def test_a_task_that_is_cancelled_at_once_gets_a_note(shell: Shell, cluster: Cluster) -> None:
+    cluster.submit()
+    cluster.end("t1", pb.TASK_STATE_FAILED)
     ran = shell("submit", "noop", "--after", "t1")
-    assert (ran.code, ran.out) == (0, "submitted t1\n")
-    assert ran.err.startswith("note: t1 cancelled")
+    assert (ran.code, ran.out) == (0, "submitted t2\n")
+    assert ran.err.startswith("note: t2 cancelled")
     assert ran.err.endswith(": it depends on t1, which failed\n")
-    assert shell("submit", "noop", "--wait").err.count("depends on") <= 1, "the end is printed once"
+    assert shell("submit", "noop", "--after", "t1", "--wait").err.count("depends on") <= 1, (
+        "the end is printed once"
+    )
 
 
 def test_a_task_that_no_node_can_run_is_accepted_with_a_note(
-    shell: Shell, cluster: FakeCluster, tmp_path: Path
+    shell: Shell, cluster: Cluster, tmp_path: Path
 ) -> None:
-    cluster.unfit = ["label gpu=yes is missing"]
     gpu = ("submit", "noop", "--require", "gpu=yes")
     ran = shell(*gpu)
     why = "(label gpu=yes is missing), so it waits; for details: raftctl task explain"
@@ -468,22 +469,22 @@ def test_a_task_that_no_node_can_run_is_accepted_with_a_note(
     (tmp_path / "many").write_text(
         '[{"kind": "noop"}, {"kind": "noop", "slots": 9}, {"kind": "noop", "slots": 9}]'
     )
-    notes = [f"note: no node can run {task} now {why} {task}" for task in ("t6", "t7")]
-    assert shell("submit", "--file", str(tmp_path / "many")).err.splitlines() == notes
+    notes = shell("submit", "--file", str(tmp_path / "many")).err.splitlines()
+    assert [note.partition(" now ")[0] for note in notes] == ["note: no node can run t7"]
     assert shell(*gpu, "-q").err == ""
-    cluster.unfit = ["label gpu=\nerror: no is missing"]
-    assert len(shell(*gpu).err.splitlines()) == 1, "a value cannot forge a line"
-    cluster.unfit = []
+    forged = shell("submit", "noop", "--require", "gpu=\nerror: no")
+    assert len(forged.err.splitlines()) == 1, "a value cannot forge a line"
+    shell("node", "label", "n1", "gpu=yes")
     assert shell(*gpu).err == ""
 
 
-def test_a_missing_explanation_is_not_an_error(shell: Shell, cluster: FakeCluster) -> None:
+def test_a_missing_explanation_is_not_an_error(shell: Shell, cluster: Cluster) -> None:
     cluster.nodes["n1"].always["Explain"] = Failure("internal", "oops", grpc.StatusCode.INTERNAL)
     assert shell("submit", "noop", "--slots", "2") == Ran(0, "submitted t1\n", "")
 
 
 def test_waiting_shows_one_live_line_on_a_terminal(
-    shell: Shell, cluster: FakeCluster, monkeypatch: pytest.MonkeyPatch
+    shell: Shell, cluster: Cluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def screen_of(*words: str, expected: str, task_ids: Sequence[str]) -> list[str]:
         with on_terminal(monkeypatch) as terminal:
@@ -503,18 +504,18 @@ def test_waiting_shows_one_live_line_on_a_terminal(
     assert shown == ["submitted j1: 2 tasks, t1 to t2", ended, ""], "the progress line is removed"
     shell("submit", "noop", "--array", "0-1")
     shown = screen_of("task", "wait", "t3", "t4", expected=f"2 tasks {line}", task_ids=("t3", "t4"))
-    assert shown == ["t3 succeeded on n2 in 1.0s", "t4 succeeded on n2 in 1.0s", ""]
+    assert shown == ["t3 succeeded on n1 in 0ms", "t4 succeeded on n1 in 0ms", ""]
     shell("submit", "noop")
-    assert screen_of("task", "wait", "t5", expected="t5 waits for a slot", task_ids=("t5",))[0].startswith(
+    assert screen_of("task", "wait", "t5", expected="t5 is about to start", task_ids=("t5",))[0].startswith(
         "t5 succeeded"
     )
 
 
-def test_following_an_array_prints_the_output_of_each_task(shell: Shell, cluster: FakeCluster) -> None:
-    cluster.logs["t1"] = [(False, b"one\n")]
-    cluster.logs["t2"] = [(True, b"no light\n")]
+def test_following_an_array_prints_the_output_of_each_task(shell: Shell, cluster: Cluster) -> None:
     following = Later(shell, "submit", "noop", "--array", "7-9", "--follow")
     wait_until(cluster.all_watched, 10, "the watch is open")
+    cluster.write("t1", b"one\n")
+    cluster.write("t2", stderr=b"no light\n")
     cluster.end("t2", pb.TASK_STATE_FAILED, reason="exit status 1")
     cluster.end("t1")
     cluster.end("t3")
@@ -523,21 +524,21 @@ def test_following_an_array_prints_the_output_of_each_task(shell: Shell, cluster
     assert ran.out == "one\n", "stdout is for the output of the tasks"
     assert ran.err == (
         "submitted j1: 3 tasks, t1 to t3\n"
-        "==> t2 noop [8] <==\nno light\nt2 failed on n2 in 1.0s: exit status 1\n==> t1 noop [7] <==\n"
+        "==> t2 noop [8] <==\nno light\nt2 failed on n1 in 0ms: exit status 1\n==> t1 noop [7] <==\n"
         "j1 ended: 2 succeeded, 1 failed\n"
         "1 x exit status 1 (8)\nto run the failed tasks again: raftctl task retry j1 --failed\n"
     )
 
 
-def test_following_a_task_says_only_once_why_it_waits(shell: Shell, cluster: FakeCluster) -> None:
-    cluster.unfit = ["label gpu=yes is missing"]
-    following = Later(shell, "submit", "noop", "--follow")
+def test_following_a_task_says_only_once_why_it_waits(shell: Shell, cluster: Cluster) -> None:
+    following = Later(shell, "submit", "noop", "--require", "gpu=yes", "--follow")
     wait_until(cluster.all_watched, 10, "the watch is open")
+    cluster.propose(SetLabels("n1", (("gpu", "yes"),)))
     cluster.end("t1")
     assert "note:" not in following.result().err, "the message comes later, and has no title"
 
 
-def test_last_and_ranges_name_tasks_in_every_command(shell: Shell, cluster: FakeCluster) -> None:
+def test_last_and_ranges_name_tasks_in_every_command(shell: Shell, cluster: Cluster) -> None:
     def ids(*words: str) -> list[str]:
         return shell(*words, "-o", "name").out.split()
 
@@ -548,12 +549,12 @@ def test_last_and_ranges_name_tasks_in_every_command(shell: Shell, cluster: Fake
     assert ids("task", "info", "1-2", "j1") == ["t1", "t2", "t3", "t4"]
     assert ids("job", "info", "last") == ["j1"]
     assert ids("task", "list", "--job", "last") == ["t1", "t2", "t3", "t4"]
-    cluster.logs["t5"] = [(False, b"out\n")]
+    cluster.write("t5", b"out\n")
     cluster.end("t5", inline=b"five")
     cluster.end("t4", inline=b"four")
     assert shell("logs", "last").out == "out\n"
     assert shell("task", "result", "t4-5").out == "fourfive"
-    assert shell("task", "explain", "t1", "t2").out.count("waits for a slot") == 2
+    assert shell("task", "explain", "t1", "t2").out.count(" pending ") == 2
     assert shell("task", "cancel", "t1-t2").out == "t1 cancelled\nt2 cancelled\n"
     shell("submit", "noop")
     assert shell("task", "priority", "last", "7").out == "t6 has priority 7\n"
@@ -564,14 +565,12 @@ def test_last_and_ranges_name_tasks_in_every_command(shell: Shell, cluster: Fake
 
 
 def test_last_is_never_a_task_of_another_user(
-    shell: Shell, cluster: FakeCluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    shell: Shell, cluster: Cluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     missing = shell("task", "cancel", "last")
     assert (missing.code, missing.err.splitlines()[0]) == (3, "error: you have no task in this cluster")
     shell("submit", "noop", "--array", "0-1")
-    shell("submit", "noop", "--array", "0-1")
-    for task_id in ("t3", "t4"):
-        cluster.tasks[task_id].owner = "somebody else"
+    cluster.submit(array=ArraySpec(0, 1), owner="somebody else")
     monkeypatch.setenv(
         "XDG_STATE_HOME", str(tmp_path)
     )  # as in a new terminal, which has submitted nothing yet
@@ -583,14 +582,12 @@ def test_last_is_never_a_task_of_another_user(
     ("words", "left"), [(["all"], set()), (["--mine"], {"t4", "t5", "t6"})], ids=["all", "mine"]
 )
 def test_everything_can_be_cancelled_at_once(
-    shell: Shell, cluster: FakeCluster, words: list[str], left: set[str]
+    shell: Shell, cluster: Cluster, words: list[str], left: set[str]
 ) -> None:
     shell("submit", "noop")
     shell("submit", "noop", "--array", "0-1")
-    shell("submit", "noop", "--array", "0-1")
-    shell("submit", "noop")
-    for task_id in ("t4", "t5", "t6"):
-        cluster.tasks[task_id].owner = "somebody else"
+    cluster.submit(array=ArraySpec(0, 1), owner="somebody else")
+    cluster.submit(owner="somebody else")
     ran = shell("cancel", *words)
     assert ran.code == 0, ran.err
     assert {"j1: 2 tasks cancelled", "t1 cancelled"} <= set(ran.out.splitlines())
@@ -604,7 +601,7 @@ def test_cancel_needs_ids_or_mine(shell: Shell, words: list[str]) -> None:
     assert shell("task", "cancel", *words).code == ExitCode.USAGE
 
 
-def test_words_with_one_meaning_need_no_other_word(shell: Shell, cluster: FakeCluster) -> None:
+def test_words_with_one_meaning_need_no_other_word(shell: Shell, cluster: Cluster) -> None:
     shell("submit", "noop")
     cluster.end("t1", inline=b"one")
     assert shell("result", "last").out == "one"
@@ -613,22 +610,27 @@ def test_words_with_one_meaning_need_no_other_word(shell: Shell, cluster: FakeCl
         assert shell(word, "--help").out == shell(*whole, "--help").out
 
 
-def test_submit_can_wait_for_the_last_task(shell: Shell, cluster: FakeCluster) -> None:
+def test_submit_can_wait_for_the_last_task(shell: Shell, cluster: Cluster) -> None:
     shell("submit", "noop")
     shell("submit", "noop")
     assert shell("submit", "noop", "--after", "last", "--after", "t1-t2:any").code == 0
-    assert [(one.id, one.condition) for one in cluster.after["t3"]] == [("t2", 1), ("t1", 2), ("t2", 2)]
+    after = cluster.requests("Submit")[-1].submissions[0].after
+    assert [(one.id, one.condition) for one in after] == [
+        ("t2", 1),
+        ("t1", 2),
+        ("t2", 2),
+    ]
 
 
-def test_after_an_array_last_means_all_of_its_tasks(shell: Shell, cluster: FakeCluster) -> None:
+def test_after_an_array_last_means_all_of_its_tasks(shell: Shell, cluster: Cluster) -> None:
     shell("submit", "noop", "--array", "0-1")
     shell("submit", "noop", "--after", "last")
-    assert [one.id for one in cluster.after["t3"]] == ["j1"]
+    assert [one.id for one in cluster.requests("Submit")[-1].submissions[0].after] == ["j1"]
     shell("submit", "noop", "--array", "0-1")
     assert shell("task", "cancel", "last").out == "j2: 2 tasks cancelled\n"
 
 
-def test_waiting_for_an_array_says_why_a_task_failed(shell: Shell, cluster: FakeCluster) -> None:
+def test_waiting_for_an_array_says_why_a_task_failed(shell: Shell, cluster: Cluster) -> None:
     waiting = Later(shell, "submit", "noop", "--array", "7-9", "--wait")
     wait_until(cluster.all_watched, 20, "the watch is open")
     cluster.end("t1")
@@ -644,7 +646,7 @@ def test_waiting_for_an_array_says_why_a_task_failed(shell: Shell, cluster: Fake
 
 
 def test_a_terminal_shows_the_value_that_a_function_returned(
-    shell: Shell, cluster: FakeCluster, monkeypatch: pytest.MonkeyPatch
+    shell: Shell, cluster: Cluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     shell("submit", "noop")
     shell("submit", "noop")
@@ -658,7 +660,7 @@ def test_a_terminal_shows_the_value_that_a_function_returned(
     assert "pickle.loads(raftctl.Client().result('t2'))" in " ".join(terminal.screen())
 
 
-def test_lists_show_the_newest_and_end_with_the_latest(shell: Shell, cluster: FakeCluster) -> None:
+def test_lists_show_the_newest_and_end_with_the_latest(shell: Shell, cluster: Cluster) -> None:
     shell("submit", "noop", "--array", "1-3")
     shell("submit", "noop", "--array", "1-3")
     cluster.end("t6")

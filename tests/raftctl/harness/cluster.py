@@ -28,7 +28,7 @@ from raftd.codec.mirror import parse_id
 from raftd.pb import scheduler_pb2 as pb
 from raftd.scheduler import commands
 from raftd.scheduler.file_names import SURROUNDINGS
-from raftd.scheduler.model import Task, TaskSpec
+from raftd.scheduler.model import ArraySpec, Task, TaskSpec
 from raftd.scheduler.replies import Refused
 from raftd.scheduler.state import State
 from raftd.security import join_file
@@ -212,11 +212,11 @@ class Cluster:
             self.nodes[name] = Node(config, store_id)
         # n1 starts last. Otherwise it would find the ports of the others closed, and wait before it tries again.
         for node in reversed(self.nodes.values()):
-            await node.start(self._fatal.append)
+            await node.start(self._fatal.append, self._is_up)
         await self._elect(self.nodes["n1"])
 
     async def _start_node(self, node: Node) -> None:
-        await node.start(self._fatal.append)
+        await node.start(self._fatal.append, self._is_up)
         if not node.is_worker:
             node.leadership.hold(held=self.is_held)
         if self.leader:
@@ -274,6 +274,9 @@ class Cluster:
             leader.node._raw.want_commit(follower.local.store_id, index)
         leader.node.wake()
         await _until(lambda: all(one.state.applied_index >= index for one in followers), "the followers")
+
+    def _is_up(self, store_id: int) -> bool:
+        return any(int(node.store_id, 16) == store_id for node in self._members())
 
     def _members(self) -> list[Node]:
         return [node for node in list(self.nodes.values()) if node.is_running and not node.is_worker]
@@ -381,10 +384,10 @@ class Cluster:
 
     # --- tasks ------------------------------------------------------------------------------------------------------
 
-    def submit(self, kind: str = "noop", *args: str, count: int = 1) -> None:
-        """Submit tasks without a client."""
-        spec = TaskSpec(kind, args)
-        self.propose(*(commands.Submit(f"{self.index}-{n}", bytes(16), 0, spec) for n in range(count)))
+    def submit(self, count: int = 1, array: ArraySpec | None = None, **fields: Any) -> None:
+        """Submit tasks of the kind ``noop`` without a client. The fields are those of ``TaskSpec``."""
+        spec = TaskSpec("noop", **fields)
+        self.propose(*(commands.Submit(f"{self.index}-{n}", bytes(16), 0, spec, array) for n in range(count)))
 
     def hold(self, *, held: bool = True) -> None:
         """Choose whether pending tasks stay in the queue. If not, the leader gives them to nodes as usual."""

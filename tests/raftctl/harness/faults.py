@@ -92,11 +92,8 @@ class Faults:
     async def answer(self, method: str, handle: Callable[[Call], Awaitable[T]]) -> T:
         """Let the node handle a call, unless the call must hang or fail. Raises ``CallFailed``."""
         self.calls[method] += 1
-        failure = (
-            self.failures[method].pop(0)
-            if self.failures[method]
-            else self.always.get(method, self.always.get(EVERYTHING))
-        )
+        always = self.always.get(method, self.always.get(EVERYTHING))
+        failure = self.failures[method].pop(0) if self.failures[method] else always
         call = Call(self, method, failure)
         self.open[method] += 1
         try:

@@ -7,7 +7,7 @@ and no node notices that another one has ended.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from functools import cache, partial
 
@@ -90,8 +90,12 @@ class Node(Faults):
         assert isinstance(self.member.leadership, HeldLeadership)
         return self.member.leadership
 
-    async def start(self, fatal: Fatal) -> None:
-        """Start the node with its data directory, for the first time or again."""
+    async def start(self, fatal: Fatal, is_up: Callable[[int], bool]) -> None:
+        """Start the node with its data directory, for the first time or again.
+
+        Args:
+            is_up: returns whether the node with this store id runs. A leader counts exactly these nodes as reachable.
+        """
         config, path = self.config, str(self.config.data_dir)
         with self._replaced_parts():
             if self.is_worker:
@@ -100,6 +104,7 @@ class Node(Faults):
                 directory = DataDirectory.open(path, segment_bytes=config.segment_bytes)
                 self._server = MemberServer(config, directory, fatal)
                 self.member.network.on_ended = lambda _: None
+                vars(self.member.node)["silence_ms"] = lambda store_id: 0 if is_up(store_id) else None
                 # A command in the log would change the leases only for the second leader.
                 state = self.member.state
                 state.change_settings(replace(state.settings, lease_ms=LONG_MS, client_timeout_ms=LONG_MS))

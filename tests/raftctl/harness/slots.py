@@ -46,9 +46,8 @@ class PlayedSlots(SlotPool):
         attempt = self.running.get(task_id)
         if attempt is not None and attempt.token_text == report.token:
             del self.running[task_id]
-            report.started_at_ms = report.ended_at_ms = (
-                self.now_ms()
-            )  # so that commands always print the same time
+            # No time has passed, so that commands always print the same duration.
+            report.started_at_ms = report.ended_at_ms = self.now_ms()
             self.core.on_report(attempt.assignment.slot, report)
 
     # --- called by the core -----------------------------------------------------------------------------------------
