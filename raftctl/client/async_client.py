@@ -491,7 +491,7 @@ class AsyncClient(Caller, FileTransfers):
         except TimeoutError:
             what = ids[0] if len(ids) == 1 else f"{len(ids)} tasks"
             raise errors.WaitTimedOut(
-                f"{what} did not end within {timeout_s:g} s", f"raftctl task wait {ids[0]}"
+                f"{what} did not end within {timeout_s:g} s", f"raftctl wait {ids[0]}"
             ) from None
         return [ended[task_id] for task_id in ids if task_id in ended]
 
@@ -512,7 +512,7 @@ class AsyncClient(Caller, FileTransfers):
                 return await self._watcher.wait_job(job_id, partial(self._job_at, job_id))
         except TimeoutError:
             raise errors.WaitTimedOut(
-                f"{job_id} did not end within {timeout_s:g} s", f"raftctl job wait {job_id}"
+                f"{job_id} did not end within {timeout_s:g} s", f"raftctl wait {job_id}"
             ) from None
 
     async def result(self, task: m.Task | str, *, timeout_s: float | None = None) -> bytes:

@@ -333,7 +333,7 @@ class _Pool:
                 "%d call%s still running on the cluster\ntry: %s",
                 len(running),
                 " is" if len(running) == 1 else "s are",
-                self._endpoints.command(f"task cancel {' '.join(running)}"),
+                self._endpoints.command(f"cancel {' '.join(running)}"),
             )
         closing = self._close(running if self._client_id else ())
         closing.join(INTERRUPT_S)

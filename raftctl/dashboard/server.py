@@ -90,7 +90,7 @@ class Dashboard:
         if blob is not None and blob.size_bytes > LONGEST_RESULT_BYTES:
             raise InvalidRequest(
                 f"the result has {blob.size_bytes:,} bytes, which is too much for this page",
-                f"raftctl task result {task.task_id} -o FILE",
+                f"raftctl result {task.task_id} -o FILE",
             )
         return Response(await self._client.result(task), media_type="application/octet-stream")
 

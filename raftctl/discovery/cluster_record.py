@@ -97,7 +97,7 @@ class ClusterRecord(Record, forbid_unknown_fields=True):
                 return node
         one_of = f"one of: {', '.join(node.name for node in self.nodes)}, leader"
         if re.fullmatch(_WORK_ID, name):
-            one_of = f"raftctl task cancel {name}, to end a task or job"
+            one_of = f"raftctl cancel {name}, to end a task or job"
         raise CliError(f"cluster {self.name!r} has no node {name!r}", one_of, ExitCode.NOT_FOUND)
 
     def check_names(self, names: Iterable[str]) -> None:

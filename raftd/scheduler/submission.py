@@ -379,7 +379,7 @@ def _check_retry(ctx: ApplyContext, command: Retry) -> list[ArrayTask] | ArraySp
         return Refused(
             "rejected",
             f"task t{old.id} is {old.state.public_state.name.lower()}: only an ended task can be retried",
-            f"raftctl task wait t{old.id}, or raftctl task cancel t{old.id}",
+            f"raftctl wait t{old.id}, or raftctl cancel t{old.id}",
             retryable=True,
         )
     again = _without_received(old.spec), old.array_index, old.values
@@ -437,7 +437,7 @@ def _refuse_unfinished(job: Job) -> Refused:
     return Refused(
         "rejected",
         f"j{job.id} has tasks that have not ended",
-        f"raftctl job wait j{job.id}, or raftctl task retry j{job.id} --failed",
+        f"raftctl wait j{job.id}, or raftctl retry j{job.id} --failed",
         retryable=True,
     )
 
@@ -447,7 +447,7 @@ def _refuse_incomplete(state: State, job: Job, count: int, *, failed_only: bool)
     ended = job.failed + job.cancelled + (0 if failed_only else job.succeeded)
     if count < ended:
         # The record of a large array describes all of its tasks.
-        all_again = f"run all of its tasks again: raftctl task retry j{job.id}"
+        all_again = f"run all of its tasks again: raftctl retry j{job.id}"
         others = f"submit the array again, or only tasks that still have records: raftctl task list --job j{job.id}"
         return Refused(
             "rejected",
@@ -466,7 +466,7 @@ def _find_ended(state: State, job_id: int, *, failed_only: bool) -> list[Task] |
         return Refused(
             "invalid_request",
             f"j{job_id} is a graph: its tasks depend on each other and cannot be retried together",
-            "raftctl task retry t1 t2, or submit the graph again",
+            "raftctl retry t1 t2, or submit the graph again",
         )
     if not failed_only and not job.finished_at_ms:
         return _refuse_unfinished(job)

@@ -306,7 +306,7 @@ class TaskFiles(Mapping[str, Path]):
     ::
 
         table = ctx.files["data.csv"].read_text()   # a file given with --in
-        ctx.files.add("plot.png")                   # raftctl task result ID --into DIR writes it to DIR
+        ctx.files.add("plot.png")                   # raftctl result ID --into DIR writes it to DIR
 
     The path of an input directory is a directory. Do not change input files: other tasks may read the same ones.
 

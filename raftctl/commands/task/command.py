@@ -131,7 +131,7 @@ async def result(
     for task in tasks:
         if not task.state.terminal:
             raise CliError(
-                f"{task.task_id} has no result yet: it is {task.state}", f"raftctl task wait {task.task_id}"
+                f"{task.task_id} has no result yet: it is {task.state}", f"raftctl wait {task.task_id}"
             )
     if into:
         await save_outputs(asked, client, tasks, into)
@@ -179,7 +179,7 @@ async def retry(
     # Retrying both a job and an earlier retry of one of its tasks would run this task twice.
     chosen = await named(client, ids, Want.ORIGINAL)
     if failed and (tasks := [ident for ident in chosen if ident.startswith("t")]):
-        raise UsageError(f"--failed is for jobs, and {tasks[0]} is a task", "raftctl task retry j1 --failed")
+        raise UsageError(f"--failed is for jobs, and {tasks[0]} is a task", "raftctl retry j1 --failed")
     accepted: dict[str, Accepted] = {}
     try:
         for ident in chosen:
@@ -296,7 +296,7 @@ async def cancel(
     if mine + all_ + bool(ids) != 1:
         raise UsageError(
             "name the tasks and jobs, or use either --mine or --all",
-            "raftctl task cancel last, or raftctl task cancel --mine",
+            "raftctl cancel last, or raftctl cancel --mine",
         )
     if mine or all_ or ids == ["all"]:
         await cancel_everything(asked, client, mine=mine)

@@ -32,7 +32,7 @@ def print_results(asked: Invocation, results: Mapping[str, bytes]) -> None:
         if len(results) > 1:
             raise UsageError(
                 f"-o {asked.output_file} can hold the result of one task, not of {len(results)}",
-                f"raftctl task result {next(iter(results))} -o {asked.output_file}",
+                f"raftctl result {next(iter(results))} -o {asked.output_file}",
             )
         [content] = results.values()
         with naming_file(asked.output_file):

@@ -29,7 +29,7 @@ def after_submission(error: RaftdError | OSError, ident: str) -> CliError:
 
     The error names the task or job, so that the user waits for it and does not submit it again.
     """
-    wait = f"raftctl {'job' if ident.startswith('j') else 'task'} wait {ident}"
+    wait = f"raftctl wait {ident}"
     if isinstance(error, OSError):
         return CliError(f"{ident} was submitted, but then this failed: {system_error(error)}", wait)
     named = re.search(rf"\b{ident}\b", error.message) is not None
@@ -55,7 +55,7 @@ def say_continues(asked: Invocation, ids: Sequence[str]) -> None:
         return
     shown = " ".join(ids[:5]) + (" ..." if len(ids) > 5 else "")
     verb = "continues" if len(ids) == 1 else "continue"
-    output.say(asked, f"{shown} {verb} in the cluster; to cancel: raftctl task cancel {shown}")
+    output.say(asked, f"{shown} {verb} in the cluster; to cancel: raftctl cancel {shown}")
 
 
 EXPLAIN_S = 1.0

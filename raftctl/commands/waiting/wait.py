@@ -146,7 +146,7 @@ async def _summarize(asked: Invocation, client: AsyncClient, job: Job, show: Cal
     except RaftdError as error:  # the job has ended in any case
         output.say(asked, f"the reasons of the failures cannot be read: {error.message}")
     if job.failed:
-        output.say(asked, f"to run the failed tasks again: raftctl task retry {job.job_id} --failed")
+        output.say(asked, f"to run the failed tasks again: raftctl retry {job.job_id} --failed")
 
 
 async def _cancel(asked: Invocation, client: AsyncClient, ids: Sequence[str]) -> None:
@@ -157,7 +157,7 @@ async def _cancel(asked: Invocation, client: AsyncClient, ids: Sequence[str]) ->
         say_continues(asked, ids)
         raise
     for reply in replies:
-        again = f"to run them again: raftctl task retry {reply.id} --failed"
+        again = f"to run them again: raftctl retry {reply.id} --failed"
         output.say(asked, f"{reply.id}: {count_of(reply.count, 'task')} cancelled; {again}")
 
 

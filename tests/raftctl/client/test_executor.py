@@ -221,7 +221,7 @@ def test_ctrl_c_cancels_what_has_not_started_and_names_what_runs(
     running = {task.task_id for task in cluster.tasks.values() if str(task.state) == "2"}
     assert len(running) == 2
     [message] = caplog.messages
-    first, _, command = message.partition("\ntry: raftctl -c farm task cancel ")
+    first, _, command = message.partition("\ntry: raftctl -c farm cancel ")
     assert first == "2 calls are still running on the cluster"
     assert set(command.split()) == running
     gate.set()
@@ -321,7 +321,7 @@ def test_ctrl_c_ends_a_program_that_waits_for_a_call(
             assert program.stdout.readline() == "waiting\n"
             program.send_signal(signal.SIGINT)
             _, messages = program.communicate(timeout=60)
-        assert "try: raftctl -c farm task cancel t1\n" in messages
+        assert "try: raftctl -c farm cancel t1\n" in messages
     finally:
         os.close(os.open(tmp_path / "pipe", os.O_RDWR))  # the call reads the pipe, and now ends
 

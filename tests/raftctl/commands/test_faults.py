@@ -123,7 +123,7 @@ def test_wrong_names_change_nothing(raftctl: Raftctl, directory: ClusterDirector
         assert raftctl(*words).code == ExitCode.USAGE, words
     assert raftctl("partition", "n1", "n9").code == ExitCode.NOT_FOUND
     assert "try: one of: n1, n2, n3, leader\n" in raftctl("kill", "n1", "n4").err
-    assert "try: raftctl task cancel t1, " in raftctl("kill", "t1").err
+    assert "try: raftctl cancel t1, " in raftctl("kill", "t1").err
     assert (directory.read_cuts(), directory.absent()) == (before, {})
 
 

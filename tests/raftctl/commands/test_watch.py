@@ -172,7 +172,7 @@ def test_after_ctrl_c_the_task_continues_and_can_be_cancelled(
         wait_until(cluster.all_watched, 10, "it waits")
         assert waiting.interrupt() == ExitCode.INTERRUPTED
         assert waiting.out == (["submitted t1\n"] if words[0] == "submit" else [])
-        assert waiting.err == ["t1 continues in the cluster; to cancel: raftctl task cancel t1\n"]
+        assert waiting.err == ["t1 continues in the cluster; to cancel: raftctl cancel t1\n"]
     assert cluster.nodes["n1"].calls["Cancel"] == 0
 
 
@@ -180,7 +180,7 @@ def test_ctrl_c_cancels_the_tasks_of_run(cluster: Cluster) -> None:
     with typed(cluster, "run", "--array", "1-2", "ls") as running:
         wait_until(cluster.all_watched, 10, "it waits")
         assert running.interrupt() == ExitCode.INTERRUPTED
-        assert running.err[-1] == "j1: 2 tasks cancelled; to run them again: raftctl task retry j1 --failed\n"
+        assert running.err[-1] == "j1: 2 tasks cancelled; to run them again: raftctl retry j1 --failed\n"
     assert {task.state for task in cluster.tasks.values()} == {scheduler_pb2.TASK_STATE_CANCELLED}
 
 

@@ -230,7 +230,7 @@ def test_task_result_is_bytes(shell: Shell, cluster: Cluster, tmp_path: Path) ->
     running = shell("task", "result", "t2")
     assert (running.code, running.err) == (
         ExitCode.ERROR,
-        "error: t2 has no result yet: it is pending\ntry: raftctl task wait t2\n",
+        "error: t2 has no result yet: it is pending\ntry: raftctl wait t2\n",
     )
 
 
@@ -526,7 +526,7 @@ def test_following_an_array_prints_the_output_of_each_task(shell: Shell, cluster
         "submitted j1: 3 tasks, t1 to t3\n"
         "==> t2 noop [8] <==\nno light\nt2 failed on n1 in 0ms: exit status 1\n==> t1 noop [7] <==\n"
         "j1 ended: 2 succeeded, 1 failed\n"
-        "1 x exit status 1 (8)\nto run the failed tasks again: raftctl task retry j1 --failed\n"
+        "1 x exit status 1 (8)\nto run the failed tasks again: raftctl retry j1 --failed\n"
     )
 
 
@@ -638,7 +638,7 @@ def test_waiting_for_an_array_says_why_a_task_failed(shell: Shell, cluster: Clus
     cluster.end("t3", pb.TASK_STATE_FAILED, reason="exit status 1: no camera")
     ran = waiting.result()
     why = "1 x no light (8)\n1 x no camera (9)\n"
-    again = "to run the failed tasks again: raftctl task retry j1 --failed\n"
+    again = "to run the failed tasks again: raftctl retry j1 --failed\n"
     summary = f"j1 ended: 1 succeeded, 2 failed\n{why}"
     assert (ran.out, ran.err) == (f"submitted j1: 3 tasks, t1 to t3\n{summary}", again)
     assert shell("job", "wait", "j1") == shell("wait", "j1") == Ran(ExitCode.TASK_FAILED, summary, again)
