@@ -15,6 +15,10 @@ from raftctl.client.home_process import HomeProcess
 T = TypeVar("T")
 
 
+async def _nothing() -> None:
+    """Do nothing. The default of `LoopThread.close`."""
+
+
 class LoopThread:
     """The event loop of a `Client`. It can be used by several threads at the same time."""
 
@@ -26,7 +30,11 @@ class LoopThread:
         self._thread = threading.Thread(target=self._serve, name="raftctl-client", daemon=True)
         self._thread.start()
 
-    def close(self, last: Callable[[], Coroutine[Any, Any, None]], then: Callable[[], None]) -> None:
+    def close(
+        self,
+        last: Callable[[], Coroutine[Any, Any, None]] = _nothing,
+        then: Callable[[], None] = lambda: None,
+    ) -> None:
         """Refuse further coroutines, run `last` on the loop and `then` in this thread, and stop the loop. Idempotent.
 
         Does nothing in a fork of the process that created the loop.

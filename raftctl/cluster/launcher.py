@@ -10,9 +10,8 @@ import shutil
 import signal
 import time
 from collections.abc import AsyncIterator, Callable, Collection, Iterable, Sequence
-from contextlib import AbstractAsyncContextManager, ExitStack, asynccontextmanager, nullcontext, suppress
+from contextlib import AbstractAsyncContextManager, ExitStack, asynccontextmanager, suppress
 from dataclasses import dataclass
-from enum import Enum, auto
 from pathlib import Path
 
 from msgspec.structs import replace
@@ -25,7 +24,7 @@ from raftctl.cluster.join_files import Backup
 from raftctl.cluster.membership import LEADER, NotAdded
 from raftctl.cluster.request import DEFAULT_SIZE, MAX_SIZE, MAX_WORKERS, UpRequest
 from raftctl.cluster.start_errors import NotReady, NotStarted, StartFailed, last_lines
-from raftctl.cluster.starting import Outcome, Starting
+from raftctl.cluster.starting import Outcome, Starting, Until
 from raftctl.discovery import slow_elections
 from raftctl.discovery.cluster_files import MARK_VARIABLE, BrokenState, ClusterDirectory, utc_text
 from raftctl.discovery.cluster_record import HOST, ClusterRecord, NodeRecord
@@ -55,14 +54,6 @@ _STATE_AFTER: dict[int, ProcessState] = {
     signal.SIGSTOP: ProcessState.PAUSED,
     signal.SIGCONT: ProcessState.RUNNING,
 }
-
-
-class _Until(Enum):
-    """How long a start waits; see the methods of `Starting`."""
-
-    LAUNCHED = auto()
-    SERVING = auto()
-    READY = auto()
 
 
 def _ignore(_: str) -> None:
@@ -101,10 +92,8 @@ class Launcher:
         async with self._locked():
             record = self.directory.read()
             if record is not None and record.complete:
-                request.check_met_by(record if request.backup else self.directory.require())
-                return await self._start(
-                    record, record.names, _Until.READY if wait else _Until.LAUNCHED, self._wait()
-                )
+                request.check_met_by(record)
+                return await self._start(record, record.names, Until.READY if wait else Until.LAUNCHED)
             attempt = 1
             while True:
                 await self._delete(self.directory.read())  # what a killed command has left
@@ -120,16 +109,16 @@ class Launcher:
                 attempt += 1
 
     async def _create(self, request: UpRequest, *, wait: bool) -> Outcome:
-        limit, record = self._wait(), self._write_cluster(request)
+        record = self._write_cluster(request)
         # Even without `wait`, each member must have served once: it cannot start again without a data directory.
-        until = _Until.READY if wait or request.slow else _Until.SERVING
-        outcome = await self._start(record, record.names, until, limit)
+        until = Until.READY if wait or request.slow else Until.SERVING
+        outcome = await self._start(record, record.names, until)
         if request.slow:
-            async with AsyncClient(self.directory.endpoints(record), timeout_s=limit.left_s) as client:
+            async with AsyncClient(self.directory.endpoints(record), timeout_s=self.timeout_s) as client:
                 await client.admin.set_settings({"lease_ms": slow_elections.LEASE_MS})
                 if len(record.members) > 1:  # the longer leases take effect when the next leader begins
                     await client.admin.transfer_leadership()
-            outcome.leader = (await self._start(record, record.names, until, limit)).leader
+            outcome.leader = (await self._start(record, record.names, until)).leader
         self.directory.write(replace(record, complete=True))
         outcome.created = True
         return outcome
@@ -146,13 +135,10 @@ class Launcher:
             backup = Backup(directory.backup_link, backup.checksum)
         with ports.chosen_ports(size + worker_count, self.timeout_s) as chosen:
             addresses = [f"{HOST}:{port}" for port in chosen[:size]]
-            files = list(
-                join_files.prepare(directory.path, directory.name, addresses, options.allow, backup).values()
-            )
-            record = ClusterRecord(
-                directory.name, files[0].cluster_id, utc_text(time.time()), options, (), False
-            )
-            for file, port in zip(files, chosen[:size], strict=True):
+            files = join_files.prepare(directory.path, directory.name, addresses, options.allow, backup)
+            cluster_id, now = next(iter(files.values())).cluster_id, utc_text(time.time())
+            record = ClusterRecord(directory.name, cluster_id, now, options, nodes=(), complete=False)
+            for file, port in zip(files.values(), chosen[:size], strict=True):
                 record = record.with_node(NodeRecord(file.name, f"{file.store_id:016x}", port))
             for number, port in enumerate(chosen[size:], 1):
                 record = record.with_node(NodeRecord(f"w{number}", "", port, worker=True))
@@ -177,16 +163,14 @@ class Launcher:
         """
         async with self._locked():
             record = self.directory.require()
-            return await self._start(
-                record, record.names, _Until.READY if wait else _Until.LAUNCHED, self._wait()
-            )
+            return await self._start(record, record.names, Until.READY if wait else Until.LAUNCHED)
 
     async def start_nodes(self, names: Sequence[str]) -> Outcome:
         """Do the same as `start` for some nodes, but wait only until they answer: too few may run for a leader."""
         async with self._locked():
-            return await self._start(self.directory.require(), names, _Until.SERVING, self._wait())
+            return await self._start(self.directory.require(), names, Until.SERVING)
 
-    async def _start(self, record: ClusterRecord, names: Sequence[str], until: _Until, wait: Wait) -> Outcome:
+    async def _start(self, record: ClusterRecord, names: Sequence[str], until: Until) -> Outcome:
         record.check_names(names)
         self.directory.check_here(names)
         paused = [name for name in names if self.directory.state(name) is ProcessState.PAUSED]
@@ -195,24 +179,8 @@ class Launcher:
             self.note(f"resumed {', '.join(resumed)}")
         if record.complete:
             record = await self._with_free_ports(record, names)
-        join_files.refresh_invitation(self.directory, record)
-        nodes = sorted(map(record.node, names), key=lambda node: node.worker)
-        starting = Starting(self.directory, record, wait, moved=self.moved)
-        try:
-            async with AsyncClient(self.directory.endpoints(record), timeout_s=wait.left_s) as client:
-                if any(node.worker for node in nodes) and not self.directory.invitation_file.exists():
-                    await starting.until_serving(client, [node for node in nodes if not node.worker])
-                    await join_files.invite_workers(self.directory, record, client)
-                match until:
-                    case _Until.LAUNCHED:
-                        await starting.until_launched(nodes)
-                    case _Until.SERVING:
-                        await starting.until_serving(client, nodes)
-                    case _Until.READY:
-                        await starting.until_ready(client, nodes)
-        finally:
-            starting.release()
-        return starting.outcome(resumed)
+        starting = Starting(self.directory, record, Wait(self.timeout_s, self.progress), moved=self.moved)
+        return await starting.run(names, until, resumed)
 
     async def _with_free_ports(self, record: ClusterRecord, names: Iterable[str]) -> ClusterRecord:
         """Give a new port to each of these nodes that is down, if another program uses its port.
@@ -247,7 +215,7 @@ class Launcher:
         return await self.start()
 
     async def restart_in_turn(
-        self, request: UpRequest, around: Callable[[str], AbstractAsyncContextManager[object]] = nullcontext
+        self, request: UpRequest, around: Callable[[str], AbstractAsyncContextManager[object]]
     ) -> Outcome:
         """Change the options of the cluster, and restart one node after the other. Start those that are down first.
 
@@ -445,10 +413,7 @@ class Launcher:
             cuts.write(directory)
         return directory.node(name) if keep_data else None
 
-    # --- time limits and locks ----------------------------------------------------------------------------------------
-
-    def _wait(self) -> Wait:
-        return Wait(self.timeout_s, self.progress)
+    # --- the lock -----------------------------------------------------------------------------------------------------
 
     @asynccontextmanager
     async def _locked(self, suffix: str = "") -> AsyncIterator[None]:
@@ -464,7 +429,7 @@ class Launcher:
 
         with ExitStack() as held:
             try:
-                await self._wait().until(lacks)
+                await Wait(self.timeout_s, self.progress).until(lacks)
             except WaitTimedOut:
                 held.enter_context(exclusive(name, 0, what))  # raises Busy, which names the other command
             yield
@@ -504,11 +469,8 @@ def _name_to_add(
 ) -> str:
     """Return the name of the node to add: that of an interrupted command, or a new one. Raises CliError."""
     for node in record.nodes:
-        if (
-            not node.joined
-            and node.worker == worker
-            and (name == node.name if name else old == node.replaces)
-        ):
+        is_meant = node.name == name if name else node.replaces == old
+        if is_meant and node.worker == worker and not node.joined:
             return node.name
     limit, have = (MAX_WORKERS, record.workers) if worker else (MAX_SIZE, record.members)
     if len(have) >= limit:

@@ -6,7 +6,6 @@ import asyncio
 import atexit
 import secrets
 from collections.abc import Coroutine, Iterable
-from functools import partial
 from types import TracebackType
 from typing import Any, Self, TypeVar
 
@@ -120,7 +119,7 @@ def _run(coroutine: Coroutine[Any, Any, T]) -> T:
     try:
         return thread.run(coroutine)
     finally:
-        thread.close(partial(asyncio.sleep, 0), lambda: None)
+        thread.close()
 
 
 def _has_running_loop() -> bool:

@@ -1,7 +1,7 @@
 """When the nodes of a local cluster are ready: they follow the leader, have applied its log, and can run tasks."""
 
 import asyncio
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Mapping, Sequence
 from contextlib import suppress
 
 from raftctl.client.async_client import AsyncClient
@@ -30,6 +30,13 @@ async def ask_nodes(client: AsyncClient, nodes: Iterable[NodeRecord]) -> dict[st
     # Skip closed ports: after a failed connection, gRPC would pause before it tries again.
     await asyncio.gather(*(ask(node) for node in nodes if is_listening(node.port)))
     return infos
+
+
+async def not_serving(client: AsyncClient, nodes: Sequence[NodeRecord]) -> list[str]:
+    """Return the nodes that do not serve yet. A worker only has to listen: it answers through a member, if one runs."""
+    serving = {*await ask_nodes(client, [node for node in nodes if not node.worker])}
+    serving |= {node.name for node in nodes if node.worker and is_listening(node.port)}
+    return [node.name for node in nodes if node.name not in serving]
 
 
 def why_not_ready(info: NodeInfo | None, leader: NodeInfo | None, index: int) -> str:

@@ -10,6 +10,7 @@ from msgspec.structs import replace
 
 from raftctl.base.text import count_of
 from raftctl.cluster.join_files import Backup
+from raftctl.discovery.cluster_files import OldCluster
 from raftctl.discovery.cluster_record import DEFAULT_ALLOW, ClusterOptions, ClusterRecord
 from raftctl.errors import CliError, UsageError
 from raftd.errors import ExitCode
@@ -84,18 +85,22 @@ class UpRequest:
         )
 
     def check_met_by(self, record: ClusterRecord) -> None:
-        """Raise CliError (exit code 6) if an existing cluster differs from this request."""
+        """Raise CliError (exit code 6) if an existing cluster differs from this request, or OldCluster."""
         has, members, workers = record.options, len(record.members), len(record.workers)
         problem, try_ = "", "raftctl node add, or raftctl node remove NODE"
+        new_cluster = f"choose another NAME, or raftctl cluster down {record.name}"
         if self.backup is not None:
             problem, try_ = "and a backup becomes a new cluster", "choose another NAME for the new cluster"
+        elif record.is_old:
+            raise OldCluster(record)
         elif self.size not in (None, members):
             problem = f"with {count_of(members, 'node')}, not {self.size}"
         elif self.workers not in (None, workers):
             problem = f"with {count_of(workers, 'worker')}, not {self.workers}"
-        elif (self.config is not None and self.options().config != has.config) or self.slow > has.slow:
-            problem = "with fast elections" if self.slow > has.slow else "with another settings file"
-            try_ = f"choose another NAME, or raftctl cluster down {record.name}"
+        elif self.config is not None and self.options().config != has.config:
+            problem, try_ = "with another settings file", new_cluster
+        elif self.slow and not has.slow:
+            problem, try_ = "with fast elections", new_cluster
         elif self.changed(has) != has:
             problem, try_ = "with other options", "to change them, give them to raftctl cluster restart"
         if problem:

@@ -6,17 +6,17 @@ earlier command has come, or whether a node was about to end when this one began
 
 import subprocess
 import time
-from collections.abc import Awaitable, Callable, Mapping, Sequence
-from contextlib import suppress
+from collections.abc import Sequence
 from dataclasses import dataclass, field
+from enum import Enum
 
 from raftctl.client.async_client import AsyncClient
 from raftctl.client.errors import WaitTimedOut
 from raftctl.client.polling import Wait
 from raftctl.client.routing.survey import leading
-from raftctl.cluster import spawn, start_errors
+from raftctl.cluster import join_files, spawn, start_errors
 from raftctl.cluster.ports import is_listening
-from raftctl.cluster.readiness import SILENT, ask_nodes, sentence, why_not_ready
+from raftctl.cluster.readiness import SILENT, ask_nodes, not_serving, sentence, why_not_ready
 from raftctl.cluster.start_errors import NotReady, StartFailed
 from raftctl.discovery.cluster_files import ClusterDirectory
 from raftctl.discovery.cluster_record import ClusterRecord, NodeRecord
@@ -48,10 +48,18 @@ class Outcome:
     created: bool = False
 
 
+class Until(Enum):
+    """How long a start waits for each node that has not failed."""
+
+    LAUNCHED = "it has a process"
+    SERVING = "it answers; too few nodes may run for a leader"
+    READY = "it has applied the leader's log, and can run tasks"
+
+
 class Starting:
     """One start of some nodes. If a node fails, the others continue: they may have the last copies of the data.
 
-    If the cluster is being created, the first failure is raised instead. Call `release` at the end.
+    If the cluster is being created, the first failure is raised instead.
 
     Args:
         moved: whether the nodes accept data directories that were copied.
@@ -67,101 +75,83 @@ class Starting:
         self._processes: dict[str, subprocess.Popen[bytes]] = {}
         self._loading: list[NodeRecord] = []  # workers that were started, and do not listen yet
         self._failures: dict[str, StartFailed] = {}
-        self._leader: str | None = None
+        self._outcome = Outcome()
         self._index = 0  # the last log entry that the nodes must have applied; 0: not known yet
-        self._cut_off: dict[str, str] = {}
 
-    def outcome(self, resumed: Sequence[str]) -> Outcome:
-        """Return what has happened. `resumed` are nodes that count as started, too."""
-        names, failures = self._record.names, self._failures
-        started = [name for name in names if name in (*resumed, *self._processes) and name not in failures]
-        return Outcome(
-            started, [failures[name] for name in names if name in failures], self._leader, self._cut_off
-        )
-
-    def release(self) -> None:
-        """Let the nodes continue without this process."""
-        for process in self._processes.values():
-            if process.poll() is None:
-                process.returncode = 0  # otherwise Popen warns that the process still runs
-
-    # --- how long to wait ---------------------------------------------------------------------------------------------
-
-    async def until_launched(self, nodes: Sequence[NodeRecord]) -> None:
-        """Wait until each node has a process, or has failed."""
-
-        async def lacks() -> str:
-            waiting = self._launch(nodes)
-            return f"starting {', '.join(waiting)}" if waiting else ""
-
-        await self._wait.until(lacks)
-
-    async def until_serving(self, client: AsyncClient, nodes: Sequence[NodeRecord]) -> None:
-        """Wait until each node answers, or has failed. There may be no leader. Raises NotReady at the time limit."""
-        if late := await self._until(nodes, lambda left: _silent(client, left)):
-            raise self._not_ready(late)
-
-    async def until_ready(self, client: AsyncClient, nodes: Sequence[NodeRecord]) -> None:
-        """Wait until each node is ready, or has failed. At the time limit, the other nodes count as failed.
+    async def run(self, names: Sequence[str], until: Until, resumed: Sequence[str]) -> Outcome:
+        """Start these nodes, and wait for them. `resumed` are nodes that count as started, too.
 
         Raises:
-            NotReady: at the time limit, too few members for a quorum were ready.
+            NotReady: nodes were late. With `Until.READY`, they only count as failed if the others are a quorum.
         """
+        directory, record, failures = self._directory, self._record, self._failures
+        members = [node for node in map(record.node, names) if not node.worker]
+        workers = [node for node in map(record.node, names) if node.worker]
+        join_files.refresh_invitation(directory, record)
+        try:
+            async with AsyncClient(directory.endpoints(record), timeout_s=self._wait.left_s) as client:
+                if workers and not directory.invitation_file.exists():
+                    await self._wait_for(client, members, Until.SERVING)
+                    await join_files.invite_workers(directory, record, client)
+                await self._wait_for(client, members + workers, until)
+        finally:
+            for process in self._processes.values():
+                if process.poll() is None:
+                    process.returncode = 0  # the node continues alone; otherwise Popen would warn about that
+        started = {*resumed, *self._processes} - failures.keys()
+        self._outcome.started = [name for name in record.names if name in started]
+        self._outcome.failures = [failures[name] for name in record.names if name in failures]
+        return self._outcome
+
+    # --- waiting ------------------------------------------------------------------------------------------------------
+
+    async def _wait_for(self, client: AsyncClient, nodes: Sequence[NodeRecord], until: Until) -> None:
+        record, missing = self._record, dict[str, str]()
         excuse_at_s = time.monotonic() + EXCUSE_AFTER_S
-
-        async def look(left: Sequence[NodeRecord]) -> dict[str, str]:
-            if not self._record.has_quorum_without(self._failures):
-                self._leader = None
-                return await _silent(client, left)
-            missing = await self._lacks_of(client, [node for node in left if node.joined])
-            if self._leader is not None and time.monotonic() >= excuse_at_s:
-                cut = {name for pair in self._directory.read_cuts() for name in pair}
-                self._cut_off = {name: missing.pop(name) for name in list(missing) if name in cut}
-            # A node that has not joined may not be a member. Then it never becomes ready.
-            return missing | await _silent(client, [node for node in left if not node.joined])
-
-        late = await self._until(nodes, look)
-        if late and (
-            not self._record.complete or not self._record.has_quorum_without({*self._failures, *late})
-        ):
-            raise self._not_ready(late)
-        self._failures |= {name: start_errors.late(self._directory, name, late[name]) for name in late}
-
-    async def _until(
-        self, nodes: Sequence[NodeRecord], look: Callable[[Sequence[NodeRecord]], Awaitable[dict[str, str]]]
-    ) -> Mapping[str, str]:
-        """Wait until `look` finds nothing missing in the nodes that have not failed. Return what it has found last."""
-        missing: dict[str, str] = {}
 
         async def lacks() -> str:
             nonlocal missing
             waiting = self._launch(nodes)
             left = [node for node in nodes if node.name not in self._failures]
-            missing = dict.fromkeys(waiting, "is not started yet") or await look(left)
-            return (
-                f"{len(left) - len(missing)} of {len(left)} nodes ready; {sentence(missing)}"
-                if missing
-                else ""
-            )
+            self._outcome = Outcome()  # forget the leader and the cuts of the last round
+            if waiting or until is Until.LAUNCHED:
+                missing = dict.fromkeys(waiting, "is not started yet")
+            elif until is Until.SERVING or not record.has_quorum_without(self._failures):
+                missing = dict.fromkeys(await not_serving(client, left), SILENT)
+            else:
+                missing = await self._not_ready(client, left, excuses=time.monotonic() >= excuse_at_s)
+            ready = f"{len(left) - len(missing)} of {len(left)} nodes ready"
+            return f"{ready}; {sentence(missing)}" if missing else ""
 
-        with suppress(WaitTimedOut):
+        try:
             await self._wait.until(lacks)
-        return missing
+        except WaitTimedOut:
+            works = until is Until.READY and record.has_quorum_without({*self._failures, *missing})
+            if not (works and record.complete):
+                raise NotReady(self._directory, missing, list(self._failures.values())) from None
+            for name, lack in missing.items():
+                self._failures[name] = start_errors.late(self._directory, name, lack)
 
-    async def _lacks_of(self, client: AsyncClient, nodes: Sequence[NodeRecord]) -> dict[str, str]:
-        """Return the nodes that are not ready, and what they lack."""
-        # A node that has not joined may be the leader, if `node add` was interrupted.
-        infos = await ask_nodes(client, dict.fromkeys((*self._record.possible_members, *nodes)))
-        leader = leading(infos.values())
-        self._leader = None if leader is None else leader.name
-        if leader is not None:
+    async def _not_ready(
+        self, client: AsyncClient, nodes: Sequence[NodeRecord], *, excuses: bool
+    ) -> dict[str, str]:
+        """Return the nodes that are not ready, and what they lack. With `excuses`, leave out those that are cut off."""
+        infos = await ask_nodes(client, nodes)
+        if (leader := leading(infos.values())) is not None:
+            self._outcome.leader = leader.name
             # While clients submit tasks, followers never have all entries. So wait only for those of the first look.
             self._index = min(self._index or leader.commit_index, leader.commit_index)
-        lacks = {node.name: why_not_ready(infos.get(node.name), leader, self._index) for node in nodes}
-        return {name: lack for name, lack in lacks.items() if lack}
-
-    def _not_ready(self, late: Mapping[str, str]) -> NotReady:
-        return NotReady(self._directory, late, list(self._failures.values()))
+        missing = {}
+        for node in nodes:
+            info = infos.get(node.name)
+            # If `node add` was interrupted before the cluster had added this node, it never becomes ready.
+            is_outside = not node.joined and info is not None and info.membership == "joining"
+            if not is_outside and (lack := why_not_ready(info, leader, self._index)):
+                missing[node.name] = lack
+        if missing and excuses and leader is not None:
+            cut = {name for pair in self._directory.read_cuts() for name in pair}
+            self._outcome.cut_off = {name: missing.pop(name) for name in list(missing) if name in cut}
+        return missing
 
     # --- the processes ------------------------------------------------------------------------------------------------
 
@@ -200,9 +190,6 @@ class Starting:
         run = spawn.raftd()["run", *spawn.run_options(directory, record, node), *["--moved"] * self._moved]
         environment = spawn.node_environment(directory.mark(record, name))
         try:
-            directory.forget_process(
-                name
-            )  # if this command is killed now, the next one finds the node by its lock
             process = spawn.spawn(run, directory.join_file(node), directory.node(name), environment)
             self._processes[name] = process
             if (identity := identify(process.pid)) is not None:
@@ -217,18 +204,7 @@ class Starting:
 
     def _check_runs(self, name: str) -> None:
         """Raise StartFailed if the process that was started for a node has ended."""
-        if (code := self._processes[name].poll()) is not None:
-            # A killed command may have started this node, too. Then the process that was second to its lock has ended.
-            self._directory.forget_process(name)
-            if self._directory.running(name) is None:
-                raise start_errors.ended_early(self._directory, name, code)
-
-
-async def _silent(client: AsyncClient, nodes: Sequence[NodeRecord]) -> dict[str, str]:
-    """Return the nodes that do not serve yet. A worker only has to listen: it answers through a member, if one runs."""
-    infos = await ask_nodes(client, [node for node in nodes if not node.worker])
-    return {
-        node.name: SILENT
-        for node in nodes
-        if not (is_listening(node.port) if node.worker else node.name in infos)
-    }
+        code = self._processes[name].poll()
+        # A killed command may have started this node, too. Then only the process that was second to its lock has ended.
+        if code is not None and self._directory.running(name) is None:
+            raise start_errors.ended_early(self._directory, name, code)

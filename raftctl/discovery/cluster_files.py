@@ -1,6 +1,6 @@
 """The files of local clusters: where they are, and what they contain.
 
-``$XDG_STATE_HOME/raftctl/<cluster>/`` contains ``cluster.json`` (`ClusterRecord`), the join files of the nodes
+``$XDG_STATE_HOME/raftctl/<cluster>/`` contains ``cluster.json`` (`cluster_record`), the join files of the nodes
 (`raftctl.cluster.join_files`) and, for each node, ``<node>/`` with ``data/``, ``raftd.log`` and ``pid.json``. A file is
 replaced as a whole, so that a reader never sees half of one. This module does not start or signal processes, and does
 not connect to nodes.
@@ -41,6 +41,7 @@ from raftctl.discovery.process import (
     environment_of,
     identify,
     is_alive,
+    is_ending,
     is_of_this_boot,
     state_of,
 )
@@ -306,19 +307,24 @@ class ClusterDirectory:
             found = msgspec.json.decode(self._pid_file(name).read_bytes(), type=NodeProcess)
         except (OSError, ValueError, msgspec.DecodeError):
             return self._lock_holder(name)
-        # If this directory is a copy, the process belongs to the original cluster.
-        return found if found.directory in (None, self.inode) else None
+        if found.directory not in (None, self.inode):
+            return None  # this directory is a copy, and the process belongs to the original cluster
+        if found.host == os.uname().nodename and not is_alive(found.identity):
+            return self._lock_holder(name) or found
+        return found
 
     def _lock_holder(self, name: str) -> NodeProcess | None:
-        """Return the process of a node without ``pid.json``, which a command was about to write when it was killed."""
+        """Return the process that holds the lock of a node, if it is the node's raftd on this machine.
+
+        A command starts a process first, and then writes ``pid.json``. It may be killed in between.
+        """
         lock = self.data(name) / "lock"
         pid = lock.read_bytes().strip() if self._is_locked(name) else b""
         if not pid.isdigit() or (identity := identify(int(pid))) is None:
             return None
-        # The pid may be one of another machine. Only Linux shows the environment, which proves that it is not.
-        if LINUX and not environment_of(identity.pid).get(MARK_VARIABLE, "").endswith(
-            f"/{name}/{self.inode}"
-        ):
+        # The pid may be one of another machine. Only Linux shows the environment, and only until the process ends.
+        is_marked = environment_of(identity.pid).get(MARK_VARIABLE, "").endswith(f"/{name}/{self.inode}")
+        if LINUX and not is_marked and not is_ending(identity):
             return None
         return NodeProcess(identity.pid, identity.started, utc_text(lock.stat().st_mtime))
 
@@ -399,13 +405,10 @@ class ClusterDirectory:
         record = self.read()
         found = {}
         for node in record.nodes if record is not None else ():
-            match self.state(node.name):
-                case ProcessState.GONE:
-                    found[node.name] = NO_FILES if self._is_lost(node) else "down"
-                case ProcessState.PAUSED:
-                    found[node.name] = "paused"
-                case ProcessState.ELSEWHERE:
-                    found[node.name] = self.place(node.name)
+            status = self.status(node.name)
+            if status.state is not ProcessState.RUNNING:
+                is_lost = status.state is ProcessState.GONE and self._is_lost(node)
+                found[node.name] = NO_FILES if is_lost else status.word
         return found
 
     def _is_lost(self, node: NodeRecord) -> bool:

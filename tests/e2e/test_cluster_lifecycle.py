@@ -181,7 +181,7 @@ def test_the_error_for_an_unknown_name_lists_the_known_names(three: Cluster) -> 
     assert "there is no local cluster 'other'" in three.run("node", "list", "-c", "other", code=3).stderr
 
 
-@pytest.mark.nightly  # tests/raftctl/cluster/test_launcher.py has a faster test of this, without raftd
+@pytest.mark.nightly  # tests/raftctl/cluster/test_launcher.py has a faster test of this
 def test_the_other_nodes_start_despite_used_ports_and_a_damaged_store(cluster: ClusterFactory) -> None:
     """After a reboot, other programs may use the ports of nodes, and files may be damaged."""
     made = cluster(3)
@@ -263,7 +263,7 @@ def test_the_directory_of_another_cluster_is_refused(cluster: ClusterFactory) ->
     assert other.leader() == "n1", "the other program was not signalled"
 
 
-@pytest.mark.nightly  # tests/raftctl/cluster/test_launcher.py has a faster test of this, without raftd
+@pytest.mark.nightly  # tests/raftctl/cluster/test_stopped_clusters.py has a faster test of this, without raftd
 def test_a_recycled_pid_is_never_signalled(cluster: ClusterFactory) -> None:
     made = cluster(1)
     made.run("node", "stop", "n1")
@@ -301,7 +301,7 @@ def test_a_cut_has_one_direction_and_survives_a_restart(three: Cluster) -> None:
     assert three.json("status")["cuts"] == [{"from": "n2", "to": "n3"}]
 
 
-@pytest.mark.nightly  # tests/raftctl/cluster/test_command_line.py has a faster test of this, without raftd
+@pytest.mark.nightly  # tests/raftctl/commands/test_faults.py has a faster test of this
 def test_a_node_that_was_down_applies_a_heal_when_it_starts(three: Cluster) -> None:
     three.run("partition", "n3", "n1,n2")
     three.run("kill", "n3")

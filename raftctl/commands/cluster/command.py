@@ -246,11 +246,9 @@ async def restart(
     kinds = tuple(allow) if allow else None
     change = UpRequest(None, slots, kinds, fault_injection, metrics=metrics, log_format=log_format)
     with launching(asked) as launcher:
-        if not rolling:
-            await _report(asked, launcher, launcher.restart(change))
-        else:
-            around = partial(drained, asked, client) if drain else nullcontext
-            await _report(asked, launcher, launcher.restart_in_turn(change, around))
+        around = partial(drained, asked, client, launcher.directory) if drain else nullcontext
+        restarting = launcher.restart_in_turn(change, around) if rolling else launcher.restart(change)
+        await _report(asked, launcher, restarting)
 
 
 app.command("list")(listing.list_)

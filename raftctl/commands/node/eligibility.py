@@ -17,6 +17,7 @@ from raftctl.client.async_client import AsyncClient
 from raftctl.client.polling import Wait
 from raftctl.cluster.membership import all_named, named
 from raftctl.commands.node.names import Node, Nodes, check_leader_is_meant
+from raftctl.discovery.cluster_files import ClusterDirectory
 from raftctl.errors import CliError, UsageError
 
 DRAIN_POLL_S = 0.25
@@ -165,18 +166,25 @@ async def label(
 
 
 @asynccontextmanager
-async def drained(asked: Invocation, client: AsyncClient, name: str) -> AsyncIterator[None]:
+async def drained(
+    asked: Invocation, client: AsyncClient, directory: ClusterDirectory, name: str
+) -> AsyncIterator[None]:
     """Wait until no task runs on a node. It gets new tasks again at the end, unless an operator had cordoned it."""
+    # If this command is killed, the file tells the next one that no operator has drained the node.
+    note = directory.node(name) / "drained-for-restart"
     rows = (await client.status(recent_count=0)).nodes
-    was_ready = any(row.name == name and row.eligibility == "ready" for row in rows)
+    own = ("ready", "draining") if note.exists() else ("ready",)
+    was_ready = any(row.name == name and row.eligibility in own for row in rows)
     try:
         if was_ready:
+            note.touch()
             await client.admin.set_eligibility(name, "draining")
         await _until_empty(asked, client, [name], math.inf)
         yield
     finally:
         if was_ready:
             await client.admin.set_eligibility(name, "ready")
+        note.unlink(missing_ok=True)
 
 
 async def _until_empty(

@@ -33,12 +33,6 @@ RECORD = ClusterRecord(
 COMPLETE = replace(RECORD, complete=True)
 
 
-@pytest.fixture
-def directory(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> ClusterDirectory:
-    monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path))
-    return ClusterDirectory("c")
-
-
 def test_a_cluster_reads_back_as_it_was_written(directory: ClusterDirectory) -> None:
     assert directory.read() is None
     directory.create(RECORD)
@@ -51,6 +45,25 @@ def test_a_cluster_of_version_020_can_be_read_and_recognised(directory: ClusterD
     directory.create(replace(RECORD, format=2))
     assert json.loads((directory.path / "cluster.json").read_text())["format"] == 2
     assert directory.read() == replace(RECORD, format=2)
+
+
+def test_a_record_with_the_earlier_key_leaving_is_read_and_other_keys_are_refused(
+    directory: ClusterDirectory,
+) -> None:
+    directory.create(COMPLETE)
+    file = directory.path / "cluster.json"
+    text = file.read_text()
+    file.write_text(
+        text.replace('"port": 4001', '"port": 4001, "joined": true, "worker": false, "leaving": true')
+    )
+    assert directory.read() == COMPLETE
+    for right, wrong in (
+        ('"complete"', '"compl3te"'),
+        ("4001", '"port"'),
+    ):  # `up` deletes an incomplete cluster
+        file.write_text(text.replace(right, wrong))
+        with pytest.raises(BrokenState, match=f"{wrong[1:-1]}"):
+            directory.read()
 
 
 def found(directory: ClusterDirectory) -> Sequence[join_file.JoinFile]:

@@ -1,0 +1,58 @@
+"""The files of a local cluster in a temporary directory, and command lines that use it."""
+
+from collections.abc import Callable, Iterator
+from pathlib import Path
+
+import pytest
+
+from raftctl.cli.dispatch import run
+from raftctl.cluster import join_files, ports
+from raftctl.discovery.cluster_files import ClusterDirectory
+from raftctl.discovery.cluster_record import HOST, ClusterOptions, ClusterRecord, NodeRecord
+from raftctl.discovery.process import marked_with
+from raftd.errors import ExitCode
+from tests.raftctl.commands.conftest import Ran
+
+Raftctl = Callable[..., Ran]
+
+
+@pytest.fixture
+def directory(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> ClusterDirectory:
+    """Return the directory of the cluster `c`, which commands use. It does not exist yet."""
+    home = tmp_path / "with a space"
+    home.mkdir()
+    monkeypatch.setenv("XDG_STATE_HOME", str(home))
+    monkeypatch.setenv("XDG_CONFIG_HOME", str(home))
+    monkeypatch.setenv("RAFTCTL_CLUSTER", "c")
+    return ClusterDirectory("c")
+
+
+@pytest.fixture
+def stopped(directory: ClusterDirectory) -> ClusterRecord:
+    """Write the files of three members and a worker, as if they had run once. No process can use their stores."""
+    *member_ports, worker_port = ports.free_ports(4)
+    directory.path.mkdir(parents=True)
+    files = join_files.prepare(directory.path, "c", [f"{HOST}:{port}" for port in member_ports], None)
+    record = ClusterRecord("c", "c" * 16, "now", ClusterOptions(), (), complete=True)
+    for file, port in zip(files.values(), member_ports, strict=True):
+        record = record.with_node(NodeRecord(file.name, f"{file.store_id:016x}", port))
+    record = record.with_node(NodeRecord("w1", "", worker_port, worker=True))
+    directory.create(record)
+    for name in record.names:
+        directory.data(name).mkdir()
+        (directory.data(name) / "identity.json").write_text("{}")
+    return record
+
+
+@pytest.fixture
+def raftctl(directory: ClusterDirectory, capsys: pytest.CaptureFixture[str]) -> Iterator[Raftctl]:
+    """Return a function that runs a command line, and checks its exit code. Afterwards, no node may be left."""
+
+    def run_line(line: str, code: ExitCode = ExitCode.OK) -> Ran:
+        ran = Ran(run(line.split()), *capsys.readouterr())
+        assert ran.code == code, ran
+        return ran
+
+    yield run_line
+    run_line("cluster down --all --purge")
+    assert marked_with("XDG_STATE_HOME", [str(directory.path.parent)]) == ()

@@ -1,0 +1,171 @@
+"""The launcher with real nodes, after failures and interruptions. The ordinary cases are in tests/e2e."""
+
+import asyncio
+import errno
+import os
+import re
+import signal
+import socket
+import subprocess
+import sys
+from collections.abc import Callable
+from pathlib import Path
+
+import pytest
+
+from raftctl import Client, LocalCluster
+from raftctl.cluster import ports
+from raftctl.discovery import cluster_files
+from raftctl.discovery.cluster_files import MARK_VARIABLE, ClusterDirectory
+from raftctl.discovery.cluster_record import HOST
+from raftctl.discovery.process import identify, is_alive, marked_with, send_signal
+from raftd.errors import ExitCode
+from tests.raftctl.cluster.conftest import Raftctl
+from tests.support import wait_until
+
+pytestmark = [pytest.mark.e2e, pytest.mark.timeout(400)]
+
+
+def interrupt(line: str, number: int, when: Callable[[], object]) -> str:
+    """Run a command in its own process, and send it a signal as soon as a condition holds. Return its stderr."""
+    words = [sys.executable, "-m", "raftctl", *line.split()]
+    with subprocess.Popen(words, stdout=subprocess.DEVNULL, stderr=subprocess.PIPE, text=True) as command:
+        try:
+            wait_until(when, 60, f"the moment to interrupt {line}")
+        finally:
+            command.send_signal(number)
+        return command.communicate()[1]
+
+
+def test_up_and_start_continue_after_they_were_killed(raftctl: Raftctl, directory: ClusterDirectory) -> None:
+    interrupt("cluster up -n 1", signal.SIGKILL, lambda: directory.running("n1"))
+    first = directory.processes()["n1"]
+    raftctl("cluster start", ExitCode.NOT_FOUND)
+    ran = raftctl("cluster up -n 1")
+    assert re.fullmatch(r"c: 1 node up in \S+ s, n1 leads\n", ran.out)
+    assert ran.err.startswith("try: raftctl run echo hello\n")
+    assert not is_alive(first)
+
+    second = directory.running("n1")
+    directory.forget_process("n1")  # as if the command was killed before it had written this file
+    assert raftctl("cluster up").out == "c: already running, 1 node, n1 leads\n"
+    assert directory.running("n1") == second
+    assert raftctl("node pause n1").out == "paused n1\n"
+    assert raftctl("cluster start").err == "note: resumed n1\n"
+
+    assert second is not None
+    send_signal(second, signal.SIGKILL)  # the process may still exist when the next command begins
+    assert raftctl("cluster start --no-wait -o json").value["started"] == ["n1"]
+    third = directory.running("n1")
+    directory.forget_process("n1")  # this time the node does not have its lock yet, so it is started twice
+    assert raftctl("cluster start -o json").value["leader"] == "n1"
+    assert raftctl("cluster list -o json").value[0]["state"] == "running"
+    assert raftctl("cluster stop").out == "c: stopped n1\n"
+    assert third is not None
+    assert not is_alive(third)
+
+
+def test_nothing_is_left_of_a_new_cluster_after_ctrl_c_or_a_timeout(
+    raftctl: Raftctl, directory: ClusterDirectory
+) -> None:
+    said = interrupt("cluster up -n 1", signal.SIGINT, lambda: directory.running("n1"))
+    assert said == "interrupted; to go on: raftctl cluster up -n 1\n"
+    assert not directory.exists()
+    said = raftctl("cluster up -n 1 --timeout 1ms", ExitCode.WAIT_TIMED_OUT).err
+    assert said.endswith("n1 does not answer\ntry: run the same command again, with a longer --timeout\n")
+    assert not directory.exists()
+
+
+def test_nodes_get_new_ports_and_run_although_another_one_fails(
+    raftctl: Raftctl, directory: ClusterDirectory, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    taken, *free = ports.free_ports(3)
+    choices = [(taken, free[0]), tuple(free)]
+    with socket.create_server((HOST, taken)), monkeypatch.context() as patch:
+        patch.setattr(ports, "free_ports", lambda *_: choices.pop(0))
+        assert raftctl("cluster up -n 1 --workers 1").out.startswith("c: 1 node and 1 worker up in ")
+    assert raftctl("kill n1 w1").out == "killed n1, w1\n"
+    (directory.data("w1") / "identity.json").write_text("damaged")
+    with socket.create_server((HOST, free[0])):
+        ran = raftctl("cluster restart --rolling --slots 2", ExitCode.DEGRADED)
+    assert re.fullmatch(r"c: started n1 in \S+ s, n1 leads\n", ran.out)
+    assert ran.err.startswith(f"note: another program uses port {free[0]}; n1 now uses port ")
+    assert "\nlast log lines of w1:\n" in ran.err
+    assert "\nerror: c is degraded: w1 exited during its start (exit code 3)" in ran.err
+    assert raftctl("node info n1 -o json").value["slots"] == 2
+
+    def full(path: Path, _: str) -> None:
+        raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC), str(path))
+
+    monkeypatch.setattr(cluster_files, "replace_file", full)
+    said = raftctl("node start w1", ExitCode.ERROR).err
+    assert said.endswith("No space left on device\ntry: free some disk space, then raftctl node start w1\n")
+    assert marked_with(MARK_VARIABLE, [directory.mark(directory.require(), "w1")]) == ()
+
+
+def test_a_rolling_restart_ends_with_the_leader_and_stops_at_a_failure(
+    raftctl: Raftctl, directory: ClusterDirectory
+) -> None:
+    raftctl("cluster up -n 1 --workers 1")
+    raftctl("node pause w1")  # if it were only resumed, it would keep its old version and options
+    before = directory.processes()
+    assert raftctl("cluster restart --rolling -o json").value["started"] == ["w1", "n1"]
+    assert not any(map(is_alive, before.values()))
+    leader = directory.running("n1")
+    (directory.data("w1") / "identity.json").write_text("damaged")
+    raftctl("cluster restart --rolling", ExitCode.DEGRADED)
+    assert directory.running("n1") == leader
+
+
+def test_a_local_cluster_works_where_an_event_loop_runs(directory: ClusterDirectory) -> None:
+    async def notebook() -> None:
+        with LocalCluster(1) as cluster, cluster.client() as client:
+            assert client.status().leader == "n1"
+
+    asyncio.run(notebook())
+    assert cluster_files.cluster_names() == ()
+    assert marked_with("XDG_STATE_HOME", [str(directory.path.parent)]) == ()
+
+
+@pytest.mark.nightly  # it starts nodes six times
+def test_a_killed_rolling_restart_leaves_no_node_drained(
+    raftctl: Raftctl, directory: ClusterDirectory
+) -> None:
+    def eligibilities() -> list[str]:
+        return [row["eligibility"] for row in raftctl("node list -o json").value]
+
+    raftctl("cluster up -n 1 --workers 1")
+    raftctl("node cordon n1")
+    raftctl("submit sleep 600")
+    wait_until(lambda: raftctl("task info t1 -o json").value["state"] == "running", 60, "t1 to run")
+    interrupt("cluster restart --rolling --drain", signal.SIGKILL, lambda: "draining" in eligibilities())
+    raftctl("task cancel t1")
+    raftctl("cluster restart --rolling --drain")
+    assert eligibilities() == ["cordoned", "ready"]
+
+
+@pytest.mark.nightly  # it needs three nodes, and waits for timeouts
+def test_a_start_goes_on_without_nodes_that_are_cut_off_silent_or_removed(
+    raftctl: Raftctl, directory: ClusterDirectory
+) -> None:
+    raftctl("cluster up -n 3")
+    raftctl("isolate n3")
+    assert "warning: n3 does not follow" in raftctl("cluster restart").err
+    raftctl("heal")
+    raftctl("node stop n3")
+    with subprocess.Popen(["sleep", "600"]) as silent:
+        identity = identify(silent.pid)
+        assert identity is not None
+        directory.write_process("n3", identity)
+        said = raftctl("cluster start --timeout 10s", ExitCode.DEGRADED).err
+        assert said.endswith("n3 is not ready in time: it does not answer\ntry: raftctl node restart n3\n")
+        raftctl("node restart n3")
+    with Client("c") as client:
+        client.admin.remove_member("n3")  # as an interrupted `node remove n3` does
+    wait_until(lambda: directory.running("n3") is None, 60, "the removed node to end")
+    assert raftctl("cluster start", ExitCode.DEGRADED).err.endswith("\ntry: raftctl node remove n3\n")
+    raftctl("node remove n3")
+    raftctl("cluster stop")
+    (directory.data("n2") / "identity.json").write_text("damaged")
+    assert "error: no quorum: 1 of 2 members run" in raftctl("cluster start", ExitCode.UNAVAILABLE).err
+    assert directory.running("n1") is not None

@@ -1,0 +1,73 @@
+"""Which options a new cluster gets, how a restart changes them, and when ``cluster up`` refuses an existing cluster."""
+
+from pathlib import Path
+
+import pytest
+from msgspec.structs import replace
+
+from raftctl.cluster.join_files import Backup
+from raftctl.cluster.request import UpRequest
+from raftctl.discovery.cluster_record import ClusterOptions, ClusterRecord, NodeRecord
+from raftctl.errors import CliError, UsageError
+from raftd.errors import ExitCode
+
+RECORD = ClusterRecord("c", "c" * 16, "now", ClusterOptions(), (NodeRecord("n1", "1" * 16, 4001),), True)
+
+
+def test_programs_and_functions_are_allowed_unless_the_user_says_otherwise() -> None:
+    assert UpRequest().options() == ClusterOptions(1, ("python", "shell"))
+    assert UpRequest(allow=("shell",)).options().allow == ("shell",)
+    assert UpRequest(allow=("none",)).options().allow == ()
+
+
+def test_a_settings_file_has_the_defaults_of_options_and_must_stay_the_same(tmp_path: Path) -> None:
+    file = tmp_path / "raftd.toml"
+    file.write_text('slots = 2\nallow = "shell"\ntick_ms = 40\n')
+    options = UpRequest(config=file).options()
+    assert (options.slots, options.allow) == (2, ("shell",))
+    assert UpRequest(slots=3, allow=("none",), config=file).options() == replace(options, slots=3, allow=())
+    UpRequest(config=file).check_met_by(replace(RECORD, options=options))
+    file.write_text("tick_ms = 60\n")
+    with pytest.raises(CliError, match="another settings file"):
+        UpRequest(config=file).check_met_by(replace(RECORD, options=options))
+
+
+@pytest.mark.parametrize(("text", "problem"), [("allow = [", "not valid TOML"), ("slots = []", "slots")])
+def test_a_wrong_settings_file_is_refused(tmp_path: Path, text: str, problem: str) -> None:
+    (tmp_path / "raftd.toml").write_text(text)
+    with pytest.raises(UsageError, match=rf"raftd\.toml .*{problem}"):
+        UpRequest(config=tmp_path / "raftd.toml").options()
+
+
+def test_a_restart_changes_only_the_options_that_it_names() -> None:
+    before = ClusterOptions(2, ("python",), fault_injection=False, metrics=True)
+    assert UpRequest().changed(before) == before
+    assert UpRequest(allow=("shell",)).changed(before) == replace(before, allow=("python", "shell"))
+    assert UpRequest(allow=("none",), metrics=False).changed(before) == replace(
+        before, allow=(), metrics=False
+    )
+
+
+def test_up_accepts_a_cluster_that_has_what_it_asks_for() -> None:
+    UpRequest().check_met_by(RECORD)
+    UpRequest(size=1, workers=0, slots=1, allow=("shell",), metrics=False).check_met_by(RECORD)
+
+
+@pytest.mark.parametrize(
+    ("request_", "difference", "try_"),
+    [
+        (UpRequest(size=5), "1 node, not 5", "raftctl node add"),
+        (UpRequest(workers=2), "0 workers, not 2", "raftctl node add"),
+        (UpRequest(slots=2), "other options", "raftctl cluster restart"),
+        (UpRequest(allow=("none",)), "other options", "raftctl cluster restart"),
+        (UpRequest(fault_injection=False), "other options", "raftctl cluster restart"),
+        (UpRequest(log_format="json"), "other options", "raftctl cluster restart"),
+        (UpRequest(slow=True), "fast elections", "another NAME"),
+        (UpRequest(backup=Backup(Path("a.backup"), "")), "a backup", "another NAME"),
+    ],
+)
+def test_up_refuses_a_cluster_that_differs(request_: UpRequest, difference: str, try_: str) -> None:
+    with pytest.raises(CliError, match=f"already exists, .*{difference}") as caught:
+        request_.check_met_by(RECORD)
+    assert caught.value.exit_code is ExitCode.REJECTED
+    assert try_ in caught.value.try_

@@ -1,0 +1,96 @@
+"""What a node lacks to be ready, and the advice for a node that did not start."""
+
+import shutil
+from types import SimpleNamespace
+
+import pytest
+from msgspec.structs import replace
+
+from raftctl.client.nodes import NodeInfo
+from raftctl.cluster.readiness import sentence, why_not_ready
+from raftctl.cluster.start_errors import Degraded, NotReady, StartFailed, ended_early, lost_store
+from raftctl.discovery.cluster_files import ClusterDirectory
+from raftctl.discovery.cluster_record import ClusterRecord
+from raftd.errors import ExitCode
+from raftd.storage.refusals import CopiedDirectory, NotInitialised
+from tests.raftctl.views import samples
+
+LEADER = replace(samples.node_info("n1", "leader"), leader="n1", term=4, last_applied=9, slots_ready=True)
+FOLLOWER = replace(LEADER, name="n2", role="follower")
+LOST = NotInitialised("data", "it is empty").try_
+
+
+@pytest.mark.parametrize(
+    ("info", "leader", "lack"),
+    [
+        (FOLLOWER, LEADER, ""),
+        (replace(FOLLOWER, role="worker", last_applied=0), LEADER, ""),
+        (None, LEADER, "does not answer"),
+        (replace(FOLLOWER, leader=None), None, "knows no leader"),
+        (FOLLOWER, None, "follows n1, which is not the leader"),
+        (replace(FOLLOWER, leader="n3"), LEADER, "does not follow n1"),
+        (replace(FOLLOWER, term=3), LEADER, "does not follow n1"),
+        (replace(FOLLOWER, last_applied=8), LEADER, "has applied 8 of 9 log entries"),
+        (replace(FOLLOWER, slots_ready=False), LEADER, "is still starting slots"),
+    ],
+)
+def test_what_a_node_may_lack(info: NodeInfo | None, leader: NodeInfo | None, lack: str) -> None:
+    assert why_not_ready(info, leader, 9) == lack
+    assert not lack or sentence({"n2": lack, "n3": lack}).startswith("n2, n3 ")
+
+
+def refused(directory: ClusterDirectory, name: str, try_: str, error: str = "refused") -> StartFailed:
+    """Return the error for a node that has refused its data directory."""
+    directory.stderr(name).write_text(f"error: {error}\ntry: {try_}\n")
+    return ended_early(directory, name, 3)
+
+
+def test_a_lost_node_is_replaced_while_the_others_are_a_quorum(
+    directory: ClusterDirectory, stopped: ClusterRecord
+) -> None:
+    failure = refused(directory, "n3", LOST)
+    assert failure.message == "n3 exited during its start (exit code 3): refused"
+    assert (failure.log_lines, failure.try_) == (("error: refused",), "raftctl node replace n3")
+    assert directory.wake_command("n3") == "raftctl node replace n3"
+    assert directory.wake_command("n2") == "raftctl node start n2"
+    assert Degraded(stopped, [failure]).exit_code is ExitCode.DEGRADED
+    assert refused(directory, "w1", LOST).try_ == "raftctl node remove w1, then raftctl node add --worker"
+    for name in ("n2", "n3"):
+        shutil.rmtree(directory.data(name))
+    second = lost_store(directory, stopped, "n2")
+    assert second.try_.endswith("raftctl cluster recover c --into FILE")
+    without_quorum = Degraded(stopped, [second, failure])
+    assert without_quorum.message.startswith("no quorum: 1 of 3 members run; n2 cannot be started")
+    assert (without_quorum.exit_code, without_quorum.try_) == (ExitCode.UNAVAILABLE, second.try_)
+
+
+def test_moved_nodes_are_sent_to_recover_if_a_member_is_lost(
+    directory: ClusterDirectory, stopped: ClusterRecord
+) -> None:
+    copy = CopiedDirectory("data", "a node", stopped=True).try_
+    moved = [refused(directory, name, copy) for name in ("n1", "n2", "n3")]
+    assert "cluster start --moved" in Degraded(stopped, moved).try_
+    assert "cluster recover" in Degraded(stopped, [refused(directory, "n1", LOST), *moved[1:]]).try_
+    assert "cluster recover" in refused(directory, "n2", copy).try_
+
+
+@pytest.mark.usefixtures("stopped")
+def test_a_node_on_a_full_disk_cannot_write_why_it_has_ended(
+    directory: ClusterDirectory, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    directory.log("n2").write_text("a line of an earlier start\n")
+    monkeypatch.setattr(shutil, "disk_usage", lambda _: SimpleNamespace(free=0))
+    failure = ended_early(directory, "n2", 1)
+    assert failure.message.endswith("No space left on device")
+    assert (failure.log_lines, failure.try_) == ((), "free some disk space, then raftctl node start n2")
+
+
+@pytest.mark.usefixtures("stopped")
+def test_late_nodes_are_named_with_those_that_have_ended(directory: ClusterDirectory) -> None:
+    missing = {"n1": "does not answer", "n2": "does not answer", "w1": "knows no leader"}
+    late = NotReady(directory, missing, [ended_early(directory, "n3", -9)])
+    assert late.message == (
+        "not ready in time: n1, n2 do not answer; w1 knows no leader; n3 exited during its start (signal 9)"
+    )
+    assert late.try_ == "run the same command again, with a longer --timeout, or raftctl node restart n1 n2"
+    assert late.exit_code is ExitCode.WAIT_TIMED_OUT
