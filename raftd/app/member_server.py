@@ -39,6 +39,7 @@ from raftd.scheduler.machine import StateMachine
 from raftd.scheduler.model import BlobRef
 from raftd.services.admin_calls import AdminService
 from raftd.services.blob_calls import BlobsService
+from raftd.services.callers import MemberCallers
 from raftd.services.consensus_calls import ConsensusService
 from raftd.services.forwarding import Forwarder
 from raftd.services.server import ServerHost, Services
@@ -162,15 +163,13 @@ class MemberServer:
         )
 
     def _services(self) -> Services:
-        scheduler, admin = SchedulerService(self.member), AdminService(self.member)
         return Services(
-            scheduler=scheduler,
-            admin=admin,
+            scheduler=SchedulerService(self.member),
+            admin=AdminService(self.member),
             consensus=ConsensusService(self.member),
             blobs=self._blob_calls,
             stores=self._members,
-            is_running=scheduler.is_running,
-            is_invited=admin.is_invited,
+            callers=MemberCallers(self.member),
         )
 
     def _subscribe(self) -> None:

@@ -59,9 +59,7 @@ class WorkerServer:
             started_at_ms=parts.started_at_ms,
         )
         calls = WorkerCalls(self.node, self.members)
-        services = Services(
-            scheduler=calls, admin=calls, blobs=calls, stores=self.members, is_running=calls.is_running
-        )
+        services = Services(scheduler=calls, admin=calls, blobs=calls, stores=self.members, callers=calls)
         self._host = ServerHost(config.listen, parts.local, parts.faults, self.members, services)
 
     async def start(self) -> None:

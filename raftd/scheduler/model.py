@@ -698,6 +698,16 @@ class Invitation(Record):
     token_digest: bytes
     ends_ms: int = 0
 
+    @property
+    def id(self) -> str:
+        """A random id. Unlike the name, no later invitation has it."""
+        return self.id_of(self.token_digest)
+
+    @staticmethod
+    def id_of(token_digest: bytes) -> str:
+        """Return the id of the invitation whose token has this digest."""
+        return token_digest[:16].hex()
+
 
 class Settings(SparseRecord):
     """Replicated settings. All nodes use the same values at the same log index.

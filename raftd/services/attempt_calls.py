@@ -1,4 +1,4 @@
-"""Passes calls about an attempt on to the node that runs it, and knows which attempts run. Only members can do this."""
+"""Passes calls about an attempt on to the node that runs it. Only members can do this."""
 
 from __future__ import annotations
 
@@ -7,12 +7,11 @@ from google.protobuf.message import Message
 from raftd.codec.mirror import parse_id
 from raftd.errors import LogsGone, NotRunning, PeerUnreachable, TaskNotFound
 from raftd.pb import scheduler_pb2 as pb
-from raftd.scheduler.model import FencingToken, TaskState
+from raftd.scheduler.model import TaskState
 from raftd.services.forwarding import was_forwarded
-from raftd.services.grpc_status import Context, own_call, remaining_s, served
+from raftd.services.grpc_status import Context, remaining_s, served
 from raftd.services.own_attempts import OwnAttemptCalls
 from raftd.services.serving_member import MemberService, ServingMember
-from raftd.services.tokens import AttemptId
 from raftd.transport.caller import Purpose
 
 SERVICE = "/raftd.v1.Scheduler/"
@@ -24,23 +23,6 @@ class AttemptCalls(OwnAttemptCalls, MemberService):
     def __init__(self, member: ServingMember) -> None:
         OwnAttemptCalls.__init__(self, member)
         MemberService.__init__(self, member)
-
-    async def is_running(self, attempt: AttemptId) -> bool:
-        """See ``AttemptCheck``."""
-        if self._member.executor.slots.is_running(attempt.token) or self._is_current(attempt):
-            return True
-        state = self._member.state
-        if attempt.token <= FencingToken(state.epoch, state.token_counter):
-            # This node has already applied the start of the attempt, but the attempt is not current. So it has ended.
-            return False
-        # This node may not have applied the start of the attempt yet.
-        await self._member.forwarder.until_current(own_call())
-        return self._is_current(attempt)
-
-    def _is_current(self, attempt: AttemptId) -> bool:
-        task = self._member.state.tasks.get(attempt.task_id)
-        current = None if task is None else task.current
-        return current is not None and current.token == attempt.token
 
     @served
     async def Signal(self, request: pb.SignalRequest, context: Context) -> pb.SignalResponse:

@@ -98,7 +98,7 @@ class BlobsService(MemberService, BlobsServicer):
     @served
     async def Record(self, request: pb.RecordBlobRequest, context: Context) -> pb.RecordBlobResponse:
         """Record which nodes have a copy of a blob; see blobs.proto."""
-        if (request.holders or request.task_id) and not proved_caller().node:
+        if (request.holders or request.task_id) and not (proved_caller().node or was_forwarded(context)):
             raise InvalidRequest("only nodes may record holders and tasks", try_="store the blob with Put")
         return await self._record(request, context)
 

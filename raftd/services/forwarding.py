@@ -31,7 +31,7 @@ from raftd.errors import (
 from raftd.node.member_views import Members
 from raftd.node.node import Node
 from raftd.services.grpc_status import Context, leader_pair, remaining_s
-from raftd.services.proved_caller import proved_caller
+from raftd.services.proved_caller import check_still_allowed, proved_caller
 from raftd.transport.caller import ERROR_KEY, FORWARDED_KEY, Caller, CallFailed, Purpose
 from raftd.transport.channels import RemoteNode
 
@@ -169,6 +169,7 @@ class Forwarder:
 
     async def _local(self, local: Callable[[], Awaitable[Response]]) -> Response:
         try:
+            check_still_allowed()  # this node may have been a follower with an old state when the call began
             return await local()
         except (NotLeader, NoLeader) as error:
             raise _TryAgainError(error) from None
@@ -176,9 +177,9 @@ class Forwarder:
     async def _forward(self, request: Message, context: Context, leader: RemoteNode) -> Message:
         method = _method_of(request.DESCRIPTOR.full_name)
         try:
-            user = proved_caller().user
+            caller = proved_caller().to_header()
             asking = self._caller.unary(
-                leader, method.path, request.SerializeToString(), remaining_s(context), user=user
+                leader, method.path, request.SerializeToString(), remaining_s(context), caller=caller
             )
             answer = await self._unless_replaced(leader, asking)
         except PeerUnreachable as error:
@@ -236,6 +237,7 @@ class Forwarder:
         Raises:
             NoLeader, NotLeader, PeerUnreachable: no leader confirmed the read in time.
             Unavailable: the leader refuses calls from this node.
+            Unauthenticated: the new state says that the caller is not allowed any more.
         """
         loop = asyncio.get_running_loop()
         give_up = loop.time() + min(remaining_s(context), LEADER_WAIT_S)
@@ -246,6 +248,7 @@ class Forwarder:
                 if was_forwarded(context) or (pause := min(RETRY_PAUSE_S, give_up - loop.time())) <= 0:
                     raise
             else:
+                check_still_allowed()
                 return
             await self._leader_changed(pause)
 

@@ -1,4 +1,4 @@
-"""Invitations on a member: make and withdraw them, check their tokens, and let new workers join."""
+"""Invitations on a member: make and withdraw them, and let new workers join."""
 
 from __future__ import annotations
 
@@ -11,9 +11,9 @@ from raftd.scheduler.commands import Invite, Uninvite
 from raftd.scheduler.invitations import current_invitations
 from raftd.security.certificates import store_id_of
 from raftd.security.join_file import INVITED_ROLES
-from raftd.services.grpc_status import Context, own_call, served
+from raftd.services.grpc_status import Context, served
 from raftd.services.serving_member import MemberService, on_leader
-from raftd.services.tokens import InvitationTokens, attempt_key
+from raftd.services.tokens import InvitationToken, attempt_key
 from raftd.transport.channels import hex_id
 
 
@@ -26,9 +26,10 @@ class InvitationCalls(MemberService):
         """Make a token for a person or for workers; see admin.proto."""
         if request.role not in INVITED_ROLES:
             raise InvalidRequest(f"{request.role!r} is not a role", try_=f"one of {', '.join(INVITED_ROLES)}")
-        token = InvitationTokens(self._member.local).make(request.role, check_name("the name", request.name))
-        await self._execute(Invite(request.name, request.role, _digest(token), request.duration_ms), context)
-        return pb.InviteResponse(token=token)
+        secret = InvitationToken.make_secret(request.role, check_name("the name", request.name))
+        digest = hashlib.sha256(secret.encode()).digest()
+        await self._execute(Invite(request.name, request.role, digest, request.duration_ms), context)
+        return pb.InviteResponse(token=f"{secret}@{self._member.state.applied_index}")
 
     @served
     @on_leader()
@@ -74,19 +75,3 @@ class InvitationCalls(MemberService):
             certificate=self._member.signing_keys.sign_worker(request.public_key),
             trusted=self._member.local.encryption.trusted,
         )
-
-    async def is_invited(self, token: str) -> bool:
-        """Return whether the token of an invitation is valid; see ``raftd.services.client_port.InvitationCheck``."""
-        if not self._knows(token):
-            # This node may not have applied the invitation yet. Strangers cannot cause this wait, because only nodes
-            # can make such a token.
-            await self._member.forwarder.until_current(own_call())
-        return self._knows(token)
-
-    def _knows(self, token: str) -> bool:
-        digest, now_ms = _digest(token), self._member.cluster_clock.now_ms()
-        return any(one.token_digest == digest for one in current_invitations(self._member.state, now_ms))
-
-
-def _digest(token: str) -> bytes:
-    return hashlib.sha256(token.encode()).digest()

@@ -31,8 +31,10 @@ from raftd.output.streams import AttemptLogs
 from raftd.pb import scheduler_pb2 as pb
 from raftd.raft.types import NodeId
 from raftd.scheduler.model import Attempt, Health
+from raftd.services import rights
 from raftd.services.grpc_status import Context, remaining_s
 from raftd.services.own_attempts import answer
+from raftd.services.proved_caller import proved_caller
 from raftd.services.serving_member import MemberService
 from raftd.transport.caller import CallFailed, Purpose
 from raftd.transport.channels import hex_id
@@ -96,6 +98,8 @@ class OutputCalls(MemberService):
             RaftdError: this node does not know the attempt, and could not update its state in time.
         """
         task_id = parse_id(request.task_id, "t")
+        if request.consume:  # the task then waits for this reader
+            rights.check(proved_caller().role, "Scheduler/ConfirmOutput")
         if request.local_only:
             output = self._open(task_id, request.attempt)
             async for response in answer(output, self._member.local.name, request.attempt, request):

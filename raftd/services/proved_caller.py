@@ -1,59 +1,69 @@
 """Tells a handler who calls it.
 
-Each port has one interceptor that checks callers: ``raftd.services.client_port`` for clients, and
-``raftd.services.node_port`` for nodes. It puts what it has proved into a context variable, which gRPC passes on to the
-handler of the same call. Handlers do not check callers again, and do not read tokens or identities from the metadata.
+The interceptor of each port proves the caller: ``raftd.services.client_port`` from a token, and
+``raftd.services.node_port`` from a certificate. ``raftd.services.gate`` puts the result into a context variable.
+Handlers do not read tokens or identities from the metadata.
 """
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Callable
 from contextvars import ContextVar
-from urllib.parse import unquote
 
-from msgspec import Struct
+from msgspec import Struct, msgpack
 
+from raftd.services.rights import Role
 from raftd.services.tokens import AttemptId
-from raftd.transport.channels import USER_KEY
-
-MAX_USER_CHARS = 64
-"""The longest name of a user that the log contains."""
 
 
-class ProvedCaller(Struct, frozen=True):
-    """The caller of a handler.
+class ProvedCaller(Struct, frozen=True, omit_defaults=True):
+    """The caller of a handler. If a member has forwarded the call, this is the caller of that member.
 
     Attributes:
-        user: its name in the events of the cluster: an invited person, a task such as ``t17``, or ``named_user``.
+        user: its name in the events of the cluster: that of an invitation, a task such as ``t17``, or what a client
+            with the cluster's token says.
+        owner: the proved name whose tasks it submits: that of its invitation, or the owner of its attempt's task.
+            Empty for nodes and for the cluster's token.
+        invitation: the id of its invitation; empty if it has none.
+        invited_index: a node that has applied the log up to this index has seen that invitation.
+        attempt: the attempt whose token a client has shown; None for all other callers.
         node: the name of the calling node; empty for a client.
         store_id: the store that the certificate of the calling node names; 0 for a client.
-        attempt: the attempt whose token a client has shown; None for all other callers.
     """
 
+    role: Role
     user: str = ""
+    owner: str = ""
+    invitation: str = ""
+    invited_index: int = 0
+    attempt: AttemptId | None = None
     node: str = ""
     store_id: int = 0
-    attempt: AttemptId | None = None
+
+    def to_header(self) -> str:
+        """Return the text with which a member passes this caller on."""
+        return msgpack.encode(self).hex()
+
+    @staticmethod
+    def from_header(text: str) -> ProvedCaller:
+        """Return the caller that a member has passed on."""
+        return msgpack.decode(bytes.fromhex(text), type=ProvedCaller)
 
 
-_THIS_NODE = ProvedCaller()
-_current: ContextVar[ProvedCaller] = ContextVar("proved_caller")
+_THIS_NODE = ProvedCaller(Role.MEMBER), lambda: None
+_current: ContextVar[tuple[ProvedCaller, Callable[[], None]]] = ContextVar("proved_caller")
 
 
 def proved_caller() -> ProvedCaller:
-    """Return who makes the call that is being handled. Outside of a call, all fields are empty."""
-    return _current.get(_THIS_NODE)
+    """Return who makes the call that is being handled. Outside of a call, this is a member without a name."""
+    return _current.get(_THIS_NODE)[0]
 
 
-def set_proved_caller(caller: ProvedCaller) -> None:
-    """Record who makes the call that is being handled. Only the two interceptors do this."""
-    _current.set(caller)
+def check_still_allowed() -> None:
+    """Ask the gate again about the caller, after this node has waited for the log. Raises its refusal."""
+    _current.get(_THIS_NODE)[1]()
 
 
-def named_user(metadata: Mapping[str, str | bytes]) -> str:
-    """Return the user that a call names in its metadata.
-
-    Nothing proves this name. It counts only if the caller has the token of the cluster, or is a node: a node that
-    forwards a call names the user that it has proved.
-    """
-    return unquote(str(metadata.get(USER_KEY, "")))[:MAX_USER_CHARS]
+def set_proved_caller(caller: ProvedCaller, check: Callable[[], None]) -> None:
+    """Record who makes the call that is being handled, and how to check it again. Only the gate does this."""
+    _current.set((caller, check))

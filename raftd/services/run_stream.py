@@ -25,6 +25,7 @@ from raftd.services.grpc_status import (
     refuse,
     version_of_caller,
 )
+from raftd.services.proved_caller import ProvedCaller, proved_caller
 from raftd.services.serving_member import ServingMember
 from raftd.services.submissions import Submissions
 from raftd.transport.caller import CallFailed
@@ -263,9 +264,9 @@ class Runs:
     def __init__(self, member: ServingMember, submissions: Submissions) -> None:
         self._member = member
         self._submissions = submissions
-        self._together: list[Request] = []
-        """Small requests of all streams that have arrived in this turn of the event loop. They are submitted together,
-        which takes half as much time as one after the other."""
+        self._together: dict[ProvedCaller, list[Request]] = {}
+        """For each caller, the small requests of its streams that have arrived in this turn of the event loop. They are
+        submitted together, which takes half as much time as one after the other."""
         self._tasks: set[asyncio.Task[None]] = set()
 
     async def serve(self, requests: AsyncIterator[pb.RunRequest], context: Context) -> None:
@@ -294,13 +295,14 @@ class Runs:
         if request.wait_for or not _is_single_task(request.submit) or request.ByteSize() > TOGETHER_BYTES:
             stream.run(self._handle(stream, request))
             return
-        if not self._together:
-            task = asyncio.create_task(self._submit_together(self._together))
+        together = self._together.setdefault(proved_caller(), [])
+        if not together:
+            task = asyncio.create_task(self._submit_together(together))
             self._tasks.add(task)
             task.add_done_callback(self._tasks.discard)
-        self._together.append((stream, request))
-        if len(self._together) == TOGETHER_MAX:
-            self._together = []
+        together.append((stream, request))
+        if len(together) == TOGETHER_MAX:
+            del self._together[proved_caller()]
 
     async def _handle(self, stream: RunStream, request: pb.RunRequest) -> None:
         """Handle one request. If its stream ends, this is cancelled."""
@@ -315,8 +317,8 @@ class Runs:
 
     async def _submit_together(self, requests: list[Request]) -> None:
         """Handle small requests of several streams. If one of the streams ends, the others still get their answers."""
-        if requests is self._together:
-            self._together = []  # requests that arrive from now on are submitted later
+        if requests is self._together.get(proved_caller()):
+            del self._together[proved_caller()]  # requests that arrive from now on are submitted later
         valid = []
         for stream, request in requests:
             try:

@@ -23,7 +23,8 @@ from raftd.pb.blobs_pb2_grpc import BlobsServicer, add_BlobsServicer_to_server
 from raftd.pb.consensus_pb2_grpc import ConsensusServicer, add_ConsensusServicer_to_server
 from raftd.pb.scheduler_pb2_grpc import SchedulerServicer, add_SchedulerServicer_to_server
 from raftd.security.encryption import Encryption, node_address
-from raftd.services.client_port import AttemptCheck, ClientInterceptor, InvitationCheck, accept_none
+from raftd.services.client_port import ClientInterceptor
+from raftd.services.gate import Callers
 from raftd.services.node_port import NodeInterceptor
 from raftd.transport.admission import Stores
 from raftd.transport.channels import MAX_MESSAGE_BYTES, LocalNode
@@ -86,17 +87,15 @@ class Services:
 
     Attributes:
         stores: knows which data directories (stores) belong to members of the cluster.
-        is_running: returns whether an attempt is running. After its end, calls with its token are refused.
-        is_invited: returns whether the token of an invitation is valid.
+        callers: knows who is allowed to make calls.
     """
 
     scheduler: SchedulerServicer
     admin: AdminServicer
     blobs: BlobsServicer
     stores: Stores
-    is_running: AttemptCheck
+    callers: Callers
     consensus: ConsensusServicer | None = None
-    is_invited: InvitationCheck = accept_none
 
 
 class Ports:
@@ -162,8 +161,8 @@ class ServerHost:
             listen,
             local.encryption,
             self._add_services,
-            ClientInterceptor(local, services.is_running, services.is_invited),
-            NodeInterceptor(local, faults, services.stores),
+            ClientInterceptor(local, services.callers),
+            NodeInterceptor(local, faults, services.stores, services.callers),
         )
 
     async def start(self) -> None:

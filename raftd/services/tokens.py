@@ -1,11 +1,8 @@
-"""The tokens of invitations and of attempts.
-
-Each contains a name, and a code that only owners of a key can compute. So every node can check who made a token,
-without storing it.
-"""
+"""The tokens of invitations and of attempts."""
 
 from __future__ import annotations
 
+import hashlib
 import hmac
 import re
 import secrets
@@ -20,38 +17,40 @@ def _sign(key: str, cluster_id: int, name: str) -> str:
     return f"{name}-{hmac.digest(key.encode(), f'{hex_id(cluster_id)} {name}'.encode(), 'sha256').hex()}"
 
 
+_INVITATION = re.compile(
+    rb"(invited-[a-z]+-([A-Za-z0-9._-]{1,64})-[0-9a-f]{32}(?:-[0-9a-f]{64})?)(?:@([0-9]{1,18}))?"
+)
+_UNKNOWN_INDEX = 10**18
+
+
 @dataclass(frozen=True, slots=True)
-class InvitationId:
-    """The invitation that a token belongs to."""
+class InvitationToken:
+    """The token of an invitation: a random secret, ``@``, and an index. It is valid because its digest is in the log.
 
-    role: str
-    name: str
-
-
-class InvitationTokens:
-    """Makes and reads the tokens of invitations. ``InvitationCalls`` knows whether they are still valid.
-
-    The key is the token of the cluster. A worker does not have it, and so accepts no invitation.
+    Attributes:
+        name: the name in the secret, only for error messages.
+        digest: SHA-256 of the secret.
+        index: a node that has applied the log up to this index has seen the invitation. Older tokens have no index,
+            and a longer secret. Only the leader can be sure that such a token is not valid.
     """
 
-    _PATTERN = re.compile(rb"(invited-([a-z]+)-([A-Za-z0-9._-]+)-[0-9a-f]{32})-[0-9a-f]{64}")
+    name: str
+    digest: bytes
+    index: int
 
-    def __init__(self, local: LocalNode) -> None:
-        self._key = local.token
-        self._cluster_id = local.cluster_id
+    @staticmethod
+    def make_secret(role: str, name: str) -> str:
+        """Return the secret of a new token."""
+        return f"invited-{role}-{name}-{secrets.token_hex(16)}"
 
-    def make(self, role: str, name: str) -> str:
-        """Return a new token."""
-        return _sign(self._key, self._cluster_id, f"invited-{role}-{name}-{secrets.token_hex(16)}")
-
-    def read(self, text: bytes) -> InvitationId | None:
-        """Return the invitation that a token belongs to, or None if this is not a token that a member has made."""
-        found = self._PATTERN.fullmatch(text)
-        if found is None or not self._key:
+    @staticmethod
+    def read(text: bytes) -> InvitationToken | None:
+        """Return the parts of a token, or None if it does not look like the token of an invitation."""
+        found = _INVITATION.fullmatch(text)
+        if found is None:
             return None
-        if not hmac.compare_digest(_sign(self._key, self._cluster_id, found[1].decode()).encode(), text):
-            return None
-        return InvitationId(found[2].decode(), found[3].decode())
+        digest = hashlib.sha256(found[1]).digest()
+        return InvitationToken(found[2].decode(), digest, int(found[3] or _UNKNOWN_INDEX))
 
 
 @dataclass(frozen=True, slots=True)

@@ -9,8 +9,9 @@ import grpc
 
 from raftd.errors import Unavailable
 from raftd.pb import consensus_pb2 as pb
-from raftd.services.client_port import ClientInterceptor, accept_none
+from raftd.services.client_port import ClientInterceptor
 from raftd.services.consensus_calls import latest_start_response
+from raftd.services.gate import Callers
 from raftd.services.grpc_status import Context, abort_with
 from raftd.services.node_port import NodeInterceptor
 from raftd.services.proved_caller import proved_caller
@@ -59,8 +60,8 @@ class WaitingServer(Ports):
             listen,
             local.encryption,
             lambda server: server.add_generic_rpc_handlers(handlers),
-            ClientInterceptor(local, accept_none, accept_none),
-            NodeInterceptor(local, faults, self),
+            ClientInterceptor(local, Callers()),
+            NodeInterceptor(local, faults, self, Callers()),
         )
 
     def name_of(self, store_id: int) -> str:

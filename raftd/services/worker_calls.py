@@ -14,8 +14,11 @@ from raftd.pb import admin_pb2, scheduler_pb2
 from raftd.pb.admin_pb2_grpc import AdminServicer
 from raftd.pb.blobs_pb2_grpc import BlobsServicer
 from raftd.pb.scheduler_pb2_grpc import SchedulerServicer
+from raftd.services.gate import Callers
 from raftd.services.grpc_status import Context, served
 from raftd.services.own_attempts import OwnAttemptCalls, answer
+from raftd.services.proved_caller import ProvedCaller
+from raftd.services.rights import Role
 from raftd.services.serving import ServingNode
 from raftd.services.tokens import AttemptId
 from raftd.transport.channels import hex_id
@@ -37,7 +40,7 @@ def _refusing(*services: type) -> Any:
 _RefusingServices = _refusing(SchedulerServicer, AdminServicer, BlobsServicer)
 
 
-class WorkerCalls(OwnAttemptCalls, _RefusingServices):  # type: ignore[misc,valid-type]  # made at runtime
+class WorkerCalls(OwnAttemptCalls, Callers, _RefusingServices):  # type: ignore[misc,valid-type]  # made at runtime
     """All services of a worker. ``members`` knows the members and the leader."""
 
     def __init__(self, node: ServingNode, members: Discovery) -> None:
@@ -45,12 +48,15 @@ class WorkerCalls(OwnAttemptCalls, _RefusingServices):  # type: ignore[misc,vali
         self._node = node
         self._members = members
 
-    async def is_running(self, attempt: AttemptId) -> bool:
-        """See ``raftd.services.client_port.AttemptCheck``."""
-        if not self._node.executor.slots.is_running(attempt.token):
+    async def of_attempt(self, attempt: AttemptId) -> ProvedCaller:
+        """See ``Callers``. A worker does not know the owners of tasks."""
+        return ProvedCaller(Role.ATTEMPT, f"t{attempt.task_id}", attempt=attempt)
+
+    def check(self, caller: ProvedCaller) -> None:
+        """See ``Callers``."""
+        if caller.attempt is not None and not self._node.executor.slots.is_running(caller.attempt.token):
             # The attempt may run on another node. Only members know that, so the error tells the client to ask one.
             raise self._no_member()
-        return True
 
     def _no_member(self) -> NotLeader:
         """Return the error for a call that only a member can answer."""

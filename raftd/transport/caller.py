@@ -9,7 +9,6 @@ from __future__ import annotations
 import asyncio
 from collections.abc import AsyncGenerator
 from enum import StrEnum
-from urllib.parse import quote
 
 import grpc
 from msgspec.structs import replace
@@ -27,7 +26,6 @@ from raftd.errors import (
 from raftd.security.encryption import Encryption, explain_refusal, node_address
 from raftd.transport.channels import (
     CONNECT_TIMEOUT_MS,
-    USER_KEY,
     LocalNode,
     Metadata,
     RemoteNode,
@@ -40,6 +38,8 @@ ERROR_KEY = "raftd-error"
 TRY_KEY = "raftd-try"
 LEADER_KEY = "raftd-leader"
 FORWARDED_KEY = "raftd-forwarded"
+CALLER_KEY = "raftd-caller"
+"""In a call that a member forwards: the caller that this member has proved."""
 PEER_REFUSED_KEY = "raftd-peer-refused"
 """Set in the trailing metadata if the other node refuses every call of this node, and not only this request."""
 
@@ -228,7 +228,7 @@ class Caller:
         timeout: float,
         purpose: Purpose = Purpose.FORWARD,
         *,
-        user: str = "",
+        caller: str = "",
     ) -> bytes:
         """Send one request and return the serialized answer.
 
@@ -236,7 +236,7 @@ class Caller:
             method: the full method name, ``/raftd.v1.Scheduler/Submit``.
             timeout: seconds.
             purpose: selects the connection.
-            user: who makes the call (``USER_KEY``); empty if it is this node.
+            caller: who makes the call (``CALLER_KEY``); empty if it is this node.
 
         Raises:
             PeerUnreachable: the node cannot be reached; nothing was sent.
@@ -244,7 +244,7 @@ class Caller:
                 after the request had been sent.
         """
         channel = await self.connect(remote, purpose, timeout)
-        return await self._ask(channel, remote, method, request, timeout, (USER_KEY, quote(user)))
+        return await self._ask(channel, remote, method, request, timeout, (CALLER_KEY, caller))
 
     async def unary_on_new_connection(
         self, remote: RemoteNode, method: str, request: bytes, timeout: float

@@ -32,7 +32,7 @@ VERSION_KEY = "raftd-version"
 """The version of the caller, which can also be a client."""
 
 USER_KEY = "raftd-user"
-"""Who makes a call, for the events of the cluster. Metadata only contains ASCII, so the name is quoted as in URLs."""
+"""The name that a client gives itself. Metadata only contains ASCII, so the name is quoted as in URLs."""
 
 NODE_KEY = "raftd-node"
 """With this key, a client asks a member to pass ``NodeInfo`` on to the node with this name."""

@@ -28,11 +28,10 @@ from raftd.pb.blobs_pb2_grpc import BlobsServicer
 from raftd.pb.consensus_pb2_grpc import ConsensusServicer
 from raftd.pb.scheduler_pb2_grpc import SchedulerServicer
 from raftd.security.encryption import cluster_name
-from raftd.services.client_port import AttemptCheck, InvitationCheck, accept_none
 from raftd.services.forwarding import Forwarder
+from raftd.services.gate import Callers
 from raftd.services.grpc_status import own_call, remaining_s, served
 from raftd.services.server import ServerHost, Services
-from raftd.services.tokens import AttemptId
 from raftd.storage.starts import Starts
 from raftd.transport.caller import Caller
 from raftd.transport.channels import LocalNode, RemoteNode, open_channel
@@ -90,11 +89,6 @@ class FakeStores:
 
     def remotes(self) -> Sequence[RemoteNode]:
         return [RemoteNode(name, store_id, "nowhere:1") for name, store_id in self.members.items()]
-
-
-async def no_attempt(attempt: AttemptId) -> bool:
-    """Return False: no attempt is running (``raftd.services.client_port.AttemptCheck``)."""
-    return False
 
 
 class FakeNode:
@@ -252,8 +246,7 @@ def make_host(
     admin: AdminServicer | None = None,
     scheduler: type[FakeScheduler] = FakeScheduler,
     blobs: Callable[[LocalNode, Forwarder, Caller, dict[int, RemoteNode]], BlobsServicer] | None = None,
-    is_running: AttemptCheck = no_attempt,
-    is_invited: InvitationCheck = accept_none,
+    callers: Callers | None = None,
 ) -> Host:
     """Create ``local``, or node ``n<number>`` with that store id. Its ports are bound, but it is not started."""
     local = replace(
@@ -275,9 +268,8 @@ def make_host(
         admin or FakeAdmin(),
         served_blobs,
         stores,
-        is_running,
+        callers or Callers(),
         consensus or FakeConsensus(),
-        is_invited,
     )
     server = ServerHost(local.address, local, faults, node, services)
     return Host(local, node, faults, caller, forwarder, served_scheduler, fake_blobs, stores, server, others)

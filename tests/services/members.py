@@ -26,7 +26,7 @@ from raftd.pb.admin_pb2_grpc import AdminStub
 from raftd.pb.scheduler_pb2_grpc import SchedulerStub
 from raftd.scheduler.model import FencingToken
 from raftd.services.admin_calls import AdminService
-from raftd.services.attempt_calls import AttemptCalls
+from raftd.services.callers import MemberCallers
 from raftd.services.consensus_calls import ConsensusService
 from raftd.services.forwarding import Forwarder
 from raftd.services.server import ServerHost, Services
@@ -186,15 +186,13 @@ class ServedCluster:
             signing_keys=SigningKeys(member.parts.config, joined, caller, members.remotes),
         )
         self.cluster.wire.reads[member.store_id] = PeerCalls(caller, members.remote)
-        admin = AdminService(serving)
         services = Services(
             SchedulerService(serving),
-            admin,
+            AdminService(serving),
             FakeBlobs(),
             FakeStores(),
-            AttemptCalls(serving).is_running,
+            MemberCallers(serving),
             ConsensusService(serving),
-            admin.is_invited,
         )
         server = ServerHost(address, local, faults, member.node, services)
         await server.start()

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import time
-from collections.abc import Awaitable, Callable
+from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
@@ -28,7 +28,7 @@ from raftd.scheduler.commands import (
 from raftd.scheduler.model import Eligibility, NodeRole, Settings
 from raftd.scheduler.replies import NodeChanged
 from raftd.services.raft_calls import content_of
-from raftd.transport.caller import FORWARDED_KEY
+from raftd.transport.caller import CallFailed
 from raftd.transport.channels import USER_KEY
 from tests.scheduler.world import registration
 from tests.services.hosts import failure_of, run
@@ -307,13 +307,12 @@ CHANGES = (
 def test_every_change_needs_the_leader_and_is_not_forwarded_twice(tmp_path: Path) -> None:
     async def scenario() -> None:
         async with served_cluster(tmp_path, 3) as served:
-            follower = await served.follower()
+            leader, follower = await served.leader(), await served.follower()
+            remote = served.cluster.wire.servers[follower.member.store_id]
             for method in CHANGES:
-                request = getattr(pb, f"{method}Request")()
-                asked: Awaitable[object] = getattr(follower.admin, method)(
-                    request, metadata=((FORWARDED_KEY, "n9"),)
-                )
-                assert (await failure_of(asked))[1]["raftd-error"] == "not_leader", method
+                with pytest.raises(CallFailed) as failed:
+                    await leader.caller.unary(remote, f"/raftd.v1.Admin/{method}", b"", 10)
+                assert failed.value.error().code == "not_leader", method
 
     run(scenario())
 

@@ -9,11 +9,15 @@ from types import SimpleNamespace
 from typing import Any, cast
 
 import grpc
-from google.protobuf import descriptor_pool
+import pytest
 from msgspec.structs import replace
 
+from raftd.errors import Unauthenticated
 from raftd.scheduler.model import FencingToken
-from raftd.services.attempt_calls import AttemptCalls
+from raftd.services.callers import MemberCallers
+from raftd.services.gate import Callers
+from raftd.services.proved_caller import ProvedCaller
+from raftd.services.rights import Role
 from raftd.services.tokens import AttemptId, AttemptTokens
 from raftd.transport.channels import Metadata
 from raftd.transport.stream import WRITE_FAILED
@@ -24,39 +28,12 @@ from tests.services.hosts import CLUSTER, channel_to, make_host, run, serving
 ATTEMPT = AttemptId(17, FencingToken(2, 5))
 NODE = member_node(CLUSTER, 1, "n1")
 
-FOR_TASKS = {
-    "Admin": {"Members", "NodeInfo", "ReadLog", "WatchMembers", "WatchRaft"},
-    "Blobs": {"Get", "List", "Name", "Put", "Record", "Remove", "Stat", "Verify"},
-    "Consensus": set[str](),
-    "Scheduler": {
-        "Cancel",
-        "ConfirmOutput",
-        "DeclareWaiting",
-        "Explain",
-        "Get",
-        "GetJob",
-        "List",
-        "ListAttempts",
-        "ListJobs",
-        "Logs",
-        "KeepAlive",
-        "Purge",
-        "Retry",
-        "Run",
-        "SetPriority",
-        "Signal",
-        "Status",
-        "Submit",
-        "SubmitGraph",
-        "Watch",
-    },
-}
-"""The gRPC methods that a running task may call. Any user of the cluster can submit a task, so add a method only if all
-users may call it."""
 
+class OneAttempt(Callers):
+    """Only ``ATTEMPT`` is running."""
 
-async def is_running(attempt: AttemptId) -> bool:
-    return attempt == ATTEMPT
+    async def of_attempt(self, attempt: AttemptId) -> ProvedCaller:
+        return ProvedCaller(Role.ATTEMPT) if attempt == ATTEMPT else await super().of_attempt(attempt)
 
 
 async def refusal(
@@ -79,24 +56,9 @@ async def refusal(
     return ""
 
 
-def test_a_task_may_make_the_calls_of_a_user_and_no_others(tmp_path: Path) -> None:
-    async def scenario() -> None:
-        host = make_host(tmp_path, is_running=is_running)
-        token = AttemptTokens(NODE).make(ATTEMPT.task_id, ATTEMPT.token)
-        host.node.follow(1, leads=True)
-        async with serving(host), channel_to(host.address, token="") as channel:
-            for service, allowed in FOR_TASKS.items():
-                methods = descriptor_pool.Default().FindServiceByName(f"raftd.v1.{service}").methods_by_name
-                codes = {method: await refusal(channel, service, method, token) for method in methods}
-                assert {method for method, code in codes.items() if not code} == allowed, service
-                assert {code for code in codes.values() if code} <= {"refused"}
-
-    run(scenario())
-
-
 def test_a_token_is_refused_after_its_attempt_has_ended_and_if_it_was_changed(tmp_path: Path) -> None:
     async def scenario() -> None:
-        host = make_host(tmp_path, is_running=is_running)
+        host = make_host(tmp_path, callers=OneAttempt())
         valid = AttemptTokens(NODE).make(ATTEMPT.task_id, ATTEMPT.token)
         others = (
             AttemptTokens(NODE).make(18, ATTEMPT.token),  # this attempt has ended
@@ -131,17 +93,15 @@ def test_a_node_with_an_old_log_waits_for_the_start_of_an_attempt(tmp_path: Path
         host = make_host(tmp_path)
         host.node.follow(1, leads=True)
         host.node.confirm_read = confirm_read
-        executor = SimpleNamespace(slots=SimpleNamespace(is_running=lambda _: False))
-        member = SimpleNamespace(state=world.state, forwarder=host.forwarder, executor=executor)
-        attempts = AttemptCalls(cast("Any", member))
-        counter = world.state.token_counter
-        attempt = AttemptId(task_id, FencingToken(world.state.epoch, counter + 1))
-        assert await attempts.is_running(attempt)
-        assert await attempts.is_running(attempt)
+        member = SimpleNamespace(state=world.state, forwarder=host.forwarder, node=host.node)
+        callers = MemberCallers(cast("Any", member))
+        attempt = AttemptId(task_id, FencingToken(world.state.epoch, world.state.token_counter + 1))
+        caller = await callers.of_attempt(attempt)
+        assert await callers.of_attempt(attempt) == caller
         assert reads == 1, "the second answer is in the state"
         world.end(task_id)
-        assert not await attempts.is_running(attempt)
+        with pytest.raises(Unauthenticated, match="has ended"):
+            await callers.of_attempt(attempt)
         assert reads == 1, "the end is in the state, too"
-        assert not await attempts.is_running(AttemptId(99, FencingToken(world.state.epoch, counter + 9)))
 
     run(scenario())

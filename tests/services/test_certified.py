@@ -21,7 +21,7 @@ from raftd.pb.admin_pb2_grpc import AdminStub
 from raftd.security.certificates import Signer, create_signer
 from raftd.security.encryption import Encryption, Owner, open_channel
 from raftd.services.serving import old_certificate_ends_ms
-from raftd.transport.caller import Caller
+from raftd.transport.caller import FORWARDED_KEY, Caller
 from raftd.transport.channels import LocalNode, Metadata, RemoteNode, call_metadata
 from raftd.transport.cuts import FaultTable
 from raftd.transport.member_calls import NODE_INFO
@@ -32,21 +32,6 @@ from tests.support import free_port
 
 SIGNER = signer_of(CLUSTER)
 CLIENT = client_encryption(CLUSTER)
-
-ONLY_FOR_NODES = {
-    "Scheduler.Attach",
-    "Scheduler.StoreLogs",
-    "Blobs.PutCopies",
-    "Blobs.GetCopies",
-}
-FOR_WORKERS = {
-    "Scheduler.Attach",
-    "Scheduler.StoreLogs",
-    "Admin.Join",
-    "Admin.NodeInfo",
-    "Admin.WatchMembers",
-}
-"""Workers may also make all calls of the service Blobs."""
 
 
 def node(owner: Owner, signer: Signer = SIGNER, now: datetime | None = None) -> Encryption:
@@ -75,35 +60,26 @@ def all_methods() -> list[tuple[str, str]]:
 
 
 @pytest.mark.parametrize(
-    ("caller", "metadata", "allowed"),
+    ("caller", "metadata"),
     [
-        pytest.param(CLIENT, (), "clients", id="a person"),
-        pytest.param(CLIENT, sender(2, "n2"), "none", id="a person in the name of a member"),
-        pytest.param(WORKER, sender(9, "w9"), "workers", id="a worker"),
-        pytest.param(WORKER, sender(2, "n2"), "none", id="a worker in the name of a member"),
-        pytest.param(WORKER, (), "none", id="a worker without a name"),
-        pytest.param(MEMBER, sender(2, ""), "none", id="a member that shows its store, but no name"),
-        pytest.param(MEMBER, sender(2, "n2"), "all", id="a member"),
-        pytest.param(MEMBER, sender(3, "n3"), "none", id="a member in the name of another"),
+        pytest.param(CLIENT, sender(2, "n2"), id="a person in the name of a member"),
+        pytest.param(
+            CLIENT, ((FORWARDED_KEY, "n2"),), id="a person who says that a member forwards the call"
+        ),
+        pytest.param(WORKER, sender(2, "n2"), id="a worker in the name of a member"),
+        pytest.param(WORKER, (), id="a worker without a name"),
+        pytest.param(MEMBER, sender(2, ""), id="a member that shows its store, but no name"),
+        pytest.param(MEMBER, sender(3, "n3"), id="a member in the name of another"),
     ],
 )
 def test_calls_are_accepted_only_from_the_owner_of_the_certificate(
-    tmp_path: Path, caller: Encryption, metadata: Metadata, allowed: str
+    tmp_path: Path, caller: Encryption, metadata: Metadata
 ) -> None:
-    def is_allowed(service: str, method: str) -> bool:
-        return {
-            "all": True,
-            "none": False,
-            "clients": service != "Consensus" and f"{service}.{method}" not in ONLY_FOR_NODES,
-            "workers": service == "Blobs" or f"{service}.{method}" in FOR_WORKERS,
-        }[allowed]
-
     async def scenario() -> None:
         host = make_host(tmp_path)
         async with serving(host), open_channel(host.address, (), caller) as channel:
             for service, method in all_methods():
-                code = await refusal(channel, service, method, TOKEN, metadata)
-                assert (code == "") == is_allowed(service, method), (service, method, code)
+                assert await refusal(channel, service, method, TOKEN, metadata), (service, method)
 
     run(scenario())
 

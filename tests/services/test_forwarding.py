@@ -25,6 +25,7 @@ from tests.services.hosts import (
     FakeNode,
     FakeStores,
     Host,
+    channel_of,
     channel_to,
     failure_of,
     make_host,
@@ -65,10 +66,11 @@ def test_a_forwarded_call_is_not_forwarded_again(tmp_path: Path) -> None:
 
     async def scenario() -> None:
         n1, n2, n3 = three(tmp_path)
-        async with serving(n1, n2, n3), channel_to(n3.address) as channel:
+        async with serving(n1, n2, n3), channel_of(n2.local, n3.address) as channel:
             lead(n1, n3)
+            metadata = n2.caller.metadata(n3.remote, (FORWARDED_KEY, "n2"))
             code, trailing = await failure_of(
-                SchedulerStub(channel).Submit(pb.SubmitRequest(), metadata=((FORWARDED_KEY, "n2"),))
+                SchedulerStub(channel).Submit(pb.SubmitRequest(), metadata=metadata)
             )
             assert (code, trailing["raftd-error"]) == (Code.UNAVAILABLE, "not_leader")
             assert trailing["raftd-leader"] == f"n1={n1.address}"

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import hashlib
 from pathlib import Path
 
 import grpc
@@ -10,16 +11,14 @@ from cryptography.x509 import load_pem_x509_certificate
 
 from raftd.pb import admin_pb2 as pb
 from raftd.pb.admin_pb2_grpc import AdminStub
+from raftd.scheduler.commands import Invite
 from raftd.security.certificates import create_key, public_key, store_id_of
 from raftd.security.encryption import store_name
-from raftd.services.invitation_calls import InvitationCalls
-from raftd.services.tokens import InvitationTokens, attempt_key
-from tests.certificates import TOKEN, member_node
-from tests.services.hosts import CLUSTER, channel_to, make_host, run, serving
+from raftd.services.tokens import InvitationToken, attempt_key
+from raftd.transport.caller import call_failed
+from tests.certificates import TOKEN
+from tests.services.hosts import channel_to, run
 from tests.services.members import ServedMember, served_cluster
-from tests.services.test_attempt_tokens import refusal
-
-NODE = member_node(CLUSTER, 1, "n1")
 
 
 async def invite(served: ServedMember, name: str = "anna", role: str = "viewer") -> str:
@@ -28,34 +27,58 @@ async def invite(served: ServedMember, name: str = "anna", role: str = "viewer")
     return answer.token
 
 
+async def code_of(served: ServedMember, token: str) -> str:
+    """Return the code of the error with which a member refuses a token; empty if it accepts it."""
+    async with channel_to(served.address, token) as channel:
+        try:
+            await AdminStub(channel).NodeInfo(pb.NodeInfoRequest())
+        except grpc.aio.AioRpcError as error:
+            return call_failed(error).error().code
+    return ""
+
+
 def test_a_token_is_valid_until_it_is_withdrawn(tmp_path: Path) -> None:
     async def scenario() -> None:
         async with served_cluster(tmp_path, 1) as served:
             leader = await served.leader()
-            is_invited = InvitationCalls(leader.serving).is_invited
             token = await invite(leader)
-            assert await is_invited(token)
-            assert not await is_invited(InvitationTokens(NODE).make("viewer", "anna")), (
-                "another token of this name"
-            )
-            assert token.encode() not in repr(leader.member.state.invitations).encode()
+            assert await code_of(leader, token) == ""
+            another = InvitationToken.make_secret("viewer", "anna")
+            for forged in (another, token.replace("viewer", "operator"), token.replace("anna", "ben")):
+                assert await code_of(leader, forged) == "unauthenticated"
             listed = await leader.admin.GetInvitations(pb.GetInvitationsRequest())
             assert [(one.name, one.role) for one in listed.invitations] == [("anna", "viewer")]
             await leader.admin.Uninvite(pb.UninviteRequest(name="anna"))
-            assert not await is_invited(token)
+            await invite(leader)
+            assert await code_of(leader, token) == "unauthenticated", "a new invitation has the same name"
 
     run(scenario())
 
 
-def test_a_member_with_an_old_log_waits_for_a_new_invitation(tmp_path: Path) -> None:
+def test_a_token_of_the_older_form_stays_valid(tmp_path: Path) -> None:
+    token = f"invited-viewer-a-b.c-{'1' * 32}-{'2' * 64}"
+
+    async def scenario() -> None:
+        async with served_cluster(tmp_path, 1) as served:
+            leader = await served.leader()
+            command = Invite("a-b.c", "viewer", hashlib.sha256(token.encode()).digest())
+            await leader.member.node.propose((command,), timeout=10)
+            assert await code_of(leader, token) == ""
+
+    run(scenario())
+
+
+def test_a_member_with_an_old_log_sends_a_new_token_to_the_leader_without_waiting(tmp_path: Path) -> None:
     async def scenario() -> None:
         async with served_cluster(tmp_path, 3) as served:
             leader, follower = await served.leader(), await served.follower()
             served.cluster.wire.isolate(follower.member.store_id)
             token = await invite(leader)
-            assert follower.member.state.invitations == ()
-            served.cluster.wire.heal()
-            assert await InvitationCalls(follower.serving).is_invited(token)
+            assert await code_of(follower, token) == "no_leader"
+            assert (
+                await code_of(follower, f"{InvitationToken.make_secret('viewer', 'x')}@0")
+                == "unauthenticated"
+            )
 
     run(scenario())
 
@@ -92,33 +115,5 @@ def test_a_worker_gets_a_certificate_for_the_store_of_its_key_until_that_is_remo
                 ):
                     with pytest.raises(grpc.aio.AioRpcError, match=reason):
                         await join(pb.JoinRequest(public_key=key))
-
-    run(scenario())
-
-
-def test_a_worker_may_only_join_and_a_person_may_do_everything_else(tmp_path: Path) -> None:
-    tokens = InvitationTokens(NODE)
-    person, worker, gone = (
-        tokens.make("viewer", "a-b.c"),
-        tokens.make("worker", "w"),
-        tokens.make("viewer", "ben"),
-    )
-
-    async def is_invited(token: str) -> bool:
-        return token != gone
-
-    async def scenario() -> None:
-        host = make_host(tmp_path, is_invited=is_invited)
-        host.node.follow(1, leads=True)
-        async with serving(host), channel_to(host.address, token="") as channel:
-            for method in ("NodeInfo", "RemoveMember"):
-                assert await refusal(channel, "Admin", method, person) == ""
-                assert await refusal(channel, "Admin", method, worker) == "refused"
-            assert await refusal(channel, "Scheduler", "Attach", worker) == "refused"
-            assert await refusal(channel, "Admin", "Join", worker) == ""
-            assert await refusal(channel, "Admin", "Join", person) == "refused"
-            forged = (person.replace("viewer", "worker"), person.replace("a-b.c", "ben"), person[:-1] + "x")
-            for token in (gone, *forged):
-                assert await refusal(channel, "Admin", "NodeInfo", token) == "unauthenticated", token
 
     run(scenario())

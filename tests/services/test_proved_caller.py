@@ -7,61 +7,56 @@ from urllib.parse import quote
 
 from raftd.pb import admin_pb2 as pb
 from raftd.pb.admin_pb2_grpc import AdminServicer, AdminStub
+from raftd.services.client_port import MAX_USER_CHARS
 from raftd.services.grpc_status import Context
-from raftd.services.proved_caller import (
-    MAX_USER_CHARS,
-    ProvedCaller,
-    proved_caller,
-)
-from raftd.services.tokens import AttemptTokens, InvitationTokens
-from raftd.transport.channels import USER_KEY
-from tests.certificates import TOKEN
-from tests.services.hosts import channel_of, channel_to, empty_answers, make_host, run, serving
-from tests.services.test_attempt_tokens import ATTEMPT, NODE, is_running
-from tests.services.test_server import N2, peer_metadata
+from raftd.services.proved_caller import ProvedCaller, proved_caller
+from raftd.services.rights import Role
+from raftd.transport.caller import CALLER_KEY
+from raftd.transport.channels import USER_KEY, call_metadata
+from tests.certificates import worker_node
+from tests.services.hosts import CLUSTER, channel_of, channel_to, empty_answers, make_host, run, serving
+from tests.services.test_attempt_tokens import ATTEMPT
+from tests.services.test_server import N2
 
 
 class Recorder(empty_answers("Admin", AdminServicer)):  # type: ignore[misc]  # made at runtime
     """Remembers the caller of the latest call."""
 
-    caller = ProvedCaller()
+    caller: ProvedCaller | None = None
 
     async def NodeInfo(self, request: pb.NodeInfoRequest, context: Context) -> pb.NodeInfoResponse:
         self.caller = proved_caller()
         return pb.NodeInfoResponse()
 
 
-async def is_invited(token: str) -> bool:
-    return True
-
-
-def test_the_name_in_a_token_counts_more_than_that_in_the_metadata(tmp_path: Path) -> None:
-    callers = {
-        InvitationTokens(NODE).make("operator", "anna"): ProvedCaller("anna"),
-        AttemptTokens(NODE).make(ATTEMPT.task_id, ATTEMPT.token): ProvedCaller("t17", attempt=ATTEMPT),
-        TOKEN: ProvedCaller("ä" * MAX_USER_CHARS),
-    }
-
+def test_with_the_token_of_the_cluster_the_client_says_its_name(tmp_path: Path) -> None:
     async def scenario() -> None:
         admin = Recorder()
-        host = make_host(tmp_path, admin=admin, is_running=is_running, is_invited=is_invited)
-        async with serving(host), channel_to(host.address, token="") as channel:
-            for token, expected in callers.items():
-                metadata = (("authorization", f"Bearer {token}"), (USER_KEY, quote("ä" * 1000)))
-                await AdminStub(channel).NodeInfo(pb.NodeInfoRequest(), metadata=metadata)
-                assert admin.caller == expected
-        assert proved_caller() == ProvedCaller()
+        host = make_host(tmp_path, admin=admin)
+        metadata = ((USER_KEY, quote("ä" * 1000)), (CALLER_KEY, ProvedCaller(Role.MEMBER).to_header()))
+        async with serving(host), channel_to(host.address) as channel:
+            await AdminStub(channel).NodeInfo(pb.NodeInfoRequest(), metadata=metadata)
+        assert admin.caller == ProvedCaller(Role.OPERATOR, "ä" * MAX_USER_CHARS)
 
     run(scenario())
 
 
-def test_a_node_names_the_user_whose_call_it_forwards(tmp_path: Path) -> None:
+def test_only_a_member_can_pass_a_caller_on(tmp_path: Path) -> None:
+    passed_on = ProvedCaller(Role.ATTEMPT, "t17", "änna", attempt=ATTEMPT)
+    nodes = (
+        (N2, passed_on),
+        (worker_node(CLUSTER, 9, "w9"), ProvedCaller(Role.WORKER, node="w9", store_id=9)),
+    )
+
     async def scenario() -> None:
         admin = Recorder()
         host = make_host(tmp_path, admin=admin)
-        async with serving(host), channel_of(N2, host.address) as channel:
-            metadata = (*peer_metadata(), (USER_KEY, "anna"))
-            await AdminStub(channel).NodeInfo(pb.NodeInfoRequest(), metadata=metadata)
-        assert admin.caller == ProvedCaller("anna", "n2", 2)
+        async with serving(host):
+            for node, expected in nodes:
+                said = ((CALLER_KEY, passed_on.to_header()), (USER_KEY, "ben"))
+                async with channel_of(node, host.address) as channel:
+                    metadata = (*call_metadata(node, host.remote), *said)
+                    await AdminStub(channel).NodeInfo(pb.NodeInfoRequest(), metadata=metadata)
+                assert admin.caller == expected
 
     run(scenario())

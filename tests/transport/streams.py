@@ -24,6 +24,7 @@ from raftd.raft.messages import AppendEntries, InstallSnapshot, Message, Request
 from raftd.raft.types import Entry, EntryType
 from raftd.security.encryption import Encryption
 from raftd.services.consensus_calls import ConsensusService
+from raftd.services.gate import Callers
 from raftd.services.node_port import NodeInterceptor
 from raftd.services.server import server_options
 from raftd.transport.channels import RemoteNode, call_metadata, open_channel
@@ -227,7 +228,8 @@ class Receiver:
     async def start(self) -> None:
         """Start the server. After a restart, it has the same port."""
         self._server = grpc.aio.server(
-            interceptors=(NodeInterceptor(self.local, self.faults, self.stores),), options=server_options()
+            interceptors=(NodeInterceptor(self.local, self.faults, self.stores, Callers()),),
+            options=server_options(),
         )
         member = SimpleNamespace(
             local=self.local,

@@ -1,0 +1,83 @@
+"""A member's answer to the question of the gate: is this caller still allowed? It comes from the applied state."""
+
+from __future__ import annotations
+
+from raftd.errors import NoLeader, Unauthenticated
+from raftd.scheduler.model import FencingToken, Invitation, Task
+from raftd.security.join_file import WORKER
+from raftd.services.gate import Callers, attempt_ended
+from raftd.services.grpc_status import own_call
+from raftd.services.proved_caller import ProvedCaller
+from raftd.services.rights import Role
+from raftd.services.serving_member import ServingMember
+from raftd.services.tokens import AttemptId, InvitationToken
+
+
+class MemberCallers(Callers):
+    """The callers that a member knows."""
+
+    def __init__(self, member: ServingMember) -> None:
+        self._member = member
+        self._indexed: tuple[Invitation, ...] = ()
+        self._by_id: dict[str, Invitation] = {}
+
+    def of_invitation(self, token: InvitationToken) -> ProvedCaller:
+        """See ``Callers``."""
+        found = self._invitation(Invitation.id_of(token.digest), token.name, token.index)
+        if found.token_digest != token.digest:
+            raise _withdrawn(token.name)
+        role = Role.NEW_WORKER if found.role == WORKER else Role(found.role)
+        return ProvedCaller(role, found.name, found.name, found.id, token.index)
+
+    async def of_attempt(self, attempt: AttemptId) -> ProvedCaller:
+        """See ``Callers``."""
+        if not self._has_applied(attempt):
+            # Strangers cannot cause this wait, because they cannot sign such a token.
+            await self._member.forwarder.until_current(own_call())
+        owner = self._task_of(attempt).spec.owner
+        return ProvedCaller(Role.ATTEMPT, f"t{attempt.task_id}", owner, attempt=attempt)
+
+    def check(self, caller: ProvedCaller) -> None:
+        """See ``Callers``."""
+        if caller.attempt is not None:
+            self._task_of(caller.attempt)
+        elif caller.invitation:
+            self._invitation(caller.invitation, caller.user, caller.invited_index)
+
+    def _invitation(self, id_: str, name: str, index: int) -> Invitation:
+        """Return an invitation that has not ended. It was made at this index of the log, or earlier."""
+        state = self._member.state
+        if state.invitations is not self._indexed:
+            self._indexed, self._by_id = state.invitations, {one.id: one for one in state.invitations}
+        found = self._by_id.get(id_)
+        if found is None and state.applied_index < index:
+            # Do not wait for the log here: a stranger can make up a token with any index.
+            self._unless_leader(f"the invitation {name}")
+        if found is None or 0 < found.ends_ms <= self._member.cluster_clock.now_ms():
+            raise _withdrawn(name)
+        return found
+
+    def _task_of(self, attempt: AttemptId) -> Task:
+        """Return the task of an attempt that has not ended."""
+        task = self._member.state.tasks.get(attempt.task_id)
+        if task is not None and task.current is not None and task.current.token == attempt.token:
+            return task
+        if not self._has_applied(attempt):
+            self._unless_leader(f"this attempt of t{attempt.task_id}")
+        raise attempt_ended(attempt)
+
+    def _has_applied(self, attempt: AttemptId) -> bool:
+        state = self._member.state
+        return attempt.token <= FencingToken(state.epoch, state.token_counter)
+
+    def _unless_leader(self, unknown: str) -> None:
+        """Send the caller to another node, unless this node leads and so has applied all that a caller can know."""
+        if not self._member.node.leads:
+            raise NoLeader(f"{self._member.local.name} does not know {unknown} yet", try_="ask the leader")
+
+
+def _withdrawn(name: str) -> Unauthenticated:
+    return Unauthenticated(
+        f"the invitation {name} has ended or was withdrawn",
+        try_="ask an operator for a new one: raftctl cluster invite NAME --role ROLE",
+    )

@@ -1,0 +1,123 @@
+"""The gate through which each call of both ports passes, after its caller is proved.
+
+It looks up the role in ``raftd.services.rights``. Then it asks one question: is this caller still allowed? It asks when
+the request has arrived, for each message of a stream, and regularly while a stream is open.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator, Callable
+from contextlib import asynccontextmanager
+from typing import Any
+
+from raftd.errors import RaftdError, Unauthenticated
+from raftd.services import rights
+from raftd.services.grpc_status import Context
+from raftd.services.handlers import MethodHandler, behaviour_of, write_answers
+from raftd.services.proved_caller import ProvedCaller, set_proved_caller
+from raftd.services.tokens import AttemptId, InvitationToken
+
+CHECK_S = 0.5
+"""How often the gate asks about the caller of an open stream."""
+
+
+class Callers:
+    """What a node knows about who is allowed. This base class is for a node that has no log and runs no attempts."""
+
+    def of_invitation(self, token: InvitationToken) -> ProvedCaller:
+        """Return the caller that has the token of an invitation. Raises the errors of ``check``."""
+        raise Unauthenticated("only a running member accepts invitations", try_="ask another node")
+
+    async def of_attempt(self, attempt: AttemptId) -> ProvedCaller:
+        """Return the caller that has the token of an attempt. Raises the errors of ``check``."""
+        raise attempt_ended(attempt)
+
+    def check(self, caller: ProvedCaller) -> None:
+        """Raise an error unless a caller is still allowed. This runs for each message, so it must be cheap.
+
+        Raises:
+            Unauthenticated: the caller is not allowed any more.
+            Unavailable: this node cannot know it, and the caller should ask another one.
+        """
+
+
+def attempt_ended(attempt: AttemptId) -> Unauthenticated:
+    """Return the error for the token of an attempt that has ended."""
+    return Unauthenticated(
+        f"the token belongs to an attempt of t{attempt.task_id} that has ended",
+        try_="run this command outside of the task",
+    )
+
+
+class Gate:
+    """The gate for one call.
+
+    Args:
+        check: raises an error unless the caller is still allowed.
+
+    Raises:
+        RaftdError: the role of the caller may not make this call, or ``check`` refuses the caller.
+    """
+
+    def __init__(self, method: str, caller: ProvedCaller, check: Callable[[], None]) -> None:
+        rights.check(caller.role, method)
+        check()
+        self._caller = caller
+        self._check = check
+
+    async def run(
+        self,
+        handler: MethodHandler,
+        request: Any,
+        context: Context,
+        on_message: Callable[[], None] = lambda: None,
+    ) -> Any:
+        """Run the handler of the call while the caller is allowed. Then raise the error of ``check``.
+
+        Args:
+            on_message: is called before each message of a stream, and may raise an error to end it.
+        """
+        # A client can begin a call while its token is valid, and send the request much later.
+        self._check()
+        set_proved_caller(self._caller, self._check)
+        if not handler.request_streaming and not handler.response_streaming:
+            return await behaviour_of(handler)(request, context)
+
+        async def read() -> AsyncIterator[Any]:
+            async for message in request:
+                self._check()
+                on_message()
+                yield message
+
+        async def write(message: Any) -> None:
+            self._check()
+            on_message()
+            await context.write(message)
+
+        async with self._while_allowed():
+            answers = behaviour_of(handler)(read() if handler.request_streaming else request, context)
+            return await (write_answers(answers, write) if handler.response_streaming else answers)
+
+    @asynccontextmanager
+    async def _while_allowed(self) -> AsyncIterator[None]:
+        """Cancel the block when the caller is not allowed any more, and raise the reason."""
+        loop, refusal = asyncio.get_running_loop(), None
+
+        def ask() -> None:
+            nonlocal timer, refusal
+            try:
+                self._check()
+                timer = loop.call_later(CHECK_S, ask)
+            except RaftdError as error:
+                refusal = error
+                limit.reschedule(0)
+
+        timer = loop.call_later(CHECK_S, ask)
+        try:
+            async with asyncio.timeout(None) as limit:
+                yield
+        except TimeoutError as error:
+            raise refusal or error from None
+        finally:
+            timer.cancel()
