@@ -6,6 +6,7 @@ Each method returns when all running members have applied its effect. It may be 
 from __future__ import annotations
 
 import asyncio
+import hashlib
 import threading
 from collections.abc import Callable, Coroutine, Mapping
 from contextlib import ExitStack, suppress
@@ -32,6 +33,7 @@ from raftd.scheduler.model import ArraySpec, Task, TaskSpec
 from raftd.scheduler.replies import Refused
 from raftd.scheduler.state import State
 from raftd.security import join_file
+from raftd.services.tokens import InvitationToken
 from raftd.slot.frames import EndReport, RunRequest, add_failure_result, add_result
 from raftd.storage.identity import Identity
 from raftd.tasks import surroundings
@@ -118,6 +120,12 @@ class Cluster:
         """The addresses of the first members, with the token."""
         return Endpoints(tuple(self._addresses.items()), self.token, CERTIFICATES, "farm")
 
+    def invite(self, name: str, role: str, duration_ms: int = 0) -> Endpoints:
+        """Make an invitation. Return the addresses of the first members, with its token."""
+        secret = InvitationToken.make_secret(role, name)
+        self.propose(commands.Invite(name, role, hashlib.sha256(secret.encode()).digest(), duration_ms))
+        return Endpoints(tuple(self._addresses.items()), f"{secret}@{self.index}", CERTIFICATES, "farm")
+
     def write_join_file(self, path: Path) -> str:
         """Write the join file of the member n1. Return its path."""
         return str(write_join_file(path, CLUSTER_ID, "n1", self._founders, cluster="farm"))
@@ -186,7 +194,8 @@ class Cluster:
         """Start a new worker, and wait until it can run tasks."""
         config = self._config(name, f"127.0.0.1:{free_port()}")
         of_member = member_file(CLUSTER_ID, "workers", self._founders)
-        invitation = replace(of_member, role=join_file.WORKER, signing_key="")
+        token = self.invite(f"for-{name}", join_file.WORKER).token
+        invitation = replace(of_member, role=join_file.WORKER, signing_key="", token=token)
         join_file.write(config.join_file, invitation, replace=True)
         store_id = create_worker_dir(config.data_dir, name, CLUSTER_ID)
         self.run(accept_invitation(str(config.data_dir), invitation))
