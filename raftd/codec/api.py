@@ -30,6 +30,7 @@ from raftd.scheduler.model import (
 from raftd.scheduler.queries import Explanation
 from raftd.scheduler.replies import (
     Accepted,
+    ClusterChanged,
     JobChanged,
     NodeChange,
     NodeChanged,
@@ -373,7 +374,7 @@ def _node_words(node: Node) -> str:
     return f"{node.eligibility.name.lower()}, {labels or 'no labels'}"
 
 
-def encode_change(change: TaskChanged | NodeChanged | JobChanged, dates: Dates) -> pb.Change:
+def encode_change(change: TaskChanged | NodeChanged | JobChanged | ClusterChanged, dates: Dates) -> pb.Change:
     """Return the message of a change for the Watch stream."""
     message = pb.Change(index=change.index, time_ms=dates.date_ms(change.time_ms), change=str(change.change))
     message.by = change.by
@@ -389,4 +390,6 @@ def encode_change(change: TaskChanged | NodeChanged | JobChanged, dates: Dates) 
         case JobChanged():
             message.change = f"job_{change.change}"
             message.message = job_name(change.job.id)
+        case ClusterChanged():
+            message.message = change.message
     return message

@@ -19,11 +19,11 @@ from typing import Protocol, TypeAlias
 
 from raftd.node.applier import Applier
 from raftd.scheduler.model import Task
-from raftd.scheduler.replies import Effect, JobChanged, NodeChanged, TaskChange, TaskChanged
+from raftd.scheduler.replies import ClusterChanged, Effect, JobChanged, NodeChanged, TaskChange, TaskChanged
 
 DEFAULT_CHANGES_KEPT = 20_000
 
-Changed = TaskChanged | NodeChanged | JobChanged
+Changed = TaskChanged | NodeChanged | JobChanged | ClusterChanged
 
 Subject: TypeAlias = tuple[str, int]
 """What a client can follow. ``EVERYTHING`` is one subject; the functions below return the others."""

@@ -89,6 +89,11 @@ class AdminStub(object):
                 request_serializer=raftd_dot_pb_dot_admin__pb2.BackupRequest.SerializeToString,
                 response_deserializer=raftd_dot_pb_dot_admin__pb2.BackupResponse.FromString,
                 _registered_method=True)
+        self.RecordBackup = channel.unary_unary(
+                '/raftd.v1.Admin/RecordBackup',
+                request_serializer=raftd_dot_pb_dot_admin__pb2.RecordBackupRequest.SerializeToString,
+                response_deserializer=raftd_dot_pb_dot_admin__pb2.RecordBackupResponse.FromString,
+                _registered_method=True)
         self.SetEligibility = channel.unary_unary(
                 '/raftd.v1.Admin/SetEligibility',
                 request_serializer=raftd_dot_pb_dot_admin__pb2.SetEligibilityRequest.SerializeToString,
@@ -222,6 +227,13 @@ class AdminServicer(object):
     def Backup(self, request, context):
         """Sends a backup of the cluster: a file with everything that was acknowledged before this call. Any member can make
         it. The file contains the environments of tasks, and so maybe passwords.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def RecordBackup(self, request, context):
+        """Records in the events that the caller makes a backup. The member that answers Backup makes this call for it.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -361,6 +373,11 @@ def add_AdminServicer_to_server(servicer, server):
                     servicer.Backup,
                     request_deserializer=raftd_dot_pb_dot_admin__pb2.BackupRequest.FromString,
                     response_serializer=raftd_dot_pb_dot_admin__pb2.BackupResponse.SerializeToString,
+            ),
+            'RecordBackup': grpc.unary_unary_rpc_method_handler(
+                    servicer.RecordBackup,
+                    request_deserializer=raftd_dot_pb_dot_admin__pb2.RecordBackupRequest.FromString,
+                    response_serializer=raftd_dot_pb_dot_admin__pb2.RecordBackupResponse.SerializeToString,
             ),
             'SetEligibility': grpc.unary_unary_rpc_method_handler(
                     servicer.SetEligibility,
@@ -715,6 +732,33 @@ class Admin(object):
             '/raftd.v1.Admin/Backup',
             raftd_dot_pb_dot_admin__pb2.BackupRequest.SerializeToString,
             raftd_dot_pb_dot_admin__pb2.BackupResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def RecordBackup(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/raftd.v1.Admin/RecordBackup',
+            raftd_dot_pb_dot_admin__pb2.RecordBackupRequest.SerializeToString,
+            raftd_dot_pb_dot_admin__pb2.RecordBackupResponse.FromString,
             options,
             channel_credentials,
             insecure,

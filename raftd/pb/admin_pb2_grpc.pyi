@@ -42,6 +42,8 @@ class AdminStub:
     """Sends a backup of the cluster: a file with everything that was acknowledged before this call. Any member can make
     it. The file contains the environments of tasks, and so maybe passwords.
     """
+    RecordBackup: _aio.UnaryUnaryMultiCallable[_admin_pb2.RecordBackupRequest, _admin_pb2.RecordBackupResponse]
+    """Records in the events that the caller makes a backup. The member that answers Backup makes this call for it."""
     SetEligibility: _aio.UnaryUnaryMultiCallable[_admin_pb2.SetEligibilityRequest, _admin_pb2.SetEligibilityResponse]
     """Set whether a node gets new tasks, and which labels it has. Both remain when the node restarts. Every node accepts
     these calls and forwards them to the leader.
@@ -163,6 +165,14 @@ class AdminServicer(metaclass=_abc_1.ABCMeta):
         """Sends a backup of the cluster: a file with everything that was acknowledged before this call. Any member can make
         it. The file contains the environments of tasks, and so maybe passwords.
         """
+
+    @_abc_1.abstractmethod
+    def RecordBackup(
+        self,
+        request: _admin_pb2.RecordBackupRequest,
+        context: _aio.ServicerContext[_admin_pb2.RecordBackupRequest, _abc.Awaitable[_admin_pb2.RecordBackupResponse]],
+    ) -> _abc.Awaitable[_admin_pb2.RecordBackupResponse]:
+        """Records in the events that the caller makes a backup. The member that answers Backup makes this call for it."""
 
     @_abc_1.abstractmethod
     def SetEligibility(

@@ -2550,7 +2550,7 @@ class Change(_message.Message):
     change: _builtins.str
     """What has happened: submitted, running, succeeded, failed, cancelled, retrying, stopping, node_up, node_updated,
     node_unreachable, node_lost, node_removed, leader; or to the job that `message` names: job_submitted,
-    job_stopping, job_finished.
+    job_stopping, job_finished; or to the cluster: invited, uninvited, settings, key_replaced, backup.
     """
     node: _builtins.str
     message: _builtins.str

@@ -229,6 +229,7 @@ class SetSettings(Record, tag=16):
     """Change replicated settings, as (name, value). Either all changes are made or none."""
 
     changes: tuple[tuple[str, int], ...]
+    by: str = ""
 
 
 class ForgetNode(Record, tag=17):
@@ -365,12 +366,14 @@ class Invite(Record, tag=24):
     role: str
     token_digest: bytes
     duration_ms: int = 0
+    by: str = ""
 
 
 class Uninvite(Record, tag=25):
     """Withdraw an invitation: its token is not accepted any more."""
 
     name: str
+    by: str = ""
 
 
 class UseFormat(Record, tag=26):
@@ -384,6 +387,13 @@ class UseFormat(Record, tag=26):
 
 class CompareStates(Record, tag=27):
     """Let all nodes compare their states after this entry (``raftd.node.comparison``). It changes nothing."""
+
+
+class RecordBackup(Record, tag=35):
+    """Report in the events that a node begins to send a backup. It changes nothing."""
+
+    node: str
+    by: str = ""
 
 
 class MembershipChangeKind(IntEnum):
@@ -443,6 +453,7 @@ Command: TypeAlias = (
     | Uninvite
     | UseFormat
     | CompareStates
+    | RecordBackup
 )
 
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from raftd.scheduler.commands import Invite, Uninvite
 from raftd.scheduler.model import MAX_DURATION_MS, Invitation
-from raftd.scheduler.replies import Affected, Refused, Reply
+from raftd.scheduler.replies import Affected, ClusterChange, Refused, Reply
 from raftd.scheduler.state import ApplyContext, State
 
 MAX_INVITATIONS = 1_000
@@ -36,6 +36,7 @@ def invite(ctx: ApplyContext, command: Invite) -> Reply:
     ends_ms = ctx.now_ms + command.duration_ms if command.duration_ms else 0
     new = Invitation(command.name, command.role, command.token_digest, ends_ms)
     ctx.state.invitations = (*current, new)
+    ctx.cluster_changed(ClusterChange.INVITED, f"{new.name} as {new.role}")
     return Affected(1, None)
 
 
@@ -50,4 +51,5 @@ def uninvite(ctx: ApplyContext, command: Uninvite) -> Reply:
             "raftctl cluster invitations",
         )
     ctx.state.invitations = kept
+    ctx.cluster_changed(ClusterChange.UNINVITED, command.name)
     return Affected(1, None)

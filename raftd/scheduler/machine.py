@@ -32,6 +32,7 @@ from raftd.scheduler.commands import (
     Occupy,
     OccupyNew,
     Purge,
+    RecordBackup,
     RecordBlob,
     RegisterNode,
     RemoveBlobName,
@@ -63,7 +64,7 @@ from raftd.scheduler.nodes import (
     set_labels,
     set_waiting,
 )
-from raftd.scheduler.replies import ComparisonDue, Effect, Reply
+from raftd.scheduler.replies import Affected, ClusterChange, ComparisonDue, Effect, Reply
 from raftd.scheduler.retention import forget_old, purge
 from raftd.scheduler.settings import set_settings, use_format
 from raftd.scheduler.state import ApplyContext, State
@@ -74,6 +75,11 @@ def _compare_states(ctx: ApplyContext, _command: CompareStates) -> ComparisonDue
     due = ComparisonDue(ctx.index)
     ctx.effects.append(due)
     return due
+
+
+def _record_backup(ctx: ApplyContext, command: RecordBackup) -> Reply:
+    ctx.cluster_changed(ClusterChange.BACKUP, f"begun on {command.node}")
+    return Affected(1, None)
 
 
 _RULES: dict[type, Callable[[ApplyContext, Any], Reply]] = {
@@ -104,6 +110,7 @@ _RULES: dict[type, Callable[[ApplyContext, Any], Reply]] = {
     Uninvite: uninvite,
     UseFormat: use_format,
     CompareStates: _compare_states,
+    RecordBackup: _record_backup,
 }
 
 

@@ -246,6 +246,16 @@ class JobChange(StrEnum):
     """All tasks of the job have ended."""
 
 
+class ClusterChange(StrEnum):
+    """What an operator has done to the whole cluster. The Watch stream sends these values to clients."""
+
+    INVITED = "invited"
+    UNINVITED = "uninvited"
+    SETTINGS = "settings"
+    KEY_REPLACED = "key_replaced"
+    BACKUP = "backup"
+
+
 class TaskChanged(Struct, frozen=True, gc=False):
     """A task has changed.
 
@@ -280,6 +290,16 @@ class JobChanged(Struct, frozen=True, gc=False):
     time_ms: int
     change: JobChange
     job: Job
+    by: str = ""
+
+
+class ClusterChanged(Struct, frozen=True, gc=False):
+    """An operator has done something to the whole cluster. All roles see ``message``."""
+
+    index: int
+    time_ms: int
+    change: ClusterChange
+    message: str
     by: str = ""
 
 
@@ -341,6 +361,7 @@ Effect: TypeAlias = (
     TaskChanged
     | NodeChanged
     | JobChanged
+    | ClusterChanged
     | Assigned
     | StopRequested
     | SlotFreed

@@ -11,7 +11,7 @@ from msgspec.structs import replace
 
 from raftd.scheduler.commands import SetSettings, UseFormat
 from raftd.scheduler.model import Placement, Settings
-from raftd.scheduler.replies import Refused, Reply, SettingsSet
+from raftd.scheduler.replies import ClusterChange, Refused, Reply, SettingsSet
 from raftd.scheduler.state import ApplyContext
 
 _DAY_MS = 24 * 3_600_000
@@ -90,6 +90,8 @@ def set_settings(ctx: ApplyContext, command: SetSettings) -> Reply:
     new = replace(old, **values)
     if new != old:
         state.change_settings(new)
+        words = (f"{name}={value}" for name, value in command.changes)
+        ctx.cluster_changed(ClusterChange.SETTINGS, ", ".join(words))
     return SettingsSet()
 
 

@@ -34,6 +34,8 @@ from raftd.scheduler.model import (
     TaskState,
 )
 from raftd.scheduler.replies import (
+    ClusterChange,
+    ClusterChanged,
     Effect,
     JobChange,
     JobChanged,
@@ -473,6 +475,10 @@ class ApplyContext:
     def node_changed(self, change: NodeChange, node: Node) -> None:
         """Report that a node has changed, with a ``NodeChanged`` effect."""
         self.effects.append(NodeChanged(self.index, self.now_ms, change, node, self.by))
+
+    def cluster_changed(self, change: ClusterChange, message: str) -> None:
+        """Report what an operator has done, with a ``ClusterChanged`` effect."""
+        self.effects.append(ClusterChanged(self.index, self.now_ms, change, message, self.by))
 
     def job_changed(self, change: JobChange, job: Job) -> None:
         """Report that a job has changed, with a ``JobChanged`` effect."""

@@ -6,27 +6,38 @@ A node answers questions about itself, so this works without a leader. Changes a
 from __future__ import annotations
 
 import asyncio
+import logging
 from collections.abc import AsyncGenerator, AsyncIterator
 from contextlib import aclosing
 
 from msgspec.structs import fields
 
-from raftd.base.config import parse_hex_id, split_reachable_address
-from raftd.errors import DeadlinePassed, InvalidRequest, NodeNotFound
+from raftd.base.config import check_name, parse_hex_id, split_reachable_address
+from raftd.errors import DeadlinePassed, InvalidRequest, NodeNotFound, RaftdError
 from raftd.pb import admin_pb2 as pb
 from raftd.pb.admin_pb2_grpc import AdminServicer
 from raftd.raft.ready import Status
-from raftd.scheduler.commands import DeclareDead, ForgetNode, SetEligibility, SetLabels, SetSettings
+from raftd.scheduler.commands import (
+    DeclareDead,
+    ForgetNode,
+    RecordBackup,
+    SetEligibility,
+    SetLabels,
+    SetSettings,
+)
 from raftd.scheduler.model import MAX_DURATION_MS, Eligibility, Settings
 from raftd.scheduler.replies import NodeSet
 from raftd.scheduler.settings import LIMITS
-from raftd.services.grpc_status import Context, remaining_s, served
+from raftd.services.grpc_status import Context, own_call, remaining_s, served
 from raftd.services.invitation_calls import InvitationCalls
 from raftd.services.proved_caller import proved_caller
 from raftd.services.raft_calls import RaftCalls
 from raftd.services.serving_member import on_leader
+from raftd.transport.caller import CallFailed
 from raftd.transport.channels import NODE_KEY, hex_id
 from raftd.transport.member_calls import NODE_INFO
+
+log = logging.getLogger(__name__)
 
 HEARTBEAT_S = 5.0
 """While a node prepares the next piece of a backup, it sends an empty one this often. Before it sends a large result,
@@ -253,7 +264,9 @@ class AdminService(InvitationCalls, RaftCalls, AdminServicer):
             raise InvalidRequest(
                 "the request contains no settings", try_=f"the settings are: {', '.join(LIMITS)}"
             )
-        await self._execute(SetSettings(tuple(sorted(request.changes.items()))), context)
+        await self._execute(
+            SetSettings(tuple(sorted(request.changes.items())), proved_caller().user), context
+        )
         state = self._member.state
         return pb.SetSettingsResponse(index=state.applied_index, settings=_settings(state.settings))
 
@@ -287,17 +300,39 @@ class AdminService(InvitationCalls, RaftCalls, AdminServicer):
         )
 
     @served
+    async def RecordBackup(
+        self, request: pb.RecordBackupRequest, context: Context
+    ) -> pb.RecordBackupResponse:
+        """Record in the events that the caller makes a backup."""
+        return await self._record_backup(request, context)
+
+    @on_leader(repeatable=True)
+    async def _record_backup(
+        self, request: pb.RecordBackupRequest, context: Context
+    ) -> pb.RecordBackupResponse:
+        await self._execute(RecordBackup(check_name("the node", request.node), proved_caller().user), context)
+        return pb.RecordBackupResponse()
+
+    @served
     async def Backup(self, request: pb.BackupRequest, context: Context) -> AsyncIterator[pb.BackupResponse]:
         """Send a backup of the cluster; see admin.proto."""
+        async with aclosing(self._backup(request)) as pieces, aclosing(_with_heartbeats(pieces)) as sent:
+            async for data in sent:
+                yield pb.BackupResponse(data=data)
+
+    async def _backup(self, request: pb.BackupRequest) -> AsyncGenerator[bytes, None]:
+        try:
+            # Record it first. Otherwise a caller could end the call just before the last piece, and leave no event.
+            await self._record_backup(pb.RecordBackupRequest(node=self._member.local.name), own_call())
+        except (RaftdError, CallFailed) as error:
+            # A backup is needed most when the log cannot grow, for example because the disks are full.
+            log.warning("the events may lack the backup that %r begins: %s", proved_caller().user, error)
         made = self._member.backups.make(
             allow_missing=request.allow_missing, without_results=request.without_results
         )
-        async with (
-            aclosing(made) as pieces,
-            aclosing(_with_heartbeats(pieces)) as sent,
-        ):
-            async for data in sent:
-                yield pb.BackupResponse(data=data)
+        async with aclosing(made) as pieces:
+            async for piece in pieces:
+                yield piece
 
 
 async def _with_heartbeats(pieces: AsyncGenerator[bytes, None]) -> AsyncGenerator[bytes, None]:

@@ -12,6 +12,7 @@ from raftd.scheduler.invitations import current_invitations
 from raftd.security.certificates import store_id_of
 from raftd.security.join_file import INVITED_ROLES
 from raftd.services.grpc_status import Context, served
+from raftd.services.proved_caller import proved_caller
 from raftd.services.serving_member import MemberService, on_leader
 from raftd.services.tokens import InvitationToken, attempt_key
 from raftd.transport.channels import hex_id
@@ -28,14 +29,15 @@ class InvitationCalls(MemberService):
             raise InvalidRequest(f"{request.role!r} is not a role", try_=f"one of {', '.join(INVITED_ROLES)}")
         secret = InvitationToken.make_secret(request.role, check_name("the name", request.name))
         digest = hashlib.sha256(secret.encode()).digest()
-        await self._execute(Invite(request.name, request.role, digest, request.duration_ms), context)
+        command = Invite(request.name, request.role, digest, request.duration_ms, by=proved_caller().user)
+        await self._execute(command, context)
         return pb.InviteResponse(token=f"{secret}@{self._member.state.applied_index}")
 
     @served
     @on_leader()
     async def Uninvite(self, request: pb.UninviteRequest, context: Context) -> pb.UninviteResponse:
         """Withdraw such a token; see admin.proto."""
-        await self._execute(Uninvite(request.name), context)
+        await self._execute(Uninvite(request.name, by=proved_caller().user), context)
         return pb.UninviteResponse()
 
     @served

@@ -69,6 +69,7 @@ RIGHTS: dict[str, tuple[Role, ...]] = {
     "Admin/TransferLeadership": _OPERATORS,
     "Admin/TakeSnapshot": _OPERATORS,
     "Admin/Backup": _OPERATORS,
+    "Admin/RecordBackup": _OPERATORS,
     "Admin/SetEligibility": _OPERATORS,
     "Admin/SetLabels": _OPERATORS,
     "Admin/DeclareDead": _OPERATORS,

@@ -29,7 +29,7 @@ from raftd.pb.blobs_pb2_grpc import BlobsStub
 from raftd.pb.scheduler_pb2_grpc import SchedulerStub
 from raftd.scheduler.blob_records import find_blob
 from raftd.security.certificates import create_signer, valid_keys
-from raftd.security.join_file import WORKER, read, write
+from raftd.security.join_file import WORKER, JoinFile, read, write
 from raftd.storage.directory import WorkerDirectory
 from raftd.storage.identity import read_identity
 from raftd.storage.key_files import read_trusted
@@ -50,9 +50,20 @@ def worker_config(path: Path, join: str, name: str = "w1", **changes: Any) -> Co
     return Config(path / name, join_file=file, listen=f"127.0.0.1:{free_port()}", slot_nice=0, **changes)
 
 
+async def invited(config: Config) -> JoinFile:
+    """Return the join file of a worker. The first time, put the token of a new invitation into it."""
+    content = read(config.join_file)
+    if content.token == TOKEN:
+        async with channel_to(content.addresses[0][1]) as channel:
+            request = admin_pb2.InviteRequest(name=f"for-{config.listen.rpartition(':')[2]}", role=WORKER)
+            content = replace(content, token=(await AdminStub(channel).Invite(request, timeout=20)).token)
+        write(config.join_file, content, replace=True)
+    return content
+
+
 @asynccontextmanager
 async def working(config: Config, on_fatal: Any = fatal) -> AsyncIterator[WorkerServer]:
-    await accept_invitation(str(config.data_dir), read(config.join_file))
+    await accept_invitation(str(config.data_dir), await invited(config))
     worker = build(config, WorkerDirectory.open(str(config.data_dir)), on_fatal)
     assert isinstance(worker, WorkerServer)
     await worker.start()
@@ -251,7 +262,7 @@ def test_a_worker_needs_its_invitation_only_until_it_has_a_certificate(
         async with running(member):
             with pytest.raises(Unauthenticated):
                 await accept_invitation(path, replace(invitation, token="wrong"))
-            await accept_invitation(path, invitation)
+            await accept_invitation(path, await invited(config))
         await accept_invitation(path, replace(invitation, token="wrong"))
         assert not any(TOKEN.encode() in file.read_bytes() for file in config.data_dir.iterdir())
 

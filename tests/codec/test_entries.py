@@ -43,6 +43,7 @@ from raftd.scheduler.commands import (
     Occupy,
     OccupyNew,
     Purge,
+    RecordBackup,
     RecordBlob,
     RegisterNode,
     RemoveBlobName,
@@ -158,6 +159,7 @@ COMMANDS: list[Command] = [
         ArraySpec.each({"lr": [0.1, 0.01], "": ["a b.png", "ü"]}, max_running=2),
     ),
     CompareStates(),
+    RecordBackup("n1", "anna"),
     UseFormat(4),
 ]
 

@@ -38,6 +38,7 @@ from raftd.scheduler.commands import (
     Occupy,
     OccupyNew,
     Purge,
+    RecordBackup,
     RecordBlob,
     RegisterNode,
     SetEligibility,
@@ -525,7 +526,7 @@ class Historian:
             case 4:
                 invited = random.choice(("anna", "ben", "", "x" * 70))
                 invite = Invite(invited, "operator", b"digest", random.choice((0, 0, 5_000, _U64)))
-                return random.choice((invite, Uninvite(invited), CompareStates()))
+                return random.choice((invite, Uninvite(invited), CompareStates(), RecordBackup("n1")))
             case _:
                 return random.choice(
                     (SetSettings(random.choice(_SETTINGS)), UseFormat(random.choice((0, FORMAT))))
