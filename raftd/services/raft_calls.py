@@ -13,6 +13,7 @@ from raftd.codec.entries import decode_batch, decode_conf_change
 from raftd.monitoring.raft_events import RaftEvent
 from raftd.pb import admin_pb2 as pb
 from raftd.raft.types import Entry, EntryType
+from raftd.scheduler.commands import NameBlob, RemoveBlobName
 from raftd.services.grpc_status import Context, served
 from raftd.services.serving_member import MemberService
 
@@ -83,6 +84,8 @@ def content_of(entry: Entry) -> str:
     subjects: defaultdict[str, list[str]] = defaultdict(list)
     for command in decode_batch(entry.data).commands:
         task_id, name = getattr(command, "task_id", None), getattr(command, "name", "")
+        if isinstance(command, NameBlob | RemoveBlobName):
+            name = ""  # the name of a blob is enough to read it, and all roles may read the log
         subjects[_words(type(command).__name__)].append(f"t{task_id}" if task_id else name)
     return ", ".join(_command(verb, named) for verb, named in subjects.items())
 

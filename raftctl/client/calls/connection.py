@@ -62,6 +62,7 @@ class Runs:
         self._router = router
         self._observer = observer
         self._received_at_s = 0.0
+        self._metadata: tuple[tuple[str, str], ...] = ()  # that of the stream
         self._serving: asyncio.Task[None] | None = None
         self._end: asyncio.Future[None]  # done when the stream must end
         # This includes the message that is being written. It is None without a stream.
@@ -79,6 +80,10 @@ class Runs:
     def write(self, message: pb.RunRequest) -> None:
         """Send a message."""
         assert self._unsent is not None, "`has_room` must be True"
+        if self._metadata != self._router.metadata and not self._end.done():
+            # A stream acts for the attempt that opened it, and another attempt uses this client now. The core sends
+            # the message again on the next stream.
+            self._end.set_result(None)
         self._unsent.append(message)
         self._has_unsent.set()
 
@@ -120,7 +125,8 @@ class Runs:
 
     async def _stream(self, address: str, tries: Tries) -> None:
         """Use a stream to this node until the stream is idle, or until another node leads."""
-        stream = Stream(self._router.stubs(address).scheduler.Run(metadata=self._router.metadata))
+        self._metadata = self._router.metadata
+        stream = Stream(self._router.stubs(address).scheduler.Run(metadata=self._metadata))
         self._received_at_s = time.monotonic()
         self._end = asyncio.get_running_loop().create_future()
         works = [
@@ -168,7 +174,7 @@ class Runs:
         self._observer.connected()
         while True:
             self._has_unsent.clear()
-            while unsent:
+            while unsent and not self._end.done():
                 await stream.write(unsent[0])
                 unsent.popleft()
                 self._observer.send()

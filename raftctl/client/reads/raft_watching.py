@@ -71,6 +71,9 @@ class RaftWatcher:
                     await survey.learn_members(self._router, self._answer_s)
                     continue
                 await asyncio.sleep(COLLECT_S)
+                for error in self._silent.values():
+                    if isinstance(error, errors.Unauthenticated):
+                        raise error
                 yield self._take()
         finally:
             for reader in readers.values():

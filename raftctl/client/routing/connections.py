@@ -104,6 +104,17 @@ def attempt_token() -> str:
     return token if token.startswith("attempt-") else ""
 
 
+def _runs_function() -> bool:
+    """Return whether a node runs a function in this process now. It may run further attempts here later."""
+    from raftd.tasks.context import current_context  # slow to import
+
+    try:
+        current_context()
+    except RuntimeError:
+        return False
+    return True
+
+
 class Connections:
     """The connections of a client to the nodes. Create, use and close them on one event loop.
 
@@ -119,6 +130,7 @@ class Connections:
         self.refusal: errors.NodeUnreachable | None = None
         # A function can keep its client for later calls, but the token of its attempt ends with the attempt.
         self._uses_attempts = bool(endpoints.token) and endpoints.token == attempt_token()
+        self._outlives_attempts = self._uses_attempts and _runs_function()
         self._sender = (("raftd-version", __version__), ("raftd-user", quote(user_name())))
         self._encryption = Encryption(endpoints.certificates.encode())
         self._stubs: dict[str, Stubs] = {}
@@ -189,6 +201,8 @@ class Connections:
             self.nodes.note_silence(address)
             if why := explain_refusal(error.details() or "", self._encryption):
                 self.refusal = found = errors.NodeUnreachable(f"{name} {why[0]}", why[1])
+        if self._outlives_attempts and isinstance(found, errors.Unauthenticated):
+            found = errors.Unavailable(found.message)  # the next attempt in this process brings a new token
         self._note_leader(error.trailing_metadata())
         return found
 

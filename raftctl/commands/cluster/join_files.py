@@ -111,7 +111,8 @@ async def invite(
 ) -> None:
     """Write a file with which workers or a person join the cluster.
 
-    Many workers can use the same file. For now, all roles of persons allow everything.
+    Many workers can use the same file. A viewer sees all tasks with their output and results. A
+    submitter runs tasks, and changes and reads only its own. An operator may do everything.
 
     Examples:
       raftctl cluster invite farm --role worker --expires 1d

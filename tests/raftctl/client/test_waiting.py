@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import pickle
 
 import grpc
 import pytest
@@ -78,6 +79,27 @@ def test_a_client_that_is_kept_acts_for_the_running_attempt(
         future = client.call(abs, -2)
         task_id = wait_until(lambda: future.task_id, 20, "the call is accepted")
         assert client.task(str(task_id)).priority == 8 + 1
+        assert own.asked("Run") == 2, "the stream of the first attempt is not used any more"
+
+
+def test_the_calls_of_a_function_outlive_its_attempt(own: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("raftd.tasks.context._current", [object()])
+    with Client() as client:
+        future = client.call(abs, -1)
+        task_id = wait_until(lambda: future.task_id or "", 20, "the call is accepted")
+        own.end("t1")
+        wait_until(lambda: own.asked("Run") > 1, 20, "the stream has ended with the attempt")
+        own.end(task_id, inline=pickle.dumps(1))
+        enter(own, monkeypatch, priority=0)
+        assert future.result(20) == 1
+
+
+def test_the_calls_of_a_program_fail_when_its_attempt_has_ended(own: Cluster) -> None:
+    with Client() as client:
+        future = client.call(abs, -1)
+        wait_until(lambda: future.task_id, 20, "the call is accepted")
+        own.end("t1")
+        assert isinstance(future.exception(20), errors.Unauthenticated)
 
 
 def test_calls_fail_if_too_many_tasks_wait(own: Cluster) -> None:

@@ -1,0 +1,110 @@
+"""Commands and the SDK with the token of an invitation."""
+
+from __future__ import annotations
+
+import asyncio
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+
+import pytest
+from msgspec.structs import replace
+
+from raftctl.client import errors
+from raftctl.client.sync_client import Client
+from raftd.pb.admin_pb2 import BackupRequest
+from raftd.pb.admin_pb2_grpc import AdminStub
+from raftd.scheduler.commands import Uninvite
+from raftd.security import join_file
+from raftd.services import gate
+from tests.raftctl.commands.conftest import Shell
+from tests.raftctl.harness.cluster import Cluster
+from tests.services.hosts import channel_to
+from tests.support import wait_until
+
+
+@pytest.fixture(autouse=True)
+def _quick(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(gate, "CHECK_S", 0.02)
+
+
+def become(cluster: Cluster, joined: str, name: str, role: str) -> None:
+    """Replace the join file of the shell by that of a new invitation."""
+    token = cluster.invite(name, role).token
+    content = replace(join_file.read(Path(joined)), name=name, role=role, token=token, signing_key="")
+    join_file.write(Path(joined), content, replace=True)
+
+
+@pytest.mark.parametrize("role", ["viewer", "submitter"])
+def test_the_commands_that_show_the_cluster_work(
+    cluster: Cluster, shell: Shell, joined: str, role: str
+) -> None:
+    cluster.start_worker("w1")
+    become(cluster, joined, "anna", role)
+    for command in ("status", "events", "raft status", "raft log", "node list", "task list"):
+        ran = shell(*command.split())
+        assert ran.code == 0, (command, ran.err)
+    assert "role" not in shell("doctor").err
+    refused = shell("node", "cordon", "n1")
+    assert f"needs the role operator, but the caller has the role {role}" in refused.err
+
+
+def test_a_viewer_reads_output_but_cannot_make_a_task_wait_for_it(cluster: Cluster) -> None:
+    cluster.submit()
+    cluster.write("t1", b"hello")
+    with Client(cluster.invite("anna", "viewer")) as client:
+        assert [chunk.data for chunk in client.logs("t1")] == [b"hello"]
+        with pytest.raises(errors.Refused, match="needs the role submitter"):
+            list(client.logs("t1", consume=True))
+
+
+@pytest.mark.parametrize(
+    "command", ["status --watch", "events -f", "raft timeline -f", "logs -f t1", "wait t1"]
+)
+def test_a_command_that_follows_ends_with_its_invitation(
+    cluster: Cluster, shell: Shell, joined: str, command: str
+) -> None:
+    cluster.submit()
+    cluster.write("t1", b"hello")
+    become(cluster, joined, "anna", "viewer")
+    node = cluster.nodes["n1"]
+
+    def uninvite() -> None:
+        wait_until(lambda: any(node.open[one] for one in ("Watch", "WatchRaft", "Logs")), 20, "a stream")
+        cluster.propose(Uninvite("anna"))
+
+    with ThreadPoolExecutor() as pool:
+        pool.submit(uninvite)
+        ran = shell(*command.split())
+    assert ran.code
+    assert "the invitation anna has ended or was withdrawn" in ran.err
+
+
+def test_futures_fail_when_the_invitation_expires(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
+    with Client(cluster.invite("anna", "submitter", duration_ms=3_600_000)) as client:
+        future = client.call(abs, -1)
+        wait_until(lambda: future.task_id, 20, "the call is accepted")
+        clock = cluster.nodes["n1"].member.cluster_clock
+        later_ms = clock.now_ms() + 3_600_000
+        monkeypatch.setattr(clock, "now_ms", lambda: later_ms)
+        assert isinstance(future.exception(20), errors.Unauthenticated)
+
+
+@pytest.mark.cluster(2)
+def test_the_events_say_who_has_changed_the_cluster(cluster: Cluster, shell: Shell) -> None:
+    endpoints = cluster.invite("anna", "operator")
+    with Client(endpoints) as client:
+        client.admin.invite("ben", "viewer")
+        client.admin.uninvite("ben")
+        client.admin.set_settings({"max_queue": 7})
+
+    async def back_up() -> None:
+        async with channel_to(cluster.nodes["n2"].address, endpoints.token) as channel:
+            await AdminStub(channel).Backup(BackupRequest()).read()
+
+    asyncio.run(back_up())
+    assert [" ".join(line.split()[2:]) for line in shell("events").out.splitlines() if "by anna" in line] == [
+        "invited ben as viewer; by anna",
+        "uninvited ben; by anna",
+        "settings max_queue=7; by anna",
+        "backup begun on n2; by anna",
+    ]

@@ -1,0 +1,118 @@
+"""Each cell of the table of roles, on real nodes: at the leader, and at a follower that forwards calls."""
+
+from __future__ import annotations
+
+import asyncio
+from contextlib import suppress
+from typing import Any
+
+import grpc
+import pytest
+from google.protobuf.descriptor import MethodDescriptor
+
+from raftd.errors import Refused
+from raftd.pb import admin_pb2, blobs_pb2, consensus_pb2, scheduler_pb2
+from raftd.services import rights
+from raftd.transport.channels import VERSION_KEY, LocalNode, Metadata, RemoteNode, call_metadata
+from raftd.transport.stream import WRITE_FAILED
+from tests.certificates import member_node
+from tests.raftctl.harness.cluster import CLUSTER_ID, Cluster
+from tests.services.hosts import channel_of, channel_to
+
+CALLS: dict[str, MethodDescriptor] = {
+    f"{service.name}/{method.name}": method
+    for module in (admin_pb2, blobs_pb2, consensus_pb2, scheduler_pb2)
+    for service in module.DESCRIPTOR.services_by_name.values()
+    for method in service.methods
+}
+
+
+def calls(**by_service: str) -> set[str]:
+    return {f"{service}/{name}" for service, names in by_service.items() for name in names.split()}
+
+
+# These sets say what each role needs. They are written by role, and must not be derived from the product's table.
+VIEWER = calls(
+    Scheduler="Get GetJob List ListJobs ListAttempts Status Explain Watch Logs",
+    Admin="NodeInfo Members WatchMembers WatchRaft ReadLog",
+    Blobs="Get Stat",
+)
+SUBMITTER = VIEWER | calls(
+    Scheduler="Submit SubmitGraph Run Retry Cancel Purge SetPriority Signal ConfirmOutput KeepAlive",
+    Blobs="Put Record Name",
+)
+OF_ATTEMPTS = calls(Scheduler="DeclareWaiting")
+OF_NODES = calls(Scheduler="Attach StoreLogs", Admin="Join", Blobs="PutCopies GetCopies")
+OF_MEMBERS = {call for call in CALLS if call.startswith("Consensus/")}
+OPERATOR = set(CALLS) - OF_ATTEMPTS - OF_NODES - OF_MEMBERS
+EXPECTED = {
+    "a stranger": set(),
+    "viewer": VIEWER,
+    "submitter": SUBMITTER,
+    "operator": OPERATOR,
+    "the cluster's token": OPERATOR,
+    "attempt": SUBMITTER | OF_ATTEMPTS,
+    "new worker": calls(Admin="Join"),
+    "worker": OF_NODES | calls(Admin="NodeInfo WatchMembers", Blobs="Get Stat Record"),
+    "member": set(CALLS) - OF_ATTEMPTS,
+}
+
+REQUESTS = {
+    "Admin/TransferLeadership": admin_pb2.TransferLeadershipRequest(target="nobody").SerializeToString(),
+    "Admin/RenewKey": b"\xf8\x07\x01",  # an unknown field, so that the handler refuses it and the keys stay
+}
+"""All other requests are empty. Most handlers refuse them as invalid, which shows that the gate has let them pass."""
+
+
+async def is_allowed(channel: grpc.aio.Channel, name: str, metadata: Metadata) -> bool:
+    """Make a call, and return whether it gets further than the gate."""
+    call: Any = channel.stream_stream(f"/raftd.v1.{name}")(metadata=metadata, timeout=30)
+    with suppress(grpc.aio.AioRpcError, asyncio.InvalidStateError):  # the call has been refused already
+        if not CALLS[name].client_streaming or name == "Blobs/Put":
+            await call.write(REQUESTS.get(name, b""))
+        await call.done_writing()
+        if await call.read() is not grpc.aio.EOF:
+            call.cancel()
+            return True
+    if await call.details() == WRITE_FAILED:  # gRPC sometimes reports this instead of the reason of a refusal
+        return await is_allowed(channel, name, metadata)
+    return await call.code() not in (grpc.StatusCode.PERMISSION_DENIED, grpc.StatusCode.UNAUTHENTICATED)
+
+
+async def allowed_calls(caller: str | LocalNode, node: RemoteNode) -> set[str]:
+    """Return the calls that a node accepts with a token, or from another node."""
+    if isinstance(caller, str):
+        opened, metadata = channel_to(node.address, caller), {}
+    else:
+        opened, metadata = channel_of(caller, node.address), dict(call_metadata(caller, node))
+    pairs = tuple({**metadata, VERSION_KEY: "0.0.1"}.items())
+    async with opened as channel:
+        return {name for name in CALLS if await is_allowed(channel, name, pairs)}
+
+
+def test_each_call_has_a_row() -> None:
+    assert rights.RIGHTS.keys() == CALLS.keys()
+
+
+@pytest.mark.parametrize("role", rights.Role)
+def test_a_call_without_a_row_is_refused(role: rights.Role) -> None:
+    with pytest.raises(Refused, match="no role may"):
+        rights.check(role, "/raftd.v1.Admin/Forgotten")
+
+
+@pytest.mark.cluster(2)
+def test_each_role_may_make_its_calls_and_no_others(cluster: Cluster) -> None:
+    cluster.submit(owner="anna")
+    callers: dict[str, str | LocalNode] = {
+        "a stranger": "",
+        **{role: cluster.invite(role, role).token for role in ("viewer", "submitter", "operator")},
+        "the cluster's token": cluster.token,
+        "attempt": cluster.start("t1").credentials["RAFTCTL_TOKEN"],
+        "new worker": cluster.invite("farm", "worker").token,
+        "worker": cluster.start_worker("w1").serving.local,
+        "member": member_node(CLUSTER_ID, 77, "n77"),
+    }
+    for name in ("n1", "n2"):
+        node = RemoteNode(name, int(cluster.nodes[name].store_id, 16), cluster.nodes[name].address)
+        for role, caller in callers.items():
+            assert asyncio.run(allowed_calls(caller, node)) == EXPECTED[role], (name, role)
