@@ -159,8 +159,8 @@ COMMANDS: list[Command] = [
         ArraySpec.each({"lr": [0.1, 0.01], "": ["a b.png", "ü"]}, max_running=2),
     ),
     CompareStates(),
-    RecordBackup("n1", "anna"),
     UseFormat(4),
+    RecordBackup("n1", "anna"),
 ]
 
 
