@@ -17,7 +17,6 @@ from msgspec.structs import replace
 from raftd.security.certificates import Signer, create_key, create_signer, issue, public_key
 from raftd.security.encryption import Encryption, Owner
 from raftd.security.join_file import MEMBER, JoinFile, write
-from raftd.services.tokens import attempt_key
 from raftd.transport.channels import LocalNode
 
 TOKEN = "open sesame"
@@ -52,9 +51,9 @@ def member_node(cluster_id: int, store_id: int, name: str) -> LocalNode:
 
 @cache
 def worker_node(cluster_id: int, store_id: int, name: str) -> LocalNode:
-    """Return a worker with its certificate, and with the key for the tokens of attempts."""
+    """Return a worker with its certificate."""
     encryption = certified(Owner(store_id), signer_of(cluster_id))
-    return LocalNode(cluster_id, store_id, name, encryption, attempt_key=attempt_key(TOKEN))
+    return LocalNode(cluster_id, store_id, name, encryption)
 
 
 def simulated_node(cluster_id: int, store_id: int, name: str, address: str = "") -> LocalNode:

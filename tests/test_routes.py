@@ -77,6 +77,7 @@ ROUTES: dict[type[model.Record], dict[str, str]] = {
         "number node slot token occupied_at_ms started_at_ms ended_at_ms outcome reason stopping extra_slots "
         "exit_status": (f"{STORED} packed {SEEN}"),
         "incarnation": f"{STORED} packed {SEEN}",
+        "seal": f"{STORED} packed",
     },
     Dependency: {"target job condition": f"log digest {STORED} {SEEN}"},
     Job: {
@@ -114,7 +115,7 @@ MOVED: dict[type[model.Record], str] = {
     Task: "id job_id state not_before_ms attempts failures crashes returns result reason finished_at_ms changed_index "
     "after output_files stored",
     Attempt: "number node slot incarnation token occupied_at_ms started_at_ms ended_at_ms outcome reason stopping "
-    "extra_slots exit_status",
+    "extra_slots exit_status seal",
     Job: "id first_task_id total pending running succeeded failed cancelled forgotten stopping finished_at_ms "
     "changed_index uncreated returned",
     model.Node: "name store_id incarnation role health eligibility executing changed_index reserved "

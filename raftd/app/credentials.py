@@ -30,10 +30,8 @@ from raftd.services.signing_keys import sign_own
 from raftd.storage.identity import Identity
 from raftd.storage.key_files import (
     TRUSTED_FILE,
-    read_attempt_key,
     read_own,
     read_trusted,
-    write_attempt_key,
     write_certificate,
     write_trusted,
 )
@@ -77,7 +75,6 @@ def worker_node(config: Config, identity: Identity, start: int) -> LocalNode:
         Encryption(read_trusted(path), read_own(path)),
         address=config.address,
         start=start,
-        attempt_key=read_attempt_key(path),
     )
 
 
@@ -130,8 +127,6 @@ async def _join(data_dir: str, own: bytes, invitation: JoinFile) -> None:
             except Unavailable as error:
                 reason = error.message
             else:
-                # The certificate comes last: after a crash, a worker without one asks again.
-                write_attempt_key(RealFileSystem(), data_dir, credentials.attempt_key)
                 _store_certificate(data_dir, own, credentials)
                 return
         await asyncio.sleep(JOIN_PAUSE_S)

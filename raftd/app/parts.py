@@ -24,7 +24,6 @@ from raftd.output.copier import OutputCopier
 from raftd.raft.types import LostEntries
 from raftd.scheduler.members import Member
 from raftd.services.server import ServerHost
-from raftd.services.tokens import AttemptTokens
 from raftd.storage.directory import BLOBS_DIRECTORY, DataDirectory, WorkerDirectory
 from raftd.storage.refusals import StorageFailed, WrongState
 from raftd.tasks import registry
@@ -86,7 +85,6 @@ class Parts:
                 role=role,
                 kinds=self.registry.offered(self._allow),
                 stall_timeouts_ms=self.registry.stall_timeouts_ms(),
-                attempt_token=AttemptTokens(local).make,
                 client_variables=client_variables(config, local),
             ),
             incarnation=self.directory.incarnation,

@@ -71,7 +71,7 @@ _ATTEMPT = Mirror(
     Attempt,
     pb.Attempt,
     names={"token": "fencing_token"},
-    only_record=["stopping"],
+    only_record=["stopping", "seal"],
     only_message=["stopping", "reserved"],
 )
 # The message Task has the fields of both the record Task and its spec.

@@ -11,6 +11,7 @@ import asyncio
 import logging
 import os
 import random
+import secrets
 from collections import OrderedDict
 from collections.abc import Callable, Collection, Coroutine, Sequence
 from dataclasses import dataclass
@@ -50,6 +51,7 @@ from raftd.scheduler.attach import (
     Welcome,
 )
 from raftd.scheduler.model import FencingToken, StopReason
+from raftd.security.attempt_tokens import SECRET_BYTES
 
 log = logging.getLogger(__name__)
 
@@ -97,6 +99,7 @@ class AttachLoop:
         self.attached_to: str = ""
         self.last_error: RaftdError | None = None
         self._config = config
+        self._secret = secrets.token_bytes(SECRET_BYTES)
         self._next_incarnation = next_incarnation
         self._leaders = leaders
         self._transport = transport
@@ -305,6 +308,7 @@ class AttachLoop:
             running=tuple(sorted(self._attempts.tokens())),
             pid=os.getpid(),
             start=config.start,
+            secret=self._secret,
         )
         try:
             async with asyncio.timeout(self._answer_timeout_ms / 1000):

@@ -13,7 +13,7 @@ from typing import Protocol, TypeAlias
 
 from raftd.base.config import Config
 from raftd.scheduler.attach import AttachDown, AttachUp
-from raftd.scheduler.model import BlobRef, FencingToken, TaskId
+from raftd.scheduler.model import BlobRef
 from raftd.slot.usage import Limits
 
 
@@ -41,7 +41,6 @@ class ExecutorConfig:
         reconnect_max_ms: the longest pause between two connections to a leader, and between retries on a full disk.
         progress_ms: the shortest time between two progress messages.
         task_env: the environment of every task; None: this process's own, without RAFTD_* and RAFTCTL_*.
-        attempt_token: returns the token with which a task can use the cluster while this attempt runs.
         client_variables: more environment variables with which clients in a task connect to the cluster.
     """
 
@@ -62,7 +61,6 @@ class ExecutorConfig:
     reconnect_max_ms: int = 500
     progress_ms: int = 500
     task_env: Mapping[str, str] | None = None
-    attempt_token: Callable[[TaskId, FencingToken], str] = lambda task_id, token: ""
     client_variables: Mapping[str, str] = field(default_factory=dict)
 
     @property

@@ -41,6 +41,7 @@ from __future__ import annotations
 from collections import Counter, deque
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from contextlib import contextmanager
+from hmac import compare_digest
 from typing import Protocol
 
 from raftd.errors import StaleToken, TooManyWaiting
@@ -195,6 +196,10 @@ class SlotCore:
     def is_running(self, token: FencingToken) -> bool:
         """Return whether the attempt with this token is here and has not ended."""
         return token in self._attempts and not self._attempts[token].discarded
+
+    def has_token(self, token: FencingToken, shown: str) -> bool:
+        """Return whether an attempt is here, has not ended, and has the access token that a caller shows."""
+        return self.is_running(token) and compare_digest(self._attempts[token].assignment.access_token, shown)
 
     def waiting(self) -> tuple[FencingToken, ...]:
         """Return the attempts that wait for other tasks, in ascending order."""

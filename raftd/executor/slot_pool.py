@@ -341,7 +341,7 @@ class SlotPool(SlotPort):
             limits=config.limits,
             credentials={
                 "RAFTCTL_ADDRESS": config.node.address,
-                "RAFTCTL_TOKEN": config.attempt_token(assignment.task_id, assignment.token),
+                "RAFTCTL_TOKEN": assignment.access_token,
                 "RAFTD_NODE": config.name,
                 "RAFTD_PRIORITY": str(assignment.priority),
                 "RAFTD_SLOT": str(assignment.slot),

@@ -13,7 +13,7 @@ from raftd.errors import NoLeader, RaftdError
 from raftd.leader.leases import ClientLeases, NodeLeases
 from raftd.leader.sessions import Sessions
 from raftd.node.member import Member
-from raftd.scheduler.commands import Command, NodeLost, Occupy
+from raftd.scheduler.commands import Command, NodeLost, Occupy, OccupyNew
 from raftd.scheduler.model import TaskState
 from raftd.scheduler.planner import (
     InFlight,
@@ -106,7 +106,7 @@ class Leadership:
         excluded = frozenset(state.nodes) if self._pause_count else self._silent()
         observations = Observations(expired, excluded, departed, newest)
         view = PlanningView(state, self._in_flight, self._reservable)
-        commands = tuple(map(self._with_heard, plan(view, observations, cluster_ms)))
+        commands = tuple(map(self._completed, plan(view, observations, cluster_ms)))
         is_idle = not indexes.pending_count and not indexes.count(TaskState.RUNNING)
         self._full_plan_ms = now_ms + (IDLE_LEASE_CHECK_MS if is_idle else LEASE_CHECK_MS)
         wakeup_ms = next_wakeup_ms(state, cluster_ms)
@@ -119,8 +119,10 @@ class Leadership:
                 self.leases.give_up(command)
         return commands
 
-    def _with_heard(self, command: Command) -> Command:
-        """Add to the loss of a node when it was last heard. Its attempts end at that time."""
+    def _completed(self, command: Command) -> Command:
+        """Add what the planner does not know: the seal of a new attempt, and when a lost node was last heard."""
+        if isinstance(command, Occupy | OccupyNew):
+            return replace(command, seal=self.sessions.new_seal(command.node))
         if not isinstance(command, NodeLost):
             return command
         node = self._member.state.nodes[command.name]
@@ -135,7 +137,7 @@ class Leadership:
         if not self.leases.active:
             return ()
         view = PlanningView(self._member.state, self._in_flight)
-        extra = place_new_tasks(view, Observations(silent=self._silent()), batch)
+        extra = tuple(map(self._completed, place_new_tasks(view, Observations(silent=self._silent()), batch)))
         self._in_flight.proposed(extra)
         return extra
 

@@ -20,8 +20,11 @@ from raftd.scheduler.model import (
     BlobRef,
     FencingToken,
     NodeRole,
+    Task,
 )
 from raftd.scheduler.nodes import MAX_KINDS, MAX_NAME_CHARS, MAX_TEXT_CHARS
+from raftd.scheduler.queries import assignment
+from raftd.security.attempt_tokens import SECRET_BYTES, token_of
 
 MAX_PER_MESSAGE = 256
 MESSAGE_BYTES = 1024 * 1024
@@ -92,6 +95,11 @@ class Session:
             return
         self._queue.append(message)
         self._wake.set()
+
+    def assignment(self, task: Task) -> Assignment:
+        """Return the assignment for the current attempt of a task on this executor, with its access token."""
+        attempt = task.attempts[-1]
+        return assignment(task, token_of(self.hello.secret, attempt.seal, task.id, attempt.token))
 
     def push_starts(self, assignments: Iterable[Assignment]) -> None:
         """Queue new attempts, in messages of limited size."""
@@ -211,6 +219,7 @@ def check_hello(hello: Hello) -> None:
         not 0 < len(hello.name) <= MAX_NAME_CHARS
         or hello.role not in _ROLES
         or not hello.store_id
+        or len(hello.secret) > SECRET_BYTES
         or not hello.incarnation
         or hello.slots > MAX_SLOTS
         or len(hello.kinds) > MAX_KINDS

@@ -63,7 +63,7 @@ from raftd.scheduler.commands import Command, ForgetNode, SetWaiting
 from raftd.scheduler.file_names import STDIN
 from raftd.scheduler.model import FencingToken, Health
 from raftd.scheduler.model import Node as Executor
-from raftd.scheduler.queries import assignment, assignments
+from raftd.scheduler.queries import assignments
 from raftd.scheduler.replies import (
     Assigned,
     Effect,
@@ -73,6 +73,7 @@ from raftd.scheduler.replies import (
     Refused,
     StopRequested,
 )
+from raftd.security.attempt_tokens import new_seal
 
 log = logging.getLogger(__name__)
 
@@ -106,6 +107,11 @@ class Sessions:
     def session(self, name: str) -> Session | None:
         """Return the session of a node, or None."""
         return self._sessions.get(name)
+
+    def new_seal(self, name: str) -> bytes:
+        """Return the seal for a new attempt on a node. Without a session it is empty, and no token fits it."""
+        session = self._sessions.get(name)
+        return b"" if session is None else new_seal(session.hello.secret)
 
     def silence_ms(self, name: str) -> int | None:
         """Return the time since the last message of an executor; None if this leader has received none."""
@@ -182,7 +188,7 @@ class Sessions:
                 case Assigned():
                     session = self._registered(effect.node, effect.incarnation)
                     if session is not None:
-                        starts.setdefault(session, []).append(assignment(effect.task))
+                        starts.setdefault(session, []).append(session.assignment(effect.task))
                 case StopRequested():
                     session = self._registered(effect.node, effect.incarnation)
                     if session is not None:
@@ -351,7 +357,7 @@ class Sessions:
     def _desired(self, session: Session) -> tuple[Assignment, ...]:
         # A node that was unreachable must register again, but it keeps its attempts.
         known = self._known(session.hello) is not None
-        return assignments(self._member.state, session.hello.name) if known else ()
+        return assignments(self._member.state, session.hello.name, session.assignment) if known else ()
 
     async def _read(self, session: Session, incoming: AsyncIterator[AttachUp]) -> None:
         """Handle the executor's messages until the stream ends."""

@@ -1442,11 +1442,8 @@ Global___JoinRequest: _TypeAlias = JoinRequest  # noqa: Y015
 class JoinResponse(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
-    ATTEMPT_KEY_FIELD_NUMBER: _builtins.int
     CERTIFICATE_FIELD_NUMBER: _builtins.int
     TRUSTED_FIELD_NUMBER: _builtins.int
-    attempt_key: _builtins.str
-    """the key with which the worker makes the tokens of its attempts"""
     certificate: _builtins.bytes
     """PEM; the certificate for the public key"""
     trusted: _builtins.bytes
@@ -1454,13 +1451,12 @@ class JoinResponse(_message.Message):
     def __init__(
         self,
         *,
-        attempt_key: _builtins.str = ...,
         certificate: _builtins.bytes = ...,
         trusted: _builtins.bytes = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["attempt_key", b"attempt_key", "certificate", b"certificate", "trusted", b"trusted"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["certificate", b"certificate", "trusted", b"trusted"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -2924,6 +2924,7 @@ class Hello(_message.Message):
     START_FIELD_NUMBER: _builtins.int
     VERSION_FIELD_NUMBER: _builtins.int
     FORMAT_FIELD_NUMBER: _builtins.int
+    SECRET_FIELD_NUMBER: _builtins.int
     incarnation: _builtins.int
     role: _builtins.str
     """voter or worker"""
@@ -2936,6 +2937,8 @@ class Hello(_message.Message):
     """of raftd"""
     format: _builtins.int
     """the newest format that it can read (docs/internals/formats.md)"""
+    secret: _builtins.bytes
+    """random; the leader makes the access tokens of this executor's attempts from it"""
     @_builtins.property
     def labels(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]: ...
     @_builtins.property
@@ -2960,10 +2963,11 @@ class Hello(_message.Message):
         start: _builtins.int = ...,
         version: _builtins.str = ...,
         format: _builtins.int = ...,
+        secret: _builtins.bytes = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "format", b"format", "incarnation", b"incarnation", "kinds", b"kinds", "labels", b"labels", "pid", b"pid", "role", b"role", "running", b"running", "slots", b"slots", "start", b"start", "version", b"version"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "format", b"format", "incarnation", b"incarnation", "kinds", b"kinds", "labels", b"labels", "pid", b"pid", "role", b"role", "running", b"running", "secret", b"secret", "slots", b"slots", "start", b"start", "version", b"version"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -3317,6 +3321,7 @@ class Assignment(_message.Message):
     PROGRAM_FIELD_NUMBER: _builtins.int
     COMPLETE_OUTPUT_FIELD_NUMBER: _builtins.int
     IS_LAST_FIELD_NUMBER: _builtins.int
+    ACCESS_TOKEN_FIELD_NUMBER: _builtins.int
     task_id: _builtins.str
     attempt: _builtins.int
     slot: _builtins.int
@@ -3332,6 +3337,8 @@ class Assignment(_message.Message):
     complete_output: _builtins.bool
     is_last: _builtins.bool
     """the task does not run again if this attempt fails"""
+    access_token: _builtins.str
+    """with it, the task can use the cluster until this attempt ends"""
     @_builtins.property
     def token(self) -> Global___FencingToken: ...
     @_builtins.property
@@ -3370,10 +3377,11 @@ class Assignment(_message.Message):
         program: _builtins.str = ...,
         complete_output: _builtins.bool = ...,
         is_last: _builtins.bool = ...,
+        access_token: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_array_index", b"_array_index", "array_index", b"array_index", "token", b"token"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_array_index", b"_array_index", "args", b"args", "array_index", b"array_index", "attempt", b"attempt", "complete_output", b"complete_output", "env", b"env", "extra_slots", b"extra_slots", "files", b"files", "is_last", b"is_last", "job_id", b"job_id", "kind", b"kind", "outputs", b"outputs", "payload", b"payload", "priority", b"priority", "program", b"program", "run_timeout_ms", b"run_timeout_ms", "slot", b"slot", "stop", b"stop", "task_id", b"task_id", "token", b"token"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_array_index", b"_array_index", "access_token", b"access_token", "args", b"args", "array_index", b"array_index", "attempt", b"attempt", "complete_output", b"complete_output", "env", b"env", "extra_slots", b"extra_slots", "files", b"files", "is_last", b"is_last", "job_id", b"job_id", "kind", b"kind", "outputs", b"outputs", "payload", b"payload", "priority", b"priority", "program", b"program", "run_timeout_ms", b"run_timeout_ms", "slot", b"slot", "stop", b"stop", "task_id", b"task_id", "token", b"token"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__array_index: _TypeAlias = _typing.Literal["array_index"]  # noqa: Y015
     _WhichOneofArgType__array_index: _TypeAlias = _typing.Literal["_array_index", b"_array_index"]  # noqa: Y015

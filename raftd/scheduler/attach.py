@@ -47,6 +47,7 @@ class Hello(Message):
             unknown.
         version: the version of raftd.
         format: the newest format that it can read (``raftd.base.formats``).
+        secret: the leader makes the access tokens of this executor's attempts from it, and never stores it.
     """
 
     store_id: int
@@ -62,6 +63,7 @@ class Hello(Message):
     start: int = 0
     version: str = __version__
     format: int = FORMAT
+    secret: bytes = b""
 
 
 class AttemptProgress(Message):
@@ -141,6 +143,7 @@ class Assignment(Message):
     Attributes:
         payload_ref: the payload, if it is a blob. The leader replaces it by the bytes before it sends the assignment.
         is_last: whether the task has no retry left, so that it does not run again if this attempt fails.
+        access_token: with it, the task can use the cluster until this attempt ends.
     """
 
     task_id: TaskId
@@ -163,6 +166,7 @@ class Assignment(Message):
     payload_ref: BlobRef | None = None
     complete_output: bool = False
     is_last: bool = False
+    access_token: str = ""
 
 
 class Welcome(Message):

@@ -276,6 +276,7 @@ def occupy(ctx: ApplyContext, command: Occupy) -> Reply:
         token=FencingToken(state.epoch, state.token_counter),
         occupied_at_ms=0 if waits else ctx.now_ms,
         extra_slots=command.extra_slots,
+        seal=command.seal,
     )
     kept = task.attempts[-(state.settings.max_attempts_kept - 1) :] if task.attempts else ()
     placed = replace(
@@ -307,7 +308,7 @@ def occupy_new(ctx: ApplyContext, command: OccupyNew) -> Reply:
         )
     task_id = made.first_task_id + command.offset
     place = (command.node, command.incarnation, command.slot, command.extra_slots)
-    return occupy(ctx, Occupy(task_id, *place))
+    return occupy(ctx, Occupy(task_id, *place, seal=command.seal))
 
 
 def vacate(ctx: ApplyContext, command: Vacate) -> Reply:
@@ -412,6 +413,7 @@ def end_attempt(
         outcome=outcome,
         reason=reason or attempt.reason,
         exit_status=exit_status,
+        seal=b"",
     )
     settled = _settled_task(ctx, task, ended, settlement, result)
     if output_files and settled.state is TaskState.SUCCEEDED:

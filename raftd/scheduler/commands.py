@@ -136,6 +136,7 @@ class Occupy(Record, tag=3):
         extra_slots: further slots for a task that needs several, in ascending order.
         reserve: if the slot is occupied, let the attempt wait there for its turn (reserve it). Without this, the
             command is refused if the slot is occupied.
+        seal: see ``Attempt``.
     """
 
     task_id: int
@@ -144,6 +145,7 @@ class Occupy(Record, tag=3):
     slot: int
     extra_slots: tuple[int, ...] = ()
     reserve: bool = False
+    seal: bytes = b""
 
 
 class OccupyNew(Record, tag=10):
@@ -161,6 +163,7 @@ class OccupyNew(Record, tag=10):
     incarnation: int
     slot: int
     extra_slots: tuple[int, ...] = ()
+    seal: bytes = b""
 
 
 class Retry(Record, tag=11):

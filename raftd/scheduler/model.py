@@ -421,6 +421,7 @@ class Attempt(Record):
         extra_slots: further slots that it occupies, in ascending order.
         exit_status: how its program ended, as a shell shows it: 128 + N after signal N, and 126 or 127 if it could not
             be started. None if it was not a program, or if its status is unknown.
+        seal: with it, members check its access token (``raftd.security.attempt_tokens``). Empty after its end.
     """
 
     number: int
@@ -436,6 +437,7 @@ class Attempt(Record):
     stopping: StopReason | None = None
     extra_slots: tuple[int, ...] = ()
     exit_status: int | None = None
+    seal: bytes = b""
 
     @property
     def slots(self) -> tuple[int, ...]:

@@ -5,7 +5,7 @@ The cost of frequent queries depends on the size of their result, not on the siz
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterator
+from collections.abc import Callable, Collection, Iterator
 from dataclasses import dataclass
 from itertools import islice
 
@@ -267,7 +267,7 @@ def recently_failed(state: State, limit: int) -> tuple[Task, ...]:
     return tuple(state.tasks[task_of(key)] for key in islice(latest, limit))
 
 
-def assignment(task: Task) -> Assignment:
+def assignment(task: Task, access_token: str = "") -> Assignment:
     """Return what the executor needs to run the current attempt of a running or reserved task."""
     attempt = task.attempts[-1]
     spec = task.spec
@@ -292,10 +292,13 @@ def assignment(task: Task) -> Assignment:
         payload_ref=spec.payload_ref,
         complete_output=spec.complete_output,
         is_last=task.failures >= spec.retries,
+        access_token=access_token,
     )
 
 
-def assignments(state: State, name: str) -> tuple[Assignment, ...]:
+def assignments(
+    state: State, name: str, make: Callable[[Task], Assignment] = assignment
+) -> tuple[Assignment, ...]:
     """Return all attempts that a node should run, sorted by slot.
 
     Each running task is followed by those that are reserved on its slot. The result is empty if the node does not
@@ -304,7 +307,7 @@ def assignments(state: State, name: str) -> tuple[Assignment, ...]:
     node = state.nodes.get(name)
     if node is None:
         return ()
-    found = [assignment(state.tasks[task_id]) for task_id in node.task_ids]
+    found = [make(state.tasks[task_id]) for task_id in node.task_ids]
     return tuple(sorted(found, key=lambda one: one.slot))
 
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from raftd.errors import NoLeader, Unauthenticated
 from raftd.scheduler.model import FencingToken, Invitation, Task
+from raftd.security import attempt_tokens
 from raftd.security.join_file import WORKER
 from raftd.services.gate import Callers, attempt_ended
 from raftd.services.grpc_status import own_call
@@ -29,12 +30,15 @@ class MemberCallers(Callers):
         role = Role.NEW_WORKER if found.role == WORKER else Role(found.role)
         return ProvedCaller(role, found.name, found.name, found.id, token.index)
 
-    async def of_attempt(self, attempt: AttemptId) -> ProvedCaller:
+    async def of_attempt(self, attempt: AttemptId, token: str) -> ProvedCaller:
         """See ``Callers``."""
-        if not self._has_applied(attempt):
-            # Strangers cannot cause this wait, because they cannot sign such a token.
+        # Strangers must not cause a wait. So wait only for an attempt that the leader has sent to this node.
+        if not self._has_applied(attempt) and self._member.executor.slots.has_token(attempt.token, token):
             await self._member.forwarder.until_current(own_call())
-        owner = self._task_of(attempt).spec.owner
+        task = self._task_of(attempt)
+        if not attempt_tokens.fits(token, task.attempts[-1].seal):
+            raise attempt_ended(attempt)
+        owner = task.spec.owner
         return ProvedCaller(Role.ATTEMPT, f"t{attempt.task_id}", owner, attempt=attempt)
 
     def check(self, caller: ProvedCaller) -> None:

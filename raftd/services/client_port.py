@@ -18,7 +18,7 @@ from raftd.services.handlers import Continuation, MethodHandler, refusing, refus
 from raftd.services.proved_caller import ProvedCaller
 from raftd.services.rights import Role
 from raftd.services.strangers import StrangerLimits
-from raftd.services.tokens import AttemptTokens, InvitationToken
+from raftd.services.tokens import AttemptId, InvitationToken
 from raftd.transport.caller import FORWARDED_KEY
 from raftd.transport.channels import FROM_NAME, USER_KEY, LocalNode
 
@@ -36,7 +36,6 @@ class ClientInterceptor(grpc.aio.ServerInterceptor):
     def __init__(self, local: LocalNode, callers: Callers) -> None:
         self._cluster_token = local.token.encode()
         self._strangers = StrangerLimits()
-        self._attempts = AttemptTokens(local)
         self._callers = callers
 
     async def intercept_service(
@@ -84,8 +83,8 @@ class ClientInterceptor(grpc.aio.ServerInterceptor):
         if self._is_cluster_token(token):
             # This token has no name, so the word of the client counts.
             return ProvedCaller(Role.OPERATOR, unquote(str(metadata.get(USER_KEY, "")))[:MAX_USER_CHARS])
-        if (attempt := self._attempts.read(token)) is not None:
-            return await self._callers.of_attempt(attempt)
+        if (attempt := AttemptId.read(token)) is not None:
+            return await self._callers.of_attempt(attempt, token.decode())
         if (invitation := InvitationToken.read(token)) is not None:
             return self._callers.of_invitation(invitation)
         raise Unauthenticated(

@@ -29,8 +29,8 @@ class Callers:
         """Return the caller that has the token of an invitation. Raises the errors of ``check``."""
         raise Unauthenticated("only a running member accepts invitations", try_="ask another node")
 
-    async def of_attempt(self, attempt: AttemptId) -> ProvedCaller:
-        """Return the caller that has the token of an attempt. Raises the errors of ``check``."""
+    async def of_attempt(self, attempt: AttemptId, token: str) -> ProvedCaller:
+        """Return the caller that shows this token for an attempt. Raises the errors of ``check``."""
         raise attempt_ended(attempt)
 
     def check(self, caller: ProvedCaller) -> None:
@@ -43,9 +43,9 @@ class Callers:
 
 
 def attempt_ended(attempt: AttemptId) -> Unauthenticated:
-    """Return the error for the token of an attempt that has ended."""
+    """Return the error for the token of an attempt that has ended. A wrong token looks the same."""
     return Unauthenticated(
-        f"the token belongs to an attempt of t{attempt.task_id} that has ended",
+        f"the token belongs to an attempt of t{attempt.task_id} that has ended, or is wrong",
         try_="run this command outside of the task",
     )
 

@@ -14,7 +14,7 @@ from raftd.security.join_file import INVITED_ROLES
 from raftd.services.grpc_status import Context, served
 from raftd.services.proved_caller import proved_caller
 from raftd.services.serving_member import MemberService, on_leader
-from raftd.services.tokens import InvitationToken, attempt_key
+from raftd.services.tokens import InvitationToken
 from raftd.transport.channels import hex_id
 
 
@@ -58,8 +58,7 @@ class InvitationCalls(MemberService):
     async def Join(self, request: pb.JoinRequest, context: Context) -> pb.JoinResponse:
         """Return what a new worker needs for its calls to other nodes. Only here does it get any credentials.
 
-        The worker gets a certificate, and the key for the tokens of attempts. It never gets the token of the cluster,
-        so it cannot make the calls of an operator.
+        It gets only a certificate, and no token or key with which it could make the calls of others.
         """
         # The store id depends on the key, so a worker cannot choose it. Still never sign for the store of a member: the
         # worker could then answer in its place.
@@ -73,7 +72,6 @@ class InvitationCalls(MemberService):
                 f"store {hex_id(store_id)} was removed from the cluster", try_="use a new data directory"
             )
         return pb.JoinResponse(
-            attempt_key=attempt_key(self._member.local.token),
             certificate=self._member.signing_keys.sign_worker(request.public_key),
             trusted=self._member.local.encryption.trusted,
         )

@@ -3,24 +3,17 @@
 from __future__ import annotations
 
 import hashlib
-import hmac
 import re
 import secrets
 from dataclasses import dataclass
 
 from raftd.scheduler.model import FencingToken
-from raftd.transport.channels import LocalNode, hex_id
-
-
-def _sign(key: str, cluster_id: int, name: str) -> str:
-    """Return the token for a name. It is valid only in one cluster."""
-    return f"{name}-{hmac.digest(key.encode(), f'{hex_id(cluster_id)} {name}'.encode(), 'sha256').hex()}"
-
 
 _INVITATION = re.compile(
     rb"(invited-[a-z]+-([A-Za-z0-9._-]{1,64})-[0-9a-f]{32}(?:-[0-9a-f]{64})?)(?:@([0-9]{1,18}))?"
 )
 _UNKNOWN_INDEX = 10**18
+_ATTEMPT = re.compile(rb"attempt-t([0-9]{1,18})-([0-9]{1,18})\.([0-9]{1,18})-[0-9a-f]{32}")
 
 
 @dataclass(frozen=True, slots=True)
@@ -60,34 +53,8 @@ class AttemptId:
     task_id: int
     token: FencingToken
 
-
-def attempt_key(token: str) -> str:
-    """Return the key for the tokens of attempts, from the cluster's token.
-
-    Workers get only this key. So they can give their attempts tokens, but cannot make the calls of an operator.
-    """
-    return hmac.digest(token.encode(), b"attempts", "sha256").hex()
-
-
-class AttemptTokens:
-    """Makes and reads the tokens of attempts, which contain the identity of the attempt."""
-
-    _PATTERN = re.compile(rb"attempt-t([0-9]{1,20})-([0-9]{1,20})\.([0-9]{1,20})-[0-9a-f]{64}")
-
-    def __init__(self, local: LocalNode) -> None:
-        self._key = local.attempt_key or attempt_key(local.token)
-        self._cluster_id = local.cluster_id
-
-    def make(self, task_id: int, token: FencingToken) -> str:
-        """Return the token of an attempt."""
-        return _sign(self._key, self._cluster_id, f"attempt-t{task_id}-{token}")
-
-    def read(self, text: bytes) -> AttemptId | None:
-        """Return the attempt that a token belongs to, or None if this is not a valid token of an attempt."""
-        found = self._PATTERN.fullmatch(text)
-        if found is None:
-            return None
-        task_id, epoch, counter = map(int, found.groups())
-        attempt = AttemptId(task_id, FencingToken(epoch, counter))
-        is_valid = hmac.compare_digest(self.make(task_id, attempt.token).encode(), text)
-        return attempt if is_valid else None
+    @staticmethod
+    def read(text: bytes) -> AttemptId | None:
+        """Return the attempt that a token names, or None. ``raftd.security.attempt_tokens`` says if it is valid."""
+        found = _ATTEMPT.fullmatch(text)
+        return found and AttemptId(int(found[1]), FencingToken(int(found[2]), int(found[3])))

@@ -14,7 +14,7 @@ from raftd.pb import admin_pb2, scheduler_pb2
 from raftd.pb.admin_pb2_grpc import AdminServicer
 from raftd.pb.blobs_pb2_grpc import BlobsServicer
 from raftd.pb.scheduler_pb2_grpc import SchedulerServicer
-from raftd.services.gate import Callers
+from raftd.services.gate import Callers, attempt_ended
 from raftd.services.grpc_status import Context, served
 from raftd.services.own_attempts import OwnAttemptCalls, answer
 from raftd.services.proved_caller import ProvedCaller
@@ -48,15 +48,16 @@ class WorkerCalls(OwnAttemptCalls, Callers, _RefusingServices):  # type: ignore[
         self._node = node
         self._members = members
 
-    async def of_attempt(self, attempt: AttemptId) -> ProvedCaller:
+    async def of_attempt(self, attempt: AttemptId, token: str) -> ProvedCaller:
         """See ``Callers``. A worker does not know the owners of tasks."""
+        if not self._node.executor.slots.has_token(attempt.token, token):
+            raise attempt_ended(attempt)
         return ProvedCaller(Role.ATTEMPT, f"t{attempt.task_id}", attempt=attempt)
 
     def check(self, caller: ProvedCaller) -> None:
         """See ``Callers``."""
         if caller.attempt is not None and not self._node.executor.slots.is_running(caller.attempt.token):
-            # The attempt may run on another node. Only members know that, so the error tells the client to ask one.
-            raise self._no_member()
+            raise attempt_ended(caller.attempt)
 
     def _no_member(self) -> NotLeader:
         """Return the error for a call that only a member can answer."""

@@ -5,7 +5,6 @@
     DATA/certificate.pem    the private key and the certificate of the node, in one file: so after a crash, the
                             certificate always belongs to the key
     DATA/trusted.pem        the certificates of the signing keys that this node accepts
-    DATA/attempt-key        only on a worker: the key for the tokens of attempts
 
 Only the user of the node can read them.
 """
@@ -21,7 +20,6 @@ from raftd.storage.refusals import StorageFailed
 
 CERTIFICATE_FILE = "certificate.pem"
 TRUSTED_FILE = "trusted.pem"
-ATTEMPT_KEY_FILE = "attempt-key"
 
 
 def write_certificate(fs: FileSystem, directory: str, key: bytes, certificate: bytes, trusted: bytes) -> None:
@@ -45,11 +43,6 @@ def write_trusted(fs: FileSystem, directory: str, trusted: bytes) -> None:
     _write(fs, directory, TRUSTED_FILE, trusted)
 
 
-def write_attempt_key(fs: FileSystem, directory: str, key: str) -> None:
-    """Store the key with which a worker makes the tokens of attempts, durably. Raises ``StorageFailed``."""
-    _write(fs, directory, ATTEMPT_KEY_FILE, key.encode())
-
-
 def _write(fs: FileSystem, directory: str, name: str, data: bytes) -> None:
     try:
         replace_file(fs, directory, name, data)
@@ -69,11 +62,6 @@ def read_own(directory: str) -> bytes:
 def read_trusted(directory: str) -> bytes:
     """Return the certificates of the signing keys that a node accepts. Raises ``ConfigError``."""
     return _read(Path(directory, TRUSTED_FILE))
-
-
-def read_attempt_key(directory: str) -> str:
-    """Return the key with which a worker makes the tokens of attempts. Raises ``ConfigError``."""
-    return _read(Path(directory, ATTEMPT_KEY_FILE)).decode()
 
 
 def _read(path: Path) -> bytes:

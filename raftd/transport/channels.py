@@ -51,7 +51,6 @@ class LocalNode(Struct, frozen=True):
         token: the cluster's token, with which a member checks clients; empty on a worker. Nodes never send it.
         address: the address that it serves on.
         start: a random number that this process chose when it started, so that others notice a restart; 0 if unknown.
-        attempt_key: the key for the tokens of attempts. Empty if this node has the cluster's token, which contains it.
         own_starts: the numbers of all starts in the data directory of a member; only needed for Raft's streams.
     """
 
@@ -62,7 +61,6 @@ class LocalNode(Struct, frozen=True):
     token: str = ""
     address: str = ""
     start: int = 0
-    attempt_key: str = ""
     own_starts: Container[int] = ()
 
 

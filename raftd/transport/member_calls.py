@@ -185,7 +185,6 @@ JOIN = "/raftd.v1.Admin/Join"
 class WorkerCredentials:
     """What a worker gets when it joins; see ``JoinResponse`` in admin.proto."""
 
-    attempt_key: str
     certificate: bytes
     trusted: bytes
 
@@ -205,7 +204,7 @@ async def join_cluster(
             answer = await AdminStub(channel).Join(request, metadata=metadata, timeout=ASK_TIMEOUT_S)
         except grpc.aio.AioRpcError as error:
             raise call_failed(error).error() from None
-    return WorkerCredentials(answer.attempt_key, answer.certificate, answer.trusted)
+    return WorkerCredentials(answer.certificate, answer.trusted)
 
 
 async def renew_certificate(caller: Caller, remote: RemoteNode, public_key: bytes) -> WorkerCredentials:
@@ -220,7 +219,7 @@ async def renew_certificate(caller: Caller, remote: RemoteNode, public_key: byte
     except CallFailed as failed:
         raise failed.error() from None
     found = admin_pb2.JoinResponse.FromString(answer)
-    return WorkerCredentials(found.attempt_key, found.certificate, found.trusted)
+    return WorkerCredentials(found.certificate, found.trusted)
 
 
 def _report(response: admin_pb2.WatchMembersResponse) -> MemberReport:

@@ -541,7 +541,7 @@ def test_the_cluster_uses_a_new_format_when_all_members_know_it() -> None:
             old = executors[2].attach(leader)
             await eventually(lambda: all(executor.renewals for executor in executors), 10, "all are attached")
             assert leader.sessions.newest_format() == FORMAT - 1
-            await leader.node.propose([a_submit("a")], timeout=10)
+            await leader.node.propose([a_submit("a", delay_ms=60_000)], timeout=10)
             assert leader.state.format == FORMAT - 1
 
             await old.detach()
@@ -570,13 +570,11 @@ def test_a_new_format_waits_for_workers_that_are_not_connected_at_the_moment() -
     async def scenario() -> None:
         async with Cluster(1) as cluster:
             leader = await cluster.leader()
-            leader.state.format = FORMAT - 1
-            worker = FakeExecutor("w1", 101)
-            worker.hello = replace(worker.hello, role="worker", format=FORMAT - 1)
-            worker.attach(leader)
-            await eventually(lambda: worker.renewals, 10, "a renewal")
+            worker = await attached(leader, "w1", 101)
             await running(leader, worker)
             await worker.detach()
+            leader.state.format = FORMAT - 1
+            worker.hello = replace(worker.hello, role="worker", format=FORMAT - 1)
             member = FakeExecutor("n1", 1)
             member.attach(leader)
             await eventually(lambda: member.renewals, 10, "a renewal")

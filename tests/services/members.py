@@ -75,7 +75,7 @@ class RecordedAttempts:
         self.logs = RecordedLogs(path, self.calls)
         self.slots = self.attach = self
 
-    def is_running(self, token: FencingToken) -> bool:
+    def has_token(self, token: FencingToken, shown: str) -> bool:
         return False
 
     def declare_waiting(self, token: FencingToken) -> AbstractContextManager[None]:

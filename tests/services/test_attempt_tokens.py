@@ -3,37 +3,31 @@
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Iterator
 from contextlib import suppress
-from pathlib import Path
 from types import SimpleNamespace
 from typing import Any, cast
 
 import grpc
 import pytest
-from msgspec.structs import replace
 
-from raftd.errors import Unauthenticated
+from raftd.errors import NoLeader, Unauthenticated
+from raftd.pb.admin_pb2 import MembersRequest
+from raftd.pb.admin_pb2_grpc import AdminStub
+from raftd.scheduler.commands import Occupy
 from raftd.scheduler.model import FencingToken
+from raftd.security.attempt_tokens import new_seal, token_of
 from raftd.services.callers import MemberCallers
-from raftd.services.gate import Callers
-from raftd.services.proved_caller import ProvedCaller
-from raftd.services.rights import Role
-from raftd.services.tokens import AttemptId, AttemptTokens
-from raftd.transport.channels import Metadata
+from raftd.services.tokens import AttemptId
+from raftd.transport.channels import Metadata, open_channel
 from raftd.transport.stream import WRITE_FAILED
-from tests.certificates import member_node
+from tests.certificates import client_encryption
+from tests.raftctl.harness.cluster import CLUSTER_ID, Cluster
+from tests.raftctl.harness.node import Node
 from tests.scheduler.world import World
-from tests.services.hosts import CLUSTER, channel_to, make_host, run, serving
+from tests.services.hosts import run
 
 ATTEMPT = AttemptId(17, FencingToken(2, 5))
-NODE = member_node(CLUSTER, 1, "n1")
-
-
-class OneAttempt(Callers):
-    """Only ``ATTEMPT`` is running."""
-
-    async def of_attempt(self, attempt: AttemptId) -> ProvedCaller:
-        return ProvedCaller(Role.ATTEMPT) if attempt == ATTEMPT else await super().of_attempt(attempt)
 
 
 async def refusal(
@@ -56,52 +50,97 @@ async def refusal(
     return ""
 
 
-def test_a_token_is_refused_after_its_attempt_has_ended_and_if_it_was_changed(tmp_path: Path) -> None:
-    async def scenario() -> None:
-        host = make_host(tmp_path, callers=OneAttempt())
-        valid = AttemptTokens(NODE).make(ATTEMPT.task_id, ATTEMPT.token)
-        others = (
-            AttemptTokens(NODE).make(18, ATTEMPT.token),  # this attempt has ended
-            valid.replace("t17", "t18"),
-            valid[:-1] + ("0" if valid[-1] != "0" else "1"),
-            AttemptTokens(replace(NODE, token="another")).make(17, ATTEMPT.token),
-            AttemptTokens(replace(NODE, cluster_id=CLUSTER + 1)).make(17, ATTEMPT.token),
-        )
-        host.node.follow(1, leads=True)
-        async with serving(host), channel_to(host.address, token="") as channel:
-            assert await refusal(channel, "Scheduler", "Status", valid) == ""
-            for token in others:
-                assert await refusal(channel, "Scheduler", "Status", token) == "unauthenticated", token
-
-    run(scenario())
+@pytest.fixture(scope="module")
+def cluster() -> Iterator[Cluster]:
+    with Cluster(3, slots=8) as made:
+        made.start_worker("w1")
+        yield made
 
 
-def test_a_node_with_an_old_log_waits_for_the_start_of_an_attempt(tmp_path: Path) -> None:
-    """A task may call a node that has not applied the start of the task yet. The node must not refuse the call."""
+def started(cluster: Cluster, node: str) -> tuple[str, str]:
+    """Start a new task on a node. Return its id and its token."""
+    cluster.submit()
+    task_id = list(cluster.tasks)[-1]
+    return task_id, cluster.start(task_id, on=node).credentials["RAFTCTL_TOKEN"]
+
+
+def accepting(cluster: Cluster, token: str) -> set[str]:
+    """Return the names of the nodes that accept a token."""
+
+    async def accepts(node: Node) -> bool:
+        async with open_channel(
+            node.address, client_encryption(CLUSTER_ID), int(node.store_id, 16)
+        ) as channel:
+            try:
+                await AdminStub(channel).Members(
+                    MembersRequest(), metadata=(("authorization", f"Bearer {token}"),)
+                )
+            except grpc.aio.AioRpcError:
+                return False
+            return True
+
+    return {name for name, node in cluster.nodes.items() if cluster.run(accepts(node))}
+
+
+@pytest.mark.parametrize("node", ["n2", "w1"])
+def test_a_token_is_valid_under_each_leader_until_its_attempt_ends(cluster: Cluster, node: str) -> None:
+    task_id, token = started(cluster, node)
+    assert accepting(cluster, token) == {"n1", "n2", "n3", node}
+    cluster.lead("n3" if cluster.leader == "n1" else "n1")
+    assert accepting(cluster, token) == {"n1", "n2", "n3", node}
+    task = cluster.nodes[cluster.leader].member.state.tasks[int(task_id[1:])]
+    session = cluster.nodes[cluster.leader].leadership.sessions.session(node)
+    assert session is not None
+    assert session.assignment(task).access_token == token, "the new leader can send it again"
+    cluster.end(task_id)
+    assert not accepting(cluster, token)
+
+
+def test_no_token_can_be_made_from_another_one_or_with_the_secret_of_a_worker(cluster: Cluster) -> None:
+    (_, own), (_, beside), (other_id, other) = (started(cluster, node) for node in ("w1", "w1", "n2"))
+    leader = cluster.nodes[cluster.leader]
+    session = leader.leadership.sessions.session("w1")
+    assert session is not None
+    with_own_secret = session.assignment(leader.member.state.tasks[int(other_id[1:])]).access_token
+    for token in (beside[:-32] + own[-32:], other[:-32] + own[-32:], with_own_secret):
+        assert not accepting(cluster, token)
+
+
+def test_no_node_stores_a_token_or_a_secret(cluster: Cluster) -> None:
+    _, token = started(cluster, "n2")
+    sessions = map(cluster.nodes[cluster.leader].leadership.sessions.session, cluster.nodes)
+    secrets = [bytes.fromhex(token[-32:]), *(one.hello.secret for one in sessions if one is not None)]
+    stored = b"".join(path.read_bytes() for path in cluster.path.rglob("*") if path.is_file())
+    assert not [one for one in secrets if one in stored or one.hex().encode() in stored]
+
+
+def test_a_node_with_an_old_log_waits_only_for_the_start_of_its_own_attempts() -> None:
+    """A task may call its node before the node has applied its start. A stranger must not cause such a wait."""
     world = World(["n1"])
-    task_id = world.submit()
-    reads = 0
+    task_id, seal, reads = world.submit(), new_seal(b"secret"), 0
+    attempt = AttemptId(task_id, FencingToken(world.state.epoch, world.state.token_counter + 1))
+    token = token_of(b"secret", seal, task_id, attempt.token)
 
-    async def confirm_read() -> None:
-        """The node learns only from its first linearizable read that the attempt has started."""
+    async def until_current(_: object) -> None:
         nonlocal reads
         reads += 1
-        if reads == 1:
-            world.occupy(task_id)
+        world.apply(Occupy(task_id, "n1", 1, 0, seal=seal))
 
     async def scenario() -> None:
-        host = make_host(tmp_path)
-        host.node.follow(1, leads=True)
-        host.node.confirm_read = confirm_read
-        member = SimpleNamespace(state=world.state, forwarder=host.forwarder, node=host.node)
+        member = SimpleNamespace(
+            state=world.state,
+            local=SimpleNamespace(name="n1"),
+            forwarder=SimpleNamespace(until_current=until_current),
+            node=SimpleNamespace(leads=False),
+            executor=SimpleNamespace(slots=SimpleNamespace(has_token=lambda _, shown: shown == token)),
+        )
         callers = MemberCallers(cast("Any", member))
-        attempt = AttemptId(task_id, FencingToken(world.state.epoch, world.state.token_counter + 1))
-        caller = await callers.of_attempt(attempt)
-        assert await callers.of_attempt(attempt) == caller
-        assert reads == 1, "the second answer is in the state"
+        with pytest.raises(NoLeader, match="does not know this attempt"):
+            await callers.of_attempt(attempt, token[:-32] + "0" * 32)
+        assert await callers.of_attempt(attempt, token) == await callers.of_attempt(attempt, token)
         world.end(task_id)
         with pytest.raises(Unauthenticated, match="has ended"):
-            await callers.of_attempt(attempt)
-        assert reads == 1, "the end is in the state, too"
+            await callers.of_attempt(attempt, token)
+        assert reads == 1
 
     run(scenario())

@@ -14,9 +14,8 @@ from raftd.pb.admin_pb2_grpc import AdminStub
 from raftd.scheduler.commands import Invite
 from raftd.security.certificates import create_key, public_key, store_id_of
 from raftd.security.encryption import store_name
-from raftd.services.tokens import InvitationToken, attempt_key
+from raftd.services.tokens import InvitationToken
 from raftd.transport.caller import call_failed
-from tests.certificates import TOKEN
 from tests.services.hosts import channel_to, run
 from tests.services.members import ServedMember, served_cluster
 
@@ -107,7 +106,6 @@ def test_a_worker_gets_a_certificate_for_the_store_of_its_key_until_that_is_remo
                 assert store_name(store_id_of(public)) in str(
                     load_pem_x509_certificate(answer.certificate).subject
                 )
-                assert answer.attempt_key == attempt_key(TOKEN)
                 leader.member.state.removed_stores |= {store_id_of(public)}
                 for key, reason in (
                     (public, "was removed from the cluster"),

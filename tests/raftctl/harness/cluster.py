@@ -419,7 +419,8 @@ class Cluster:
             free = [(one, slot) for one in records for slot, task in enumerate(one.executing) if task is None]
             assert free, f"no slot is free for t{number}"
             record, slot = free[0]
-            await self._propose(commands.Occupy(number, record.name, record.incarnation, slot))
+            seal = self._leading.leadership.sessions.new_seal(record.name)
+            await self._propose(commands.Occupy(number, record.name, record.incarnation, slot, seal=seal))
         node = self.nodes[self._state.tasks[number].attempts[-1].node]
         await _until(lambda: number in node.slots.running, f"t{number} begins")
         return node, node.slots.request(number)
