@@ -318,7 +318,11 @@ def through_packing(task: Task) -> object:
 
 
 def through_api(record: Any) -> Any:
-    return encode_job(record, Dates()) if isinstance(record, Job) else encode_task(record, Dates())
+    return (
+        encode_job(record, Dates(), TaskSpec("noop"))
+        if isinstance(record, Job)
+        else encode_task(record, Dates())
+    )
 
 
 def through_sdk(record: Any) -> Any:

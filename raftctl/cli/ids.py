@@ -4,7 +4,8 @@
 ``t3-t9``        A range, also of jobs. The letters can be left out.
 ``last``         What was submitted last from this terminal, or else by this user: a task, or the job of an array or a
                  graph. For a command about jobs, it is the last job.
-``map``          Any other word is the name of a task, an array or a graph. If several have it, it means the newest.
+``map``          Any other word is the name of a task, an array or a graph. If several have it, it means the newest
+                 of this user, or else the newest of all.
 ``t1,j2,map``    A list of the above. If something has the whole word as its name, the word is this name.
 """
 
@@ -15,15 +16,12 @@ from enum import Enum, auto
 from raftctl.client.async_client import AsyncClient
 from raftctl.client.errors import TaskNotFound
 from raftctl.client.models import Task
-from raftctl.client.user import user_name
 from raftctl.discovery import last
 from raftctl.errors import CliError, UsageError
 from raftd.errors import ExitCode
 
 LAST = "last"
 MAX_RANGE = 10_000
-MAX_OTHERS = 10_000
-"""``last`` means the newest task or job of this user. It is an error if this many newer ones belong to other users."""
 
 MAX_GRAPHS = 500
 """How many of the newest jobs are searched for a graph with a given name."""
@@ -119,16 +117,22 @@ def _range(span: re.Match[str], default_letter: str) -> list[str]:
 
 async def _with_name(client: AsyncClient, name: str, want: Want, *, stale: bool) -> list[str]:
     """Return the ids of the newest task, array or graph with this name; an empty list if there is none."""
+    own = await _of_owner(client, name, (await client.whoami()).owner, want, stale=stale)
+    return own or await _of_owner(client, name, "", want, stale=stale)
+
+
+async def _of_owner(client: AsyncClient, name: str, owner: str, want: Want, *, stale: bool) -> list[str]:
+    """Do the same as `_with_name` for one owner, or for all if `owner` is empty."""
     newest: Task | None = None
     retries: list[Task] = []  # such a task has an array index, but is not part of a job
-    async for task in client.tasks(name=name, newest_first=True, stale=stale):
+    async for task in client.tasks(name=name, owner=owner, newest_first=True, stale=stale):
         if task.array_index is None or task.job_id:
             newest = task
             break
         retries.insert(0, task)
     async for job in client.jobs(newest_first=True, limit=MAX_GRAPHS, stale=stale):
         is_newer = newest is None or job.first_task_id > int(newest.task_id[1:])
-        if job.graph and job.name == name and is_newer:
+        if job.graph and job.name == name and owner in ("", job.owner) and is_newer:
             return [job.job_id]
     retry_ids = [task.task_id for task in retries]
     if newest is None:
@@ -141,7 +145,8 @@ async def _with_name(client: AsyncClient, name: str, want: Want, *, stale: bool)
         return [newest.job_id, *retry_ids]
     # A task and its retries have the same index and arguments. Of these, the dictionary keeps the newest.
     same = {
-        task.task_id: (task.array_index, task.args) async for task in client.tasks(name=name, stale=stale)
+        task.task_id: (task.array_index, task.args)
+        async for task in client.tasks(name=name, owner=owner, stale=stale)
     }
     task_ids = (await client.job(newest.job_id, stale=stale)).task_ids
     return list({same.get(task_id, task_id): task_id for task_id in (*task_ids, *retry_ids)}.values())
@@ -151,10 +156,9 @@ async def _last_submitted(client: AsyncClient, *, stale: bool) -> str:
     """Return the task or job that was submitted last from this terminal, or else the last one of this user."""
     if (noted := await _noted_task(client, stale=stale)) is not None:
         return noted.job_id or noted.task_id
-    for limit in (1, 100, MAX_OTHERS):  # usually the newest task of the cluster is this user's
-        async for task in client.tasks(newest_first=True, limit=limit, stale=stale):
-            if task.owner == user_name():
-                return task.job_id or task.task_id
+    owner = (await client.whoami()).owner
+    async for task in client.tasks(owner=owner, newest_first=True, limit=1, stale=stale):
+        return task.job_id or task.task_id
     raise CliError("you have no task in this cluster", "raftctl task list", ExitCode.NOT_FOUND)
 
 
@@ -162,10 +166,9 @@ async def _last_job(client: AsyncClient, *, stale: bool) -> str:
     """Return the job that was submitted last from this terminal, or else the last one of this user."""
     if (noted := await _noted_task(client, stale=stale)) is not None and noted.job_id is not None:
         return noted.job_id
-    async for job in client.jobs(newest_first=True, limit=MAX_OTHERS, stale=stale):
-        async for task in client.tasks(job_id=job.job_id, limit=1, stale=stale):
-            if task.owner == user_name():
-                return job.job_id
+    owner = (await client.whoami()).owner
+    async for job in client.jobs(owner=owner, newest_first=True, limit=1, stale=stale):
+        return job.job_id
     raise CliError("you have no job in this cluster", "raftctl job list", ExitCode.NOT_FOUND)
 
 

@@ -268,6 +268,11 @@ class AsyncClient(Caller, FileTransfers):
 
     # --- read ---------------------------------------------------------------------------------------------------------
 
+    async def whoami(self) -> m.WhoAmI:
+        """Return the role of this client, and the owner of the tasks that it submits."""
+        answer = await self._sender.call(lambda s: s.scheduler.WhoAmI, pb.WhoAmIRequest())
+        return m.WhoAmI(answer.role, answer.owner)
+
     async def task(self, task_id: str, *, stale: bool = False) -> m.Task:
         """Return a task with its attempts.
 
@@ -322,6 +327,7 @@ class AsyncClient(Caller, FileTransfers):
         self,
         *,
         unfinished: bool = False,
+        owner: str = "",
         limit: int | None = None,
         newest_first: bool = False,
         stale: bool = False,
@@ -330,12 +336,13 @@ class AsyncClient(Caller, FileTransfers):
 
         Args:
             unfinished: only jobs with pending or running tasks.
+            owner: only jobs of this owner.
             limit: at most this many.
             newest_first: the latest first; otherwise the oldest.
             stale: as in `task`.
         """
         request = pb.ListJobsRequest(
-            unfinished=unfinished, newest_first=newest_first, options=pb.ReadOptions(stale=stale)
+            unfinished=unfinished, owner=owner, newest_first=newest_first, options=pb.ReadOptions(stale=stale)
         )
         async with aclosing(self._pages(lambda s: s.scheduler.ListJobs, request, limit)) as pages:
             async for page in pages:
@@ -357,6 +364,7 @@ class AsyncClient(Caller, FileTransfers):
         states: Iterable[m.TaskState] = (),
         job_id: str = "",
         name: str = "",
+        owner: str = "",
         limit: int | None = None,
         newest_first: bool = False,
         stale: bool = False,
@@ -367,6 +375,7 @@ class AsyncClient(Caller, FileTransfers):
             states: only tasks in these states.
             job_id: only tasks of this job.
             name: only tasks with this name.
+            owner: only tasks of this owner.
             limit: at most this many.
             newest_first: the latest first; otherwise the oldest.
             stale: as in `task`.
@@ -375,6 +384,7 @@ class AsyncClient(Caller, FileTransfers):
             states=[wire.state_to_wire(state) for state in states],
             job_id=job_id,
             name=name,
+            owner=owner,
             newest_first=newest_first,
             options=pb.ReadOptions(stale=stale),
         )
@@ -523,6 +533,7 @@ class AsyncClient(Caller, FileTransfers):
             timeout_s: how long to wait, in seconds; None waits forever.
 
         Raises:
+            Refused: the task belongs to another owner, and this client may use only its own.
             TaskFailed: the task failed or was cancelled; the message says why.
             WaitTimedOut: the task has not ended in time; it continues.
             BlobNotFound, BlobDamaged: the result was stored as a blob, and no node has it any more.
@@ -530,6 +541,7 @@ class AsyncClient(Caller, FileTransfers):
         """
         wire.refuse_accepted(task, "result")
         found = await self.task(task) if isinstance(task, str) else task
+        wire.refuse_hidden(found)
         if not found.state.terminal:
             [found] = await self.wait([found.task_id], timeout_s=timeout_s)
         if found.state is not m.TaskState.SUCCEEDED:

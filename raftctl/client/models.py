@@ -18,7 +18,7 @@ __all__ = [
     "Accepted", "Affected", "ArrayRange", "Attempt", "AttemptOutcome", "Backoff", "BlobRef", "BlobStat", "Change",
     "Condition", "Dependency", "ExecutingRow", "Explanation", "FencingToken", "FreeNodeRow", "Graph", "GraphEdge",
     "GraphTask", "Job", "JobRow", "LogChunk", "NodeRow", "NodeVerdict", "OutputStream", "Purged", "Quorum", "ReadInfo",
-    "Status", "Submission", "Task", "TaskResult", "TaskState", "Value", "WatchBatch",
+    "Status", "Submission", "Task", "TaskResult", "TaskState", "Value", "WatchBatch", "WhoAmI",
 ]  # fmt: skip
 
 ArrayRange = ArraySpec
@@ -98,7 +98,7 @@ class Submission(Record):
         array: run one task for each index of a range.
         request_id: if two submissions have the same id, the cluster creates only one task. If this is empty, the client
             creates an id.
-        owner: the user who submits it. For information only: the cluster does not check it.
+        owner: the user who submits it. This counts only with the cluster's token; otherwise see `Client.whoami`.
         files: the files that the task reads, as `Client.upload_files` returns them: digests of blobs by file name. The
             cluster keeps these blobs until the task has ended.
         outputs: names and patterns of the files that the task returns, such as ``frame_*.png``. The task then runs in a
@@ -280,6 +280,7 @@ class Task(Answer):
             array: ``convert a.png``, ``train lr=0.1``, ``encode[7]``.
         values: its values, if it is part of an array that was made with `ArrayRange.each`.
         changed_index: the log index of its last change.
+        hidden: it belongs to another owner, so the cluster has left out its arguments, files, result and reasons.
         read: how fresh this answer is; None for the task of a `Change`.
     """
 
@@ -317,6 +318,7 @@ class Task(Answer):
     title: str = ""
     values: tuple[Value, ...] = ()
     inputs: tuple[str, ...] = ()
+    hidden: bool = False
     read: ReadInfo | None = None
 
     @property
@@ -357,6 +359,7 @@ class Job(Answer):
     max_running: int = 0
     read: ReadInfo | None = None
     title: str = ""
+    owner: str = ""
 
     @property
     def task_ids(self) -> tuple[str, ...]:
@@ -367,6 +370,19 @@ class Job(Answer):
     def ended(self) -> int:
         """How many of its tasks have ended."""
         return self.succeeded + self.failed + self.cancelled
+
+
+class WhoAmI(Record):
+    """A client as the cluster knows it.
+
+    Attributes:
+        role: viewer, submitter, operator, or attempt inside of a task.
+        owner: the owner of the tasks that it submits: the name of its invitation, or the owner of the task in which it
+            runs. With the cluster's token, this is the name of the user.
+    """
+
+    role: str
+    owner: str
 
 
 class ExecutingRow(Record):
@@ -382,6 +398,7 @@ class ExecutingRow(Record):
     progress: float | None  # 0 to 1; None: unknown
     message: str
     stopping: bool
+    owner: str = ""
 
 
 class FreeNodeRow(Record):
@@ -411,6 +428,7 @@ class JobRow(Record):
     failed: int
     cancelled: int
     left_ms: int | None
+    owner: str = ""
 
 
 class NodeRow(Record):

@@ -184,6 +184,7 @@ class Client(Caller, _Blocking[AsyncClient]):
     signal = _waiting(AsyncClient.signal)
     keep_alive = _waiting(AsyncClient.keep_alive)
 
+    whoami = _waiting(AsyncClient.whoami)
     task = _waiting(AsyncClient.task)
     tasks = _iterating(AsyncClient.tasks)
     job = _waiting(AsyncClient.job)

@@ -13,7 +13,7 @@ from msgspec.structs import fields, replace
 
 from raftctl.client import models as m
 from raftctl.client import nodes as n
-from raftctl.client.errors import InvalidRequest, from_code
+from raftctl.client.errors import InvalidRequest, Refused, from_code
 from raftctl.client.placeholders import refuse_mistakes, used_in
 from raftd.codec.mirror import Mirror
 from raftd.pb import admin_pb2
@@ -195,6 +195,16 @@ def purged(message: pb.PurgeResponse) -> m.Purged:
 def task(message: pb.Task, read: m.ReadInfo | None = None) -> m.Task:
     """Return a task with its attempts; `read` says how fresh the answer is."""
     return _TASK.from_message(message, read=read)
+
+
+def refuse_hidden(*found: m.Task) -> None:
+    """Raise `Refused` for tasks of other owners. Their results and files would look empty."""
+    for one in found:
+        if one.hidden:
+            raise Refused(
+                f"{one.task_id} belongs to {one.owner or 'another owner'}, and you may use only your own tasks",
+                "ask its owner or an operator. To list your own: raftctl task list --mine",
+            )
 
 
 def tasks(page: pb.ListResponse) -> list[m.Task]:

@@ -189,11 +189,12 @@ class Feed:
             await asyncio.sleep(POLL_S)
 
     async def _poll(self) -> None:
+        me = await self._client.whoami()
         while True:
             status = await self._reads.status(recent_count=WAITING_TASKS_SHOWN)
             jobs = await self._reads.newest_jobs(JOBS_SHOWN)
             self._report("state")
-            state = cluster_state(status, jobs, self._reads.absent())
+            state = cluster_state(status, jobs, self._reads.absent(), me)
             if state != self._state:
                 self._state = state
                 self._send(self._state_message())

@@ -5,20 +5,22 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping
 from typing import Any
 
-from raftctl.client.models import Job, NodeRow, Status
+from raftctl.client.models import Job, NodeRow, Status, WhoAmI
 
 Data = dict[str, Any]
 
 
-def cluster_state(status: Status, jobs: Iterable[Job], absent: Mapping[str, str]) -> Data:
+def cluster_state(status: Status, jobs: Iterable[Job], absent: Mapping[str, str], me: WhoAmI) -> Data:
     """Return the state of the cluster.
 
     Args:
         jobs: the latest jobs.
         absent: the nodes of this machine that are down or paused. The cluster notices this only later.
+        me: the user of the page. It shows only the buttons that this user may use.
     """
     leader = status.leader if status.leader not in absent else None
     return {
+        "me": {"role": me.role, "owner": me.owner},
         "leader": leader,
         "term": status.term,
         "log_entries": status.commit_index,
@@ -49,6 +51,7 @@ def _job(job: Job) -> Data:
         "id": int(job.job_id[1:]),
         "title": job.name or job.kind or "graph",
         "kind": job.kind,
+        "owner": job.owner,
         "total": job.total,
         "running": job.running,
         "succeeded": job.succeeded,

@@ -17,17 +17,19 @@ _NAMED = 3
 """How many tasks of a group are named."""
 
 
-def rows(tasks: Sequence[Task], width: int) -> Iterator[Text]:
+def rows(tasks: Sequence[Task], width: int, owner_width: int = 0) -> Iterator[Text]:
     """Yield the column names, and each failed task as one line of at most `width` columns: what it was, and why."""
     ids = max(len("ID"), *(len(task.task_id) for task in tasks))
     nodes = max(len("NODE"), *(cell_len(_node(task)) for task in tasks))
-    left = width - ids - nodes - 4
+    left = width - ids - nodes - owner_width - 4
     titles = min(
         max(len("TASK"), *(cell_len(printable(task.title)) for task in tasks)), max(left * 2 // 5, 8)
     )
-    yield Text(f"{'ID':<{ids}}  {'NODE':<{nodes}}  {'TASK':<{titles}}  REASON", style="dim")
+    owner = set_cell_size("OWNER", owner_width)
+    yield Text(f"{'ID':<{ids}}  {'NODE':<{nodes}}  {owner}{'TASK':<{titles}}  REASON", style="dim")
     for task in tasks:
         line = Text(f"{task.task_id:<{ids}}  {set_cell_size(_node(task), nodes)}  ")
+        line.append(set_cell_size(printable(task.owner), owner_width))
         line.append(set_cell_size(short_title(task, titles), titles) + "  ")
         line.append(printable(brief(task.reason)) or "-", style="red")
         line.truncate(width, overflow="ellipsis")
@@ -50,7 +52,9 @@ def short_title(task: Task, width: int) -> str:
 
 def groups(found: Sequence[Failures]) -> list[str]:
     """Return a line for each group, such as ``5 x ValueError: negative price (97, 194, 291, ...)``."""
-    lines = [f"{len(one.tasks)} x {printable(one.reason) or 'no reason'} ({_names(one)})" for one in found]
+    lines = [
+        f"{len(one.tasks)} x {printable(one.reason) or 'no reason is shown'} ({_names(one)})" for one in found
+    ]
     if len(lines) > MAX_GROUPS:
         return [*lines[:MAX_GROUPS], f"and {len(lines) - MAX_GROUPS} more reasons"]
     return lines

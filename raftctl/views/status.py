@@ -23,7 +23,7 @@ from rich.text import Text
 from raftctl.base.durations import ago, between, clock, format_duration, without_fraction
 from raftctl.base.record import Record
 from raftctl.base.text import printable
-from raftctl.client.models import Change, FreeNodeRow, NodeRow, Task
+from raftctl.client.models import Change, ExecutingRow, FreeNodeRow, JobRow, NodeRow, Task
 from raftctl.client.progress import rough_time
 from raftctl.client.reads.cluster_view import ClusterView, with_lost_entries
 from raftctl.cluster.cuts import in_words
@@ -110,13 +110,19 @@ def jobs(view: ClusterView, steady: Steady, limit: int | None = None) -> Table:
             f"{row.total - row.pending - row.running:>{len(str(row.total))}}/{row.total}",
             Text(str(row.failed), style="red" if row.failed else "dim"),
             "-" if row.left_ms is None else about(row.left_ms),
+            row.owner or "-",
             row.task,
         )
         for row in found.jobs[:limit]
     ]
-    columns = {"ID": "", "PROGRESS": "", ">ENDED": "", ">FAILED": "", "TIME LEFT": "", "TASK": ""}
+    columns = {"ID": "", "PROGRESS": "", ">ENDED": "", ">FAILED": "", "TIME LEFT": ""} | _last(found.jobs)
     note = f"{len(rows)} of {found.job_count}" if found.job_count > len(rows) else ""
     return style.filled("Jobs", columns, rows, steady, note=note)
+
+
+def _last(found: Sequence[Task | JobRow | ExecutingRow]) -> dict[str, str]:
+    """Return the last two columns of a table. That of the owners is left out if there is only one owner."""
+    return {"OWNER": (found and found[0].owner) or "-", "TASK": ""}
 
 
 def about(left_ms: int) -> str:
@@ -145,6 +151,7 @@ def executing(
             row.task_id,
             without_fraction(row.elapsed_ms + since_ms),
             Text("stopping", style="yellow") if row.stopping else style.bar(row.progress, row.message[:24]),
+            row.owner or "-",
             f"attempt {row.attempt}: {row.task}" if row.attempt > 1 else row.task,
         )
         for row in found.executing[:limit]
@@ -155,7 +162,7 @@ def executing(
         "ID": "",
         ">ELAPSED": "",
         "PROGRESS": "-",
-        "TASK": "",
+        **_last(found.executing),
     }
     return style.filled("Executing", columns, rows, steady, note=_hidden(len(found.executing), limit))
 
@@ -264,9 +271,12 @@ def without_jobs(view: ClusterView, tasks: Sequence[Task]) -> tuple[Task, ...]:
 def pending(view: ClusterView, now: int, steady: Steady, limit: int | None = None) -> Table:
     """Return the table of the tasks that are next in the queue."""
     tasks = without_jobs(view, view.status.next_pending)[:limit]
-    rows = [(task.task_id, _waiting(task, now), str(task.priority), task.title) for task in tasks]
+    rows = [
+        (task.task_id, _waiting(task, now), str(task.priority), task.owner or "-", task.title)
+        for task in tasks
+    ]
     more = view.status.pending - len(tasks)
-    columns = {"ID": "", ">WAITING": "", ">PRIORITY": "0", "TASK": ""}
+    columns = {"ID": "", ">WAITING": "", ">PRIORITY": "0"} | _last(tasks)
     return style.filled("Pending", columns, rows, steady, note=f"and {more} more" if more > 0 else "")
 
 
@@ -285,7 +295,7 @@ def recently_ended(view: ClusterView, now: int) -> tuple[Task, ...]:
 
 def recent(view: ClusterView, now: int, steady: Steady, limit: int | None = None) -> Table:
     """Return the table of the tasks that ended last."""
-    found = view.status
+    found, tasks = view.status, recently_ended(view, now)[:limit]
     rows = [
         (
             task.task_id,
@@ -293,12 +303,13 @@ def recent(view: ClusterView, now: int, steady: Steady, limit: int | None = None
             last.node if (last := task.last_attempt) is not None else "-",
             between(last.started_at_ms, last.ended_at_ms) if last is not None else "-",
             clock(task.finished_at_ms),
+            task.owner or "-",
             task.title,
         )
-        for task in recently_ended(view, now)[:limit]
+        for task in tasks
     ]
     counts = f"{found.succeeded} succeeded, {found.failed} failed, {found.cancelled} cancelled"
-    columns = {"ID": "", "STATE": "succeeded", "NODE": "", ">TOOK": "", "AT": "", "TASK": ""}
+    columns = {"ID": "", "STATE": "succeeded", "NODE": "", ">TOOK": "", "AT": ""} | _last(tasks)
     return style.filled("Recent", columns, rows, steady, note=counts)
 
 

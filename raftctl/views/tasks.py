@@ -28,14 +28,21 @@ from raftctl.views.reasons import Failures
 _COLUMNS = (("ID", 8), ("STATE", 10), ("NODE", 8), ("ATTEMPT", 8), ("TOOK", 8), ("SUBMITTED", 14))
 
 
-def header(read: ReadInfo | None) -> Group:
+def width_of_owners(found: Sequence[Task | Job]) -> int:
+    """Return the width of the column for the owners in a list; 0 if there is only one owner."""
+    owners = {one.owner for one in found}
+    return 2 + max(map(len, ("OWNER", *owners))) if len(owners) > 1 else 0
+
+
+def header(read: ReadInfo | None, owner_width: int = 0) -> Group:
     """Return the column names of the list of tasks. If the list is stale, a warning is above them."""
-    names = Text("".join(f"{name:<{width}}" for name, width in _COLUMNS) + "TASK", style="dim")
+    columns = (*_COLUMNS, ("OWNER", owner_width))
+    names = Text("".join(f"{name:<{width}}" for name, width in columns if width) + "TASK", style="dim")
     stale = style.staleness(read)
     return Group(stale, names) if stale is not None else Group(names)
 
 
-def line(task: Task, now: int, width: int) -> Text:
+def line(task: Task, now: int, width: int, owner_width: int = 0) -> Text:
     """Return a task as one line of at most `width` columns.
 
     The cells have fixed widths. So the first tasks can be printed before the others have been fetched.
@@ -54,6 +61,8 @@ def line(task: Task, now: int, width: int) -> Text:
         out.append(
             f"{cell:<{column - 1}} ", style=style.STATE_STYLES.get(cell, "") if name == "STATE" else ""
         )
+    if owner_width:
+        out.append(printable(task.owner or "-").ljust(owner_width))
     out.append(printable(task.title))
     out.truncate(width, overflow="ellipsis")
     return out
@@ -113,6 +122,7 @@ def detail(task: Task, now: int) -> Group:
         ("job", _job_words(task)),
         ("request id", task.request_id or None),
         ("owner", task.owner or None),
+        ("hidden", "its arguments, files, result and reasons: it is not yours" if task.hidden else None),
         ("submitted", _moment(task.submitted_at_ms, now)),
         ("not before", _moment(task.not_before_ms, now) if task.not_before_ms else None),
         ("finished", _moment(task.finished_at_ms, now) if task.finished_at_ms else None),
@@ -175,8 +185,9 @@ def _job_words(task: Task) -> str | None:
 
 def jobs(found: Sequence[Job], now: int) -> Table:
     """Return a table with one line for each job."""
+    owner = ["OWNER"] if width_of_owners(found) else []
     made = style.table(
-        "Jobs", "ID", "PROGRESS", ">TASKS", ">PENDING", ">RUNNING", ">FAILED", "SUBMITTED", "TASK",
+        "Jobs", "ID", "PROGRESS", ">TASKS", ">PENDING", ">RUNNING", ">FAILED", "SUBMITTED", *owner, "TASK",
         note="" if found else "none",
     )  # fmt: skip
     for one in found:
@@ -189,6 +200,7 @@ def jobs(found: Sequence[Job], now: int) -> Table:
             else style.bar(one.ended / one.total if one.total else 1.0),
             *(str(count) if count else "-" for count in counts),
             ago(one.submitted_at_ms, now),
+            *([one.owner or "-"] if owner else []),
             one.title or one.name or one.kind or "graph",
         )
     return made
@@ -208,6 +220,7 @@ def job(found: Job, now: int, failed: Sequence[Failures] = ()) -> RenderableType
             ("name", found.name or None),
             ("kind", found.kind or "graph"),
             ("task", None if found.title in ("", found.name, found.kind or "graph") else found.title),
+            ("owner", found.owner or None),
             ("tasks", f"{found.total} ({span})" if span else str(found.total)),
             ("progress", style.bar(found.ended / found.total if found.total else 1.0)),
             ("states", counts),

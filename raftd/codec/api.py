@@ -11,6 +11,7 @@ from collections.abc import Iterable, Mapping
 from raftd.codec.mirror import Mirror, parse_id
 from raftd.errors import InvalidRequest
 from raftd.pb import scheduler_pb2 as pb
+from raftd.scheduler import job_progress
 from raftd.scheduler.commands import GraphEdge, GraphTask, Purge, Retry, Submit, SubmitGraph
 from raftd.scheduler.dates import Dates
 from raftd.scheduler.file_names import SURROUNDINGS_VARIABLE, files_for
@@ -39,7 +40,7 @@ from raftd.scheduler.replies import (
     Reply,
     TaskChanged,
 )
-from raftd.scheduler.request_ids import graph_digest, request_digest, retry_digest
+from raftd.scheduler.request_ids import as_chosen, graph_digest, request_digest, retry_digest
 from raftd.scheduler.values import fill_all, task_args, task_title
 
 TOKEN = Mirror(FencingToken, pb.FencingToken)
@@ -52,7 +53,7 @@ _JOB = Mirror(
     pb.Job,
     names={"id": "job_id"},
     only_record=["forgotten", "returned", "uncreated"],
-    only_message=["graph", "title"],
+    only_message=["graph", "title", "owner"],
 )
 _EXPLANATION = Mirror(
     Explanation,
@@ -96,7 +97,7 @@ _TASK = Mirror(
     pb.Task,
     names={"id": "task_id"},
     only_record=["spec", "attempts", "after", "returns", "stored"],
-    only_message=[*_SPEC.paths, "env_names", "attempts", "waiting_for", "title"],
+    only_message=[*_SPEC.paths, "env_names", "attempts", "waiting_for", "title", "hidden"],
 )
 
 
@@ -137,6 +138,7 @@ def decode_graph(graph: pb.Graph, created_ms: int) -> SubmitGraph:
 
     Raises:
         InvalidRequest: a task has no kind, or it has a request id or an array, which are not allowed in a graph.
+            Or the tasks have different owners.
     """
     tasks = []
     for number, task in enumerate(graph.tasks):
@@ -145,6 +147,8 @@ def decode_graph(graph: pb.Graph, created_ms: int) -> SubmitGraph:
             raise InvalidRequest(f"task {number} of the graph must not have its own request id or array")
         edges = tuple(map(_EDGE.from_message, task.after))
         tasks.append(GraphTask(_decode_spec(submission), edges, _decode_dependencies(submission.after)))
+    if len({task.spec.owner for task in tasks}) > 1:
+        raise InvalidRequest("all tasks of a graph must have the same owner")
     digest = graph_digest(graph.name, tasks, graph.max_failures)
     return SubmitGraph(graph.request_id, digest, created_ms, graph.name, tuple(tasks), graph.max_failures)
 
@@ -237,6 +241,7 @@ def _condition(number: int) -> Condition:
 
 def encode_submit_reply(request_id: str, reply: Reply) -> pb.SubmitReply:
     """Return the answer to a submission."""
+    request_id = as_chosen(request_id)
     if isinstance(reply, Refused):
         return pb.SubmitReply(request_id=request_id, refusal=encode_refusal(reply))
     if not isinstance(reply, Accepted):
@@ -274,7 +279,10 @@ def encode_task(task: Task, dates: Dates) -> pb.Task:
             args=task_args(task),
             files=files_for(task.spec.files, task.array_index),
             inputs=fill_all(task.spec.inputs, task),
+            client=as_chosen(task.spec.client),
         ),
+        request_id=as_chosen(task.request_id),
+        hidden=not task.request_id,  # all tasks have one, until ``raftd.services.owners.shown`` removes it
         title=task_title(task),
         env_names=[name for name, _ in task.spec.env if name != SURROUNDINGS_VARIABLE],
         state=task.state.public_state,
@@ -295,7 +303,7 @@ def encode_end(task: Task, small_blobs: Mapping[str, bytes]) -> pb.TaskEnd:
         small_blobs: the bytes of results that are small blobs, by digest. The message contains them.
     """
     end = pb.TaskEnd(
-        request_id=task.request_id,
+        request_id=as_chosen(task.request_id),
         task_id=task_name(task.id),
         state=pb.TaskState.ValueType(task.state),
         reason=task.reason,
@@ -352,12 +360,13 @@ def encode_page(tasks: Iterable[Task], page_bytes: int, dates: Dates) -> tuple[l
     return taken, False
 
 
-def encode_job(job: Job, dates: Dates, title: str = "") -> pb.Job:
-    """Return the message of a job. ``title`` comes from ``job_progress.title``."""
+def encode_job(job: Job, dates: Dates, spec: TaskSpec) -> pb.Job:
+    """Return the message of a job. ``spec`` is that of its tasks (``job_progress.spec_of``)."""
     return _JOB.to_message(
         job,
         graph=not job.kind,
-        title=title,
+        title=job_progress.title(job, spec),
+        owner=spec.owner,
         submitted_at_ms=dates.date_ms(job.submitted_at_ms),
         finished_at_ms=dates.date_ms(job.finished_at_ms),
     )

@@ -439,7 +439,7 @@ class Submission(_message.Message):
     PATH_PARTS_FIELD_NUMBER: _builtins.int
     request_id: _builtins.str
     """Chosen by the client. If the client repeats the call with the same id, it gets the first answer again and no second
-    task. Without an id, a repeated call creates a second task.
+    task. Without an id, a repeated call creates a second task. Each name in a token has ids of its own.
     """
     request_age_ms: _builtins.int
     """How long ago the client chose the request id. The cluster forgets ids after some time. With this field, it refuses
@@ -463,7 +463,7 @@ class Submission(_message.Message):
     slots: _builtins.int
     """how many slots of one node the task needs at the same time; 0 = 1"""
     owner: _builtins.str
-    """name of the user who submits it; the cluster does not verify it"""
+    """counts only with the cluster's token; other tokens have a name, which becomes the owner"""
     client: _builtins.str
     """If present, the task is cancelled when this client has not called KeepAlive for a while. Clients choose random names."""
     program: _builtins.str
@@ -1445,6 +1445,7 @@ class Task(_message.Message):
     TITLE_FIELD_NUMBER: _builtins.int
     VALUES_FIELD_NUMBER: _builtins.int
     INPUTS_FIELD_NUMBER: _builtins.int
+    HIDDEN_FIELD_NUMBER: _builtins.int
     task_id: _builtins.str
     name: _builtins.str
     kind: _builtins.str
@@ -1469,11 +1470,15 @@ class Task(_message.Message):
     crashes: _builtins.int
     """attempts that ended because their slot process or node died"""
     owner: _builtins.str
-    """name of the user who submitted it; not verified"""
+    """as in Submission"""
     client: _builtins.str
     """as in Submission"""
     title: _builtins.str
     """its name, or its program and arguments, with the index or the values that it has in its array"""
+    hidden: _builtins.bool
+    """It belongs to another owner, and the caller may use only its own tasks. So the message has only what lists need: no
+    arguments, files, result or reasons.
+    """
     @_builtins.property
     def args(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
     @_builtins.property
@@ -1549,10 +1554,11 @@ class Task(_message.Message):
         title: _builtins.str = ...,
         values: _abc.Iterable[Global___Value] | None = ...,
         inputs: _abc.Iterable[_builtins.str] | None = ...,
+        hidden: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_array_index", b"_array_index", "array_index", b"array_index", "backoff", b"backoff", "result", b"result"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_array_index", b"_array_index", "args", b"args", "array_index", b"array_index", "attempts", b"attempts", "backoff", b"backoff", "changed_index", b"changed_index", "client", b"client", "crashes", b"crashes", "env_names", b"env_names", "failures", b"failures", "files", b"files", "finished_at_ms", b"finished_at_ms", "inputs", b"inputs", "job_id", b"job_id", "kind", b"kind", "name", b"name", "not_before_ms", b"not_before_ms", "output_files", b"output_files", "outputs", b"outputs", "owner", b"owner", "priority", b"priority", "queue_timeout_ms", b"queue_timeout_ms", "reason", b"reason", "request_id", b"request_id", "require", b"require", "result", b"result", "retries", b"retries", "run_timeout_ms", b"run_timeout_ms", "slots", b"slots", "state", b"state", "submitted_at_ms", b"submitted_at_ms", "task_id", b"task_id", "title", b"title", "values", b"values", "waiting_for", b"waiting_for"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_array_index", b"_array_index", "args", b"args", "array_index", b"array_index", "attempts", b"attempts", "backoff", b"backoff", "changed_index", b"changed_index", "client", b"client", "crashes", b"crashes", "env_names", b"env_names", "failures", b"failures", "files", b"files", "finished_at_ms", b"finished_at_ms", "hidden", b"hidden", "inputs", b"inputs", "job_id", b"job_id", "kind", b"kind", "name", b"name", "not_before_ms", b"not_before_ms", "output_files", b"output_files", "outputs", b"outputs", "owner", b"owner", "priority", b"priority", "queue_timeout_ms", b"queue_timeout_ms", "reason", b"reason", "request_id", b"request_id", "require", b"require", "result", b"result", "retries", b"retries", "run_timeout_ms", b"run_timeout_ms", "slots", b"slots", "state", b"state", "submitted_at_ms", b"submitted_at_ms", "task_id", b"task_id", "title", b"title", "values", b"values", "waiting_for", b"waiting_for"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__array_index: _TypeAlias = _typing.Literal["array_index"]  # noqa: Y015
     _WhichOneofArgType__array_index: _TypeAlias = _typing.Literal["_array_index", b"_array_index"]  # noqa: Y015
@@ -1582,6 +1588,7 @@ class Job(_message.Message):
     GRAPH_FIELD_NUMBER: _builtins.int
     MAX_RUNNING_FIELD_NUMBER: _builtins.int
     TITLE_FIELD_NUMBER: _builtins.int
+    OWNER_FIELD_NUMBER: _builtins.int
     job_id: _builtins.str
     name: _builtins.str
     kind: _builtins.str
@@ -1605,6 +1612,8 @@ class Job(_message.Message):
     """as in Array"""
     title: _builtins.str
     """how to show it to people: its name, or else the program and the arguments of its tasks"""
+    owner: _builtins.str
+    """of its tasks"""
     def __init__(
         self,
         *,
@@ -1626,14 +1635,54 @@ class Job(_message.Message):
         graph: _builtins.bool = ...,
         max_running: _builtins.int = ...,
         title: _builtins.str = ...,
+        owner: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["cancelled", b"cancelled", "changed_index", b"changed_index", "failed", b"failed", "finished_at_ms", b"finished_at_ms", "first_task_id", b"first_task_id", "graph", b"graph", "job_id", b"job_id", "kind", b"kind", "max_failures", b"max_failures", "max_running", b"max_running", "name", b"name", "pending", b"pending", "running", b"running", "stopping", b"stopping", "submitted_at_ms", b"submitted_at_ms", "succeeded", b"succeeded", "title", b"title", "total", b"total"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["cancelled", b"cancelled", "changed_index", b"changed_index", "failed", b"failed", "finished_at_ms", b"finished_at_ms", "first_task_id", b"first_task_id", "graph", b"graph", "job_id", b"job_id", "kind", b"kind", "max_failures", b"max_failures", "max_running", b"max_running", "name", b"name", "owner", b"owner", "pending", b"pending", "running", b"running", "stopping", b"stopping", "submitted_at_ms", b"submitted_at_ms", "succeeded", b"succeeded", "title", b"title", "total", b"total"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___Job: _TypeAlias = Job  # noqa: Y015
+
+@_typing.final
+class WhoAmIRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    def __init__(
+        self,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___WhoAmIRequest: _TypeAlias = WhoAmIRequest  # noqa: Y015
+
+@_typing.final
+class WhoAmIResponse(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    ROLE_FIELD_NUMBER: _builtins.int
+    OWNER_FIELD_NUMBER: _builtins.int
+    role: _builtins.str
+    """viewer, submitter, operator or attempt"""
+    owner: _builtins.str
+    """of the tasks that the caller submits; with the cluster's token, the name that the client has sent"""
+    def __init__(
+        self,
+        *,
+        role: _builtins.str = ...,
+        owner: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["owner", b"owner", "role", b"role"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___WhoAmIResponse: _TypeAlias = WhoAmIResponse  # noqa: Y015
 
 @_typing.final
 class ReadOptions(_message.Message):
@@ -1798,6 +1847,7 @@ class ListJobsRequest(_message.Message):
     PAGE_TOKEN_FIELD_NUMBER: _builtins.int
     OPTIONS_FIELD_NUMBER: _builtins.int
     NEWEST_FIRST_FIELD_NUMBER: _builtins.int
+    OWNER_FIELD_NUMBER: _builtins.int
     unfinished: _builtins.bool
     """only jobs with pending or running tasks"""
     page_size: _builtins.int
@@ -1805,6 +1855,8 @@ class ListJobsRequest(_message.Message):
     page_token: _builtins.str
     newest_first: _builtins.bool
     """in descending order of their ids; keep this the same for all pages"""
+    owner: _builtins.str
+    """only jobs of this owner; empty = all"""
     @_builtins.property
     def options(self) -> Global___ReadOptions: ...
     def __init__(
@@ -1815,10 +1867,11 @@ class ListJobsRequest(_message.Message):
         page_token: _builtins.str = ...,
         options: Global___ReadOptions | None = ...,
         newest_first: _builtins.bool = ...,
+        owner: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["options", b"options"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["newest_first", b"newest_first", "options", b"options", "page_size", b"page_size", "page_token", b"page_token", "unfinished", b"unfinished"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["newest_first", b"newest_first", "options", b"options", "owner", b"owner", "page_size", b"page_size", "page_token", b"page_token", "unfinished", b"unfinished"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1962,6 +2015,7 @@ class ListRequest(_message.Message):
     OPTIONS_FIELD_NUMBER: _builtins.int
     NEWEST_FIRST_FIELD_NUMBER: _builtins.int
     NAME_FIELD_NUMBER: _builtins.int
+    OWNER_FIELD_NUMBER: _builtins.int
     job_id: _builtins.str
     page_size: _builtins.int
     """default 100, at most 1000; a page with large tasks can have fewer"""
@@ -1970,6 +2024,8 @@ class ListRequest(_message.Message):
     """as in ListJobsRequest"""
     name: _builtins.str
     """only tasks with this name; empty = all"""
+    owner: _builtins.str
+    """only tasks of this owner; empty = all"""
     @_builtins.property
     def states(self) -> _containers.RepeatedScalarFieldContainer[Global___TaskState.ValueType]: ...
     @_builtins.property
@@ -1984,10 +2040,11 @@ class ListRequest(_message.Message):
         options: Global___ReadOptions | None = ...,
         newest_first: _builtins.bool = ...,
         name: _builtins.str = ...,
+        owner: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["options", b"options"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["job_id", b"job_id", "name", b"name", "newest_first", b"newest_first", "options", b"options", "page_size", b"page_size", "page_token", b"page_token", "states", b"states"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["job_id", b"job_id", "name", b"name", "newest_first", b"newest_first", "options", b"options", "owner", b"owner", "page_size", b"page_size", "page_token", b"page_token", "states", b"states"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -2157,6 +2214,7 @@ class ExecutingRow(_message.Message):
     PROGRESS_FIELD_NUMBER: _builtins.int
     MESSAGE_FIELD_NUMBER: _builtins.int
     STOPPING_FIELD_NUMBER: _builtins.int
+    OWNER_FIELD_NUMBER: _builtins.int
     node: _builtins.str
     slot: _builtins.int
     task_id: _builtins.str
@@ -2168,6 +2226,7 @@ class ExecutingRow(_message.Message):
     """0 to 1; negative: unknown"""
     message: _builtins.str
     stopping: _builtins.bool
+    owner: _builtins.str
     @_builtins.property
     def fencing_token(self) -> Global___FencingToken: ...
     def __init__(
@@ -2183,10 +2242,11 @@ class ExecutingRow(_message.Message):
         progress: _builtins.float = ...,
         message: _builtins.str = ...,
         stopping: _builtins.bool = ...,
+        owner: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["fencing_token", b"fencing_token"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["attempt", b"attempt", "elapsed_ms", b"elapsed_ms", "fencing_token", b"fencing_token", "message", b"message", "node", b"node", "progress", b"progress", "slot", b"slot", "stopping", b"stopping", "task", b"task", "task_id", b"task_id"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["attempt", b"attempt", "elapsed_ms", b"elapsed_ms", "fencing_token", b"fencing_token", "message", b"message", "node", b"node", "owner", b"owner", "progress", b"progress", "slot", b"slot", "stopping", b"stopping", "task", b"task", "task_id", b"task_id"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -2350,6 +2410,7 @@ class JobRow(_message.Message):
     FAILED_FIELD_NUMBER: _builtins.int
     CANCELLED_FIELD_NUMBER: _builtins.int
     LEFT_MS_FIELD_NUMBER: _builtins.int
+    OWNER_FIELD_NUMBER: _builtins.int
     job_id: _builtins.str
     task: _builtins.str
     """its name, or else the program and the arguments of its tasks, shortened if they are long"""
@@ -2361,6 +2422,7 @@ class JobRow(_message.Message):
     cancelled: _builtins.int
     left_ms: _builtins.int
     """about how long until all tasks have ended; absent = unknown"""
+    owner: _builtins.str
     def __init__(
         self,
         *,
@@ -2373,10 +2435,11 @@ class JobRow(_message.Message):
         failed: _builtins.int = ...,
         cancelled: _builtins.int = ...,
         left_ms: _builtins.int | None = ...,
+        owner: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_left_ms", b"_left_ms", "left_ms", b"left_ms"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_left_ms", b"_left_ms", "cancelled", b"cancelled", "failed", b"failed", "job_id", b"job_id", "left_ms", b"left_ms", "pending", b"pending", "running", b"running", "succeeded", b"succeeded", "task", b"task", "total", b"total"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_left_ms", b"_left_ms", "cancelled", b"cancelled", "failed", b"failed", "job_id", b"job_id", "left_ms", b"left_ms", "owner", b"owner", "pending", b"pending", "running", b"running", "succeeded", b"succeeded", "task", b"task", "total", b"total"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__left_ms: _TypeAlias = _typing.Literal["left_ms"]  # noqa: Y015
     _WhichOneofArgType__left_ms: _TypeAlias = _typing.Literal["_left_ms", b"_left_ms"]  # noqa: Y015

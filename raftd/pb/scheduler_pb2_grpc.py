@@ -74,6 +74,11 @@ class SchedulerStub(object):
                 request_serializer=raftd_dot_pb_dot_scheduler__pb2.KeepAliveRequest.SerializeToString,
                 response_deserializer=raftd_dot_pb_dot_scheduler__pb2.KeepAliveResponse.FromString,
                 _registered_method=True)
+        self.WhoAmI = channel.unary_unary(
+                '/raftd.v1.Scheduler/WhoAmI',
+                request_serializer=raftd_dot_pb_dot_scheduler__pb2.WhoAmIRequest.SerializeToString,
+                response_deserializer=raftd_dot_pb_dot_scheduler__pb2.WhoAmIResponse.FromString,
+                _registered_method=True)
         self.Get = channel.unary_unary(
                 '/raftd.v1.Scheduler/Get',
                 request_serializer=raftd_dot_pb_dot_scheduler__pb2.GetRequest.SerializeToString,
@@ -202,6 +207,13 @@ class SchedulerServicer(object):
 
     def KeepAlive(self, request, context):
         """Reports that a client still runs: see Submission.client.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def WhoAmI(self, request, context):
+        """Says who the caller is. Works without a leader.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -345,6 +357,11 @@ def add_SchedulerServicer_to_server(servicer, server):
                     servicer.KeepAlive,
                     request_deserializer=raftd_dot_pb_dot_scheduler__pb2.KeepAliveRequest.FromString,
                     response_serializer=raftd_dot_pb_dot_scheduler__pb2.KeepAliveResponse.SerializeToString,
+            ),
+            'WhoAmI': grpc.unary_unary_rpc_method_handler(
+                    servicer.WhoAmI,
+                    request_deserializer=raftd_dot_pb_dot_scheduler__pb2.WhoAmIRequest.FromString,
+                    response_serializer=raftd_dot_pb_dot_scheduler__pb2.WhoAmIResponse.SerializeToString,
             ),
             'Get': grpc.unary_unary_rpc_method_handler(
                     servicer.Get,
@@ -633,6 +650,33 @@ class Scheduler(object):
             '/raftd.v1.Scheduler/KeepAlive',
             raftd_dot_pb_dot_scheduler__pb2.KeepAliveRequest.SerializeToString,
             raftd_dot_pb_dot_scheduler__pb2.KeepAliveResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def WhoAmI(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/raftd.v1.Scheduler/WhoAmI',
+            raftd_dot_pb_dot_scheduler__pb2.WhoAmIRequest.SerializeToString,
+            raftd_dot_pb_dot_scheduler__pb2.WhoAmIResponse.FromString,
             options,
             channel_credentials,
             insecure,

@@ -40,6 +40,8 @@ class SchedulerStub:
     """Changes the priority of tasks and jobs that have not ended."""
     KeepAlive: _aio.UnaryUnaryMultiCallable[_scheduler_pb2.KeepAliveRequest, _scheduler_pb2.KeepAliveResponse]
     """Reports that a client still runs: see Submission.client."""
+    WhoAmI: _aio.UnaryUnaryMultiCallable[_scheduler_pb2.WhoAmIRequest, _scheduler_pb2.WhoAmIResponse]
+    """Says who the caller is. Works without a leader."""
     Get: _aio.UnaryUnaryMultiCallable[_scheduler_pb2.GetRequest, _scheduler_pb2.GetResponse]
     GetJob: _aio.UnaryUnaryMultiCallable[_scheduler_pb2.GetJobRequest, _scheduler_pb2.GetJobResponse]
     ListJobs: _aio.UnaryUnaryMultiCallable[_scheduler_pb2.ListJobsRequest, _scheduler_pb2.ListJobsResponse]
@@ -137,6 +139,14 @@ class SchedulerServicer(metaclass=_abc_1.ABCMeta):
         context: _aio.ServicerContext[_scheduler_pb2.KeepAliveRequest, _abc.Awaitable[_scheduler_pb2.KeepAliveResponse]],
     ) -> _abc.Awaitable[_scheduler_pb2.KeepAliveResponse]:
         """Reports that a client still runs: see Submission.client."""
+
+    @_abc_1.abstractmethod
+    def WhoAmI(
+        self,
+        request: _scheduler_pb2.WhoAmIRequest,
+        context: _aio.ServicerContext[_scheduler_pb2.WhoAmIRequest, _abc.Awaitable[_scheduler_pb2.WhoAmIResponse]],
+    ) -> _abc.Awaitable[_scheduler_pb2.WhoAmIResponse]:
+        """Says who the caller is. Works without a leader."""
 
     @_abc_1.abstractmethod
     def Get(

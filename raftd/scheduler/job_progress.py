@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 from itertools import islice
 
-from raftd.scheduler.model import Job
+from raftd.scheduler.model import Job, TaskSpec
 from raftd.scheduler.state import State
 from raftd.scheduler.values import array_title
 
@@ -15,31 +15,31 @@ class UnfinishedJob:
     """A job whose tasks have not all ended.
 
     Attributes:
-        title: its name. If it has none, the program and the arguments of its tasks.
+        spec: see ``spec_of``.
         left_ms: about how long it takes until all of its tasks have ended; None if that cannot be estimated yet.
     """
 
     job: Job
-    title: str
+    spec: TaskSpec
     left_ms: int | None
 
 
 def unfinished(state: State, now_ms: int, limit: int) -> tuple[UnfinishedJob, ...]:
     """Return the oldest unfinished jobs. `now_ms` is the cluster time."""
     jobs = [state.jobs[job_id] for job_id in islice(state.indexes.unfinished_jobs, limit)]
-    return tuple(UnfinishedJob(job, title(state, job), _left_ms(state, job, now_ms)) for job in jobs)
+    return tuple(UnfinishedJob(job, spec_of(state, job), _left_ms(state, job, now_ms)) for job in jobs)
 
 
-def title(state: State, job: Job) -> str:
-    """Return the name of a job, or else the program and the arguments of its tasks.
-
-    If the records of all its tasks were deleted, return their kind.
-    """
-    if job.name or not job.kind:
-        return job.name or "graph"
+def spec_of(state: State, job: Job) -> TaskSpec:
+    """Return the spec of the first task of a job that has a record. All tasks of a job have the same owner."""
     # The records of its tasks may have been deleted. Then the next record belongs to something else.
     task = next(state.tasks.from_key(job.first_task_id), None)
-    return job.kind if task is None or task.job_id != job.id else array_title(task.spec)
+    return TaskSpec(job.kind) if task is None or task.job_id != job.id else task.spec
+
+
+def title(job: Job, spec: TaskSpec) -> str:
+    """Return the name of a job, or else the program and the arguments in the spec of its tasks."""
+    return job.name or (array_title(spec) if job.kind else "graph")
 
 
 def _left_ms(state: State, job: Job, now_ms: int) -> int | None:

@@ -238,7 +238,7 @@ class TaskSpec(SparseRecord):
         delay_ms: minimum time between the submission and the start.
         require: labels that the node must have, as (name, value), sorted by name.
         slots: how many slots of one node the task occupies at the same time.
-        owner: name of the user who submitted the task, as stated by the client.
+        owner: name of the user who submitted the task (``raftd.services.owners``).
         files: blobs that the task reads, as (name, digest), sorted by name; kept until the task has ended.
         client: if not empty, the task is cancelled when this client has been silent for ``Settings.client_timeout_ms``.
         outputs: names and patterns of the files that the task returns.

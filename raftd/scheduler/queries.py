@@ -13,6 +13,7 @@ from msgspec import Struct
 
 from raftd.scheduler.attach import Assignment
 from raftd.scheduler.indexes import TaskClass, blob_key, class_of, task_of
+from raftd.scheduler.job_progress import spec_of
 from raftd.scheduler.model import (
     Attempt,
     BlobRecord,
@@ -174,6 +175,7 @@ def task_page(
     states: Collection[TaskState] = (),
     job_id: int | None = None,
     name: str = "",
+    owner: str = "",
     newest_first: bool = False,
 ) -> TaskPage:
     """Return the next page of tasks, in the order of their ids.
@@ -183,7 +185,7 @@ def task_page(
         limit: maximum number of tasks.
         states: only tasks in these states; empty means all.
         job_id: only tasks of this job.
-        name: only tasks with this name; empty means all.
+        name, owner: only tasks with this name, and of this owner; empty means all.
         newest_first: in descending order.
     """
     ids = range(1, state.next_task_id)
@@ -203,6 +205,7 @@ def task_page(
             (not states or candidate.state in states)
             and (job_id is None or candidate.job_id == job_id)
             and (not name or candidate.spec.name == name)
+            and (not owner or candidate.spec.owner == owner)
         ):
             tasks.append(candidate)
     return TaskPage(tuple(tasks), None)
@@ -214,6 +217,7 @@ def job_page(
     after: int = 0,
     limit: int = 100,
     unfinished_only: bool = False,
+    owner: str = "",
     newest_first: bool = False,
 ) -> JobPage:
     """Return the next page of jobs, in the order of their ids. The arguments are as for ``task_page``.
@@ -231,10 +235,11 @@ def job_page(
     else:
         found = state.jobs.items_from(ids.start)
     jobs: list[Job] = []
-    for job_id, candidate in found:
-        if len(jobs) == limit:
+    for scanned, (job_id, candidate) in enumerate(found):
+        if len(jobs) == limit or scanned == MAX_SCANNED:
             return JobPage(tuple(jobs), job_id + (1 if newest_first else -1))
-        jobs.append(candidate)
+        if not owner or spec_of(state, candidate).owner == owner:
+            jobs.append(candidate)
     return JobPage(tuple(jobs), None)
 
 

@@ -34,6 +34,10 @@ from raftd.scheduler.state import ApplyContext
 
 MAX_REQUEST_ID_CHARS = 128
 
+OWNER_END = "\x1f"
+"""If the name of a submitter is proved, the log has this name and this character before each of its request ids. So one
+owner cannot use up the ids of another one."""
+
 DIGEST_BYTES = 16
 """The length of the digest, which is the beginning of a SHA-256. It detects mistakes; it does not protect against
 forgery."""
@@ -41,6 +45,11 @@ forgery."""
 MAX_TRANSIT_MS = 1_800_000
 """The longest time that a request can be in transit: 30 minutes. This is twice the time after which TCP on Linux gives
 up if it gets no acknowledgement."""
+
+
+def as_chosen(text: str) -> str:
+    """Return a request id or the name of a client as the client has chosen it, without its owner (``OWNER_END``)."""
+    return text.split(OWNER_END, 1)[-1]
 
 
 def created_ms(age_ms: int, now_ms: int, settings: Settings) -> int:
@@ -105,23 +114,23 @@ def _digest(*parts: object) -> bytes:
 def answer_known(ctx: ApplyContext, command: Submit | SubmitGraph | Retry) -> Accepted | Refused | None:
     """Return the answer to a request whose id is known, too old or malformed; None if the request is new."""
     settings = ctx.state.settings
-    known = ctx.state.requests.get(command.request_id)
+    known, chosen = ctx.state.requests.get(command.request_id), as_chosen(command.request_id)
     if known is not None:
         if known.digest != command.digest:
             return Refused(
                 "request_id_conflict",
-                f"request id {command.request_id!r} was used for another request",
+                f"request id {chosen!r} was used for another request",
                 "use a new request id, or repeat the first request unchanged",
             )
         return Accepted(known.first_task_id, known.count, known.job_id, duplicate=True)
     if command.created_ms and ctx.now_ms - command.created_ms > settings.request_retention_ms:
         return Refused(
             "request_expired",
-            f"request id {command.request_id!r} is too old: ids are remembered for "
+            f"request id {chosen!r} is too old: ids are remembered for "
             f"{settings.request_retention_ms} ms, so it is unknown whether the request was accepted before",
             "check whether the task exists; if not, submit it with a new request id",
         )
-    if not 0 < len(command.request_id) <= MAX_REQUEST_ID_CHARS:
+    if not 0 < len(chosen) <= MAX_REQUEST_ID_CHARS:
         return Refused("invalid_request", f"a request id has 1 to {MAX_REQUEST_ID_CHARS} characters")
     return None
 

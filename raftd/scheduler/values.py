@@ -115,7 +115,13 @@ def array_title(spec: TaskSpec) -> str:
 
 
 def _words(spec: TaskSpec) -> tuple[str, ...]:
-    return (spec.name,) if spec.name else spec.args if spec.kind == "shell" else (spec.kind, *spec.args)
+    return (
+        (spec.name,)
+        if spec.name
+        else spec.args
+        if spec.kind == "shell" and spec.args
+        else (spec.kind, *spec.args)
+    )
 
 
 def _shorten(title: str) -> str:

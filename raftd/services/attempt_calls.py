@@ -8,6 +8,7 @@ from raftd.codec.mirror import parse_id
 from raftd.errors import LogsGone, NotRunning, PeerUnreachable, TaskNotFound
 from raftd.pb import scheduler_pb2 as pb
 from raftd.scheduler.model import TaskState
+from raftd.services import owners
 from raftd.services.forwarding import was_forwarded
 from raftd.services.grpc_status import Context, remaining_s, served
 from raftd.services.own_attempts import OwnAttemptCalls
@@ -27,6 +28,7 @@ class AttemptCalls(OwnAttemptCalls, MemberService):
     @served
     async def Signal(self, request: pb.SignalRequest, context: Context) -> pb.SignalResponse:
         """Send a signal to the program of a running task."""
+        await owners.check(self._member, request.task_id, context)
         if not was_forwarded(context):
             task_id = parse_id(request.task_id, "t")
             await self._member.forwarder.until_current(context)
@@ -47,6 +49,7 @@ class AttemptCalls(OwnAttemptCalls, MemberService):
         self, request: pb.ConfirmOutputRequest, context: Context
     ) -> pb.ConfirmOutputResponse:
         """Record how much of its complete output a client has, or that it needs no more."""
+        await owners.check(self._member, request.task_id, context)
         if not was_forwarded(context) and (node := self._output_on(request)) != self._member.local.name:
             return pb.ConfirmOutputResponse.FromString(
                 await self._ask(node, "ConfirmOutput", request, context)

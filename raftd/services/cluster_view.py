@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+from collections.abc import Iterable
 
 from raftd.codec.api import TOKEN, encode_explanation, encode_page, job_name, task_name
 from raftd.node.member_views import MemberView
@@ -10,12 +11,13 @@ from raftd.pb import scheduler_pb2 as pb
 from raftd.raft.ready import Status
 from raftd.raft.types import Role
 from raftd.scheduler import queries
-from raftd.scheduler.job_progress import unfinished
+from raftd.scheduler.job_progress import title, unfinished
 from raftd.scheduler.model import Node as Executor
 from raftd.scheduler.model import Task
 from raftd.scheduler.queries import explain
 from raftd.scheduler.state import State
 from raftd.scheduler.values import task_title
+from raftd.services.owners import is_hidden, shown, shown_spec
 from raftd.services.serving_member import MemberService
 
 LIST_BYTES = 1024 * 1024
@@ -64,12 +66,15 @@ class ClusterView(MemberService):
             succeeded=counts.succeeded,
             failed=counts.failed,
             cancelled=counts.cancelled,
-            next_pending=encode_page(queries.next_pending(state, recent_count), LIST_BYTES, state.dates)[0],
-            recent=encode_page(queries.recently_ended(state, recent_count), LIST_BYTES, state.dates)[0],
-            failures=encode_page(queries.recently_failed(state, recent_count), LIST_BYTES, state.dates)[0],
+            next_pending=self._list(queries.next_pending(state, recent_count)),
+            recent=self._list(queries.recently_ended(state, recent_count)),
+            failures=self._list(queries.recently_failed(state, recent_count)),
             jobs=self._jobs(state, recent_count),
             job_count=len(state.indexes.unfinished_jobs),
         )
+
+    def _list(self, tasks: Iterable[Task]) -> list[pb.Task]:
+        return encode_page(map(shown, tasks), LIST_BYTES, self._member.state.dates)[0]
 
     def explanation(self, task: Task, stale: bool) -> pb.ExplainResponse:
         """Return why a task is in its present state. A leader also knows which executors it cannot reach."""
@@ -104,7 +109,7 @@ class ClusterView(MemberService):
         now = self._member.cluster_clock.now_ms()
         rows = []
         for row in sorted(queries.executing(state), key=lambda row: (natural(row.node), row.slot)):
-            task, attempt = row.task, row.attempt
+            task, attempt = shown(row.task), row.attempt
             session = self._member.leadership.sessions.session(attempt.node)
             progress = None if session is None else session.progress.get(attempt.token)
             rows.append(
@@ -113,11 +118,12 @@ class ClusterView(MemberService):
                     slot=row.slot,
                     task_id=task_name(task.id),
                     task=task_title(task),
+                    owner=task.spec.owner,
                     attempt=attempt.number,
                     fencing_token=TOKEN.to_message(attempt.token),
                     elapsed_ms=max(0, now - attempt.occupied_at_ms),
                     progress=-1.0 if progress is None else progress.fraction,
-                    message="" if progress is None else progress.message,
+                    message="" if progress is None or is_hidden(task.spec) else progress.message,
                     stopping=attempt.stopping is not None,
                 )
             )
@@ -127,7 +133,8 @@ class ClusterView(MemberService):
         return [
             pb.JobRow(
                 job_id=job_name(row.job.id),
-                task=row.title,
+                task=title(row.job, shown_spec(row.spec)),
+                owner=row.spec.owner,
                 total=row.job.total,
                 pending=row.job.pending,
                 running=row.job.running,

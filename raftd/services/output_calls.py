@@ -31,7 +31,7 @@ from raftd.output.streams import AttemptLogs
 from raftd.pb import scheduler_pb2 as pb
 from raftd.raft.types import NodeId
 from raftd.scheduler.model import Attempt, Health
-from raftd.services import rights
+from raftd.services import owners, rights
 from raftd.services.grpc_status import Context, remaining_s
 from raftd.services.own_attempts import answer
 from raftd.services.proved_caller import proved_caller
@@ -93,6 +93,7 @@ class OutputCalls(MemberService):
 
         Raises:
             TaskNotFound: the task does not exist.
+            Refused: it belongs to another owner.
             LogsGone: the attempt does not exist, or no node has its output.
             PeerUnreachable: a node that may have the output cannot be reached.
             RaftdError: this node does not know the attempt, and could not update its state in time.
@@ -100,7 +101,9 @@ class OutputCalls(MemberService):
         task_id = parse_id(request.task_id, "t")
         if request.consume:  # the task then waits for this reader
             rights.check(proved_caller().role, "Scheduler/ConfirmOutput")
-        if request.local_only:
+        await owners.check(self._member, request.task_id, context)
+        # The output of a task can outlive the record that names its owner.
+        if request.local_only and not owners.is_limited():
             output = self._open(task_id, request.attempt)
             async for response in answer(output, self._member.local.name, request.attempt, request):
                 yield response

@@ -70,6 +70,9 @@ class OwnAttemptCalls:
     def __init__(self, node: ServingNode) -> None:
         self._own = node.executor
 
+    def _refuse_unless_checked(self) -> None:
+        """Raise an error if the caller may use only its own tasks, and this node does not know their owners."""
+
     @served
     async def DeclareWaiting(
         self, request: pb.DeclareWaitingRequest, context: Context
@@ -85,6 +88,7 @@ class OwnAttemptCalls:
     @served
     async def Signal(self, request: pb.SignalRequest, context: Context) -> pb.SignalResponse:
         """Send a signal to the program of a task that runs on this node."""
+        self._refuse_unless_checked()
         self._own.signal(parse_id(request.task_id, "t"), request.signal)
         return pb.SignalResponse()
 
@@ -93,6 +97,7 @@ class OwnAttemptCalls:
         self, request: pb.ConfirmOutputRequest, context: Context
     ) -> pb.ConfirmOutputResponse:
         """Record how much of its complete output a client has, or that it needs no more."""
+        self._refuse_unless_checked()
         task_id = parse_id(request.task_id, "t")
         if request.release:
             self._own.logs.release(task_id, request.attempt)

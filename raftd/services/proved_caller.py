@@ -40,6 +40,11 @@ class ProvedCaller(Struct, frozen=True, omit_defaults=True):
     node: str = ""
     store_id: int = 0
 
+    @property
+    def has_name(self) -> bool:
+        """Whether ``owner`` is proved. It can be empty even then: for an attempt of a task without an owner."""
+        return bool(self.invitation) or self.attempt is not None
+
     def to_header(self) -> str:
         """Return the text with which a member passes this caller on."""
         return msgpack.encode(self).hex()

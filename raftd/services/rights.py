@@ -36,12 +36,13 @@ RIGHTS: dict[str, tuple[Role, ...]] = {
     "Scheduler/Explain": _VIEWERS,
     "Scheduler/Watch": _VIEWERS,
     "Scheduler/Logs": _VIEWERS,
+    "Scheduler/WhoAmI": _VIEWERS,
     "Admin/Members": _VIEWERS,
     "Admin/WatchRaft": _VIEWERS,
     "Admin/ReadLog": _VIEWERS,
     "Admin/NodeInfo": (*_VIEWERS, Role.WORKER),
     "Admin/WatchMembers": (*_VIEWERS, Role.WORKER),
-    # Submit and change tasks.
+    # Submit and change tasks. For submitters and attempts, only their own: see ``raftd.services.owners``.
     "Scheduler/Submit": _SUBMITTERS,
     "Scheduler/SubmitGraph": _SUBMITTERS,
     "Scheduler/Run": _SUBMITTERS,

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncIterator, Coroutine, Iterable, Mapping, Sequence
+from contextvars import copy_context
 from itertools import islice
 from typing import Any, TypeAlias
 
@@ -18,6 +19,8 @@ from raftd.errors import InvalidRequest, RaftdError, TaskNotFound, Unavailable
 from raftd.node.history import AwaitedTasks
 from raftd.pb import scheduler_pb2 as pb
 from raftd.scheduler.model import Task
+from raftd.scheduler.request_ids import as_chosen
+from raftd.services import owners
 from raftd.services.grpc_status import (
     Context,
     check_fields,
@@ -64,7 +67,7 @@ class RunStream:
         """Unanswered requests plus their submissions (``SUBMISSIONS_AT_ONCE``)."""
         self._unanswered_bytes = 0
         self._tasks: set[asyncio.Task[None]] = set()
-        self._open: set[str] = set()  # the request ids of tasks that have not ended
+        self._open: set[str] = set()  # the request ids of tasks that have not ended, as the log has them
         self._ended: list[Task] = []
         self._replies: list[pb.SubmitReply] = []
         self._answers: list[pb.SubmitResponse] = []
@@ -73,6 +76,8 @@ class RunStream:
         """Replies that wait for a moment. If the task ends in this time, the client gets only the ended task."""
         self._started: list[str] = []
         self._running: list[str] = []
+        self._context = copy_context()
+        """Has the caller. ``started`` is called outside of its call."""
         self._reporting: asyncio.TimerHandle | None = None
         self._more = asyncio.Event()
         self._writing = asyncio.Lock()
@@ -123,12 +128,12 @@ class RunStream:
         """Send the replies to submissions: refusals now, acceptances with the next report of progress."""
         refused = [reply for reply in replies if reply.HasField("refusal")]
         if refused:
-            request_ids = [reply.request_id for reply in refused]
+            request_ids = [owners.private(reply.request_id) for reply in refused]
             self._open.difference_update(request_ids)
             self._awaited.remove(request_ids, self)
             self._replies += refused
             self._more.set()
-        self._accepted += (reply for reply in replies if reply.request_id in self._open)
+        self._accepted += filter(self._is_open, replies)
         if self._accepted:
             self._report_soon()
 
@@ -161,15 +166,20 @@ class RunStream:
         elif not self.closed.cancelled():
             self.closed.exception()  # retrieve the exception, so that asyncio does not log it
 
+    def _is_open(self, reply: pb.SubmitReply) -> bool:
+        return owners.private(reply.request_id) in self._open
+
     def _report_soon(self) -> None:
         if self._reporting is None:
-            self._reporting = asyncio.get_running_loop().call_later(PROGRESS_S, self._report)
+            self._reporting = asyncio.get_running_loop().call_later(
+                PROGRESS_S, self._report, context=self._context
+            )
 
     def _report(self) -> None:
         """Tell the client which of its unfinished tasks were accepted or have started."""
         self._reporting = None
-        self._replies += (reply for reply in self._accepted if reply.request_id in self._open)
-        self._running += (request_id for request_id in self._started if request_id in self._open)
+        self._replies += filter(self._is_open, self._accepted)
+        self._running += (as_chosen(request_id) for request_id in self._started if request_id in self._open)
         self._accepted.clear()
         self._started.clear()
         if self._replies or self._running:
@@ -244,7 +254,7 @@ class RunStream:
         results = await self._blobs.read(small) if small else {}
         response = pb.RunResponse(
             replies=self._replies,
-            ended=[encode_end(task, results) for task in ended],
+            ended=[encode_end(owners.shown(task), results) for task in ended],
             running=self._running,
             missing=self._missing,
             answers=self._answers,
@@ -342,7 +352,7 @@ class Runs:
         for stream, request in requests:
             if not request.number:
                 # Begin to wait before submitting: a task may end before this node has received the reply.
-                stream.wait_for([submission.request_id for submission in request.submit.submissions])
+                stream.wait_for([owners.private(one.request_id) for one in request.submit.submissions])
         replies = iter(await self._replies(requests))
         for stream, request in requests:
             own = list(islice(replies, len(request.submit.submissions)))
@@ -383,6 +393,8 @@ class Runs:
             task = self._member.state.tasks.get(number)
             if task is None:
                 stream.report_missing(f"t{number}", request_id)
+            elif owners.is_hidden(task.spec):  # this stream would replace the one on which the owner waits
+                await owners.check(self._member, f"t{number}", own_call())
             elif task.job_id is not None:
                 raise InvalidRequest(f"t{number} belongs to a job", try_="watch the job")
             else:

@@ -15,9 +15,10 @@ from raftd.codec.api import (
     decode_graph,
     decode_retry,
     decode_submission,
-    encode_refusal,
     encode_submit_reply,
+    job_name,
     task_count,
+    task_name,
 )
 from raftd.errors import DiskFull, InvalidRequest, Overloaded, QueueFull, RaftdError, UnknownKind
 from raftd.node.proposals import MAX_CLIENT_COMMANDS
@@ -27,8 +28,11 @@ from raftd.scheduler.limits import refuse_array
 from raftd.scheduler.model import INLINE_PAYLOAD_BYTES, MAX_TIME_MS, BlobRef, TaskSpec
 from raftd.scheduler.replies import Refused, Reply
 from raftd.scheduler.request_ids import created_ms
+from raftd.scheduler.returned_files import sources_of
+from raftd.scheduler.state import State
 from raftd.scheduler.submission import refuse_new
 from raftd.scheduler.values import fill, has_placeholder
+from raftd.services import owners
 from raftd.services.grpc_status import Context, refuse, remaining_s
 from raftd.services.serving_member import MemberService, ServingMember, on_leader
 from raftd.tasks.files import check_files
@@ -97,6 +101,7 @@ class Submissions(MemberService):
             )
         for submission in request.submissions:
             self._identify(submission)
+            owners.claim(submission)
         return await self._submit(request, context)
 
     async def submit_graph(self, request: pb.SubmitGraphRequest, context: Context) -> pb.SubmitGraphResponse:
@@ -109,6 +114,8 @@ class Submissions(MemberService):
                 f"the graph has {len(graph.tasks)} tasks; the limit is {limit}", try_="submit it in parts"
             )
         self._identify(graph)
+        for task in graph.tasks:
+            owners.claim(task.submission)
         return await self._submit_graph(request, context)
 
     @on_leader()
@@ -123,7 +130,10 @@ class Submissions(MemberService):
         return pb.SubmitGraphResponse(reply=encode_submit_reply(graph.request_id, reply))
 
     async def retry(self, request: pb.RetryRequest, context: Context) -> pb.RetryResponse:
-        """Submit ended tasks again, as new tasks."""
+        """Submit ended tasks again, as new tasks.
+
+        They keep their owner, also if an operator asks. Otherwise that owner's code would run with the operator's name.
+        """
         _check_count(request.items, "tasks")
         for item in request.items:
             self._identify(item)
@@ -141,7 +151,7 @@ class Submissions(MemberService):
         )
 
     def _identify(self, request: Identified) -> None:
-        """Create a request id if there is none.
+        """Create a request id if there is none, and make it private to the caller.
 
         This must happen before the request is forwarded, so that both nodes use the same id.
 
@@ -154,6 +164,7 @@ class Submissions(MemberService):
             request.request_age_ms = min(
                 request.request_age_ms + round(self._member.node.late_ms), MAX_TIME_MS
             )
+        request.request_id = owners.private(request.request_id)
 
     def _created_ms(self, request: Identified) -> int:
         """Return the earliest cluster time at which the client can have created the request id.
@@ -205,9 +216,7 @@ class Submissions(MemberService):
                 command = decode_submission(submission, self._created_ms(submission))
                 await self._check_arguments(command)
             except RaftdError as error:
-                answers.append(
-                    pb.SubmitReply(request_id=submission.request_id, refusal=encode_refusal(refuse(error)))
-                )
+                answers.append(encode_submit_reply(submission.request_id, refuse(error)))
             else:
                 answers.append(None)
                 submits.append(command)
@@ -263,10 +272,11 @@ class Submissions(MemberService):
         for position in positions:
             await self._pause()
             request = wanted[position]
+            refusal = _refuse_others(self._member.state, request) if owners.is_limited() else None
             # An earlier copy of a request may still wait to be proposed. Then only the state machine knows the answer.
-            if request.request_id in self._open_ids:
-                continue
-            if refusal := refuse_new(self._member.state, request):
+            if refusal is None and request.request_id not in self._open_ids:
+                refusal = refuse_new(self._member.state, request)
+            if refusal is not None:
                 refused[position] = refusal
         return refused
 
@@ -365,6 +375,15 @@ class Submissions(MemberService):
         self._checked += 1
         if self._checked % CHECKS_AT_ONCE == 0:
             await asyncio.sleep(0)
+
+
+def _refuse_others(state: State, request: Request) -> Refused | None:
+    """Refuse a request that would retry the task of another owner, or take its files."""
+    if isinstance(request, commands.Retry):
+        return owners.refusal(state, job_name(request.job_id) or task_name(request.task_id))
+    sources = sources_of([text for spec in _specs_of(request) for text in spec.inputs])
+    names = [job_name(one.target) if one.job else task_name(one.target) for one in sources]
+    return next(filter(None, (owners.refusal(state, name) for name in names)), None)
 
 
 def _specs_of(request: Request) -> Sequence[TaskSpec]:

@@ -11,6 +11,7 @@ import asyncio
 from collections.abc import AsyncIterator, Collection, Iterator, Mapping
 from dataclasses import replace
 
+from raftd import errors
 from raftd.codec.api import (
     decode_purge,
     decode_states,
@@ -25,6 +26,7 @@ from raftd.codec.mirror import parse_id
 from raftd.errors import InvalidRequest, JobNotFound, OutcomeUnknown, RaftdError, TaskNotFound
 from raftd.node.history import (
     EVERYTHING,
+    Changed,
     Follower,
     Page,
     Subject,
@@ -38,7 +40,8 @@ from raftd.pb.scheduler_pb2_grpc import SchedulerServicer
 from raftd.scheduler import commands, job_progress, queries
 from raftd.scheduler.dates import Dates
 from raftd.scheduler.model import Job, Task
-from raftd.scheduler.replies import Affected, Refused, Reply
+from raftd.scheduler.replies import Affected, Refused, Reply, TaskChanged
+from raftd.services import owners
 from raftd.services.attach_stream import serve_executor
 from raftd.services.attempt_calls import AttemptCalls
 from raftd.services.attempt_list import list_attempts
@@ -103,6 +106,13 @@ class SchedulerService(AttemptCalls, SchedulerServicer):
     async def Purge(self, request: pb.PurgeRequest, context: Context) -> pb.PurgeResponse:
         """Delete the records of ended tasks before their retention time is over."""
         command = decode_purge(request, self._member.cluster_clock.now_ms())
+        if not request.ids and owners.is_limited():
+            raise errors.Refused(
+                "only an operator may delete records by their age, because this includes those of other owners",
+                try_="raftctl task purge ID. To list your own: raftctl task list --mine",
+            )
+        for name in request.ids:
+            await owners.check(self._member, name, context)
         (reply,) = await self._member.node.propose(
             (command,), timeout=remaining_s(context), size_bytes=request.ByteSize() + 64
         )
@@ -132,7 +142,8 @@ class SchedulerService(AttemptCalls, SchedulerServicer):
     @on_leader(repeatable=True)
     async def KeepAlive(self, request: pb.KeepAliveRequest, context: Context) -> pb.KeepAliveResponse:
         """Record that a client still runs; see scheduler.proto."""
-        return pb.KeepAliveResponse(timeout_ms=self._member.leadership.renew_client(request.client))
+        timeout_ms = self._member.leadership.renew_client(owners.private(request.client))
+        return pb.KeepAliveResponse(timeout_ms=timeout_ms)
 
     async def _affect(
         self, wanted: Mapping[str, commands.Cancel | commands.SetPriority], context: Context
@@ -146,8 +157,11 @@ class SchedulerService(AttemptCalls, SchedulerServicer):
             OutcomeUnknown: only the first commands took effect. The error must not say that nothing has happened:
                 otherwise the next leader would get the whole call again.
         """
-        jobs = [[name] for name, command in wanted.items() if command.job_id is not None]
-        tasks = [name for name, command in wanted.items() if command.job_id is None]
+        if owners.is_limited():
+            await self._member.forwarder.until_current(context)
+        refused = {name: why for name in wanted if (why := owners.refusal(self._member.state, name))}
+        jobs = [[name] for name in wanted if name not in refused and name.startswith("j")]
+        tasks = [name for name in wanted if name not in refused and not name.startswith("j")]
         answers: dict[str, pb.Affected] = {}
         for names in filter(None, (tasks, *jobs)):
             try:
@@ -159,9 +173,15 @@ class SchedulerService(AttemptCalls, SchedulerServicer):
                     raise
                 raise OutcomeUnknown(f"only {', '.join(answers)} changed: {error.message}") from None
             answers.update((name, _affected(name, reply)) for name, reply in zip(names, replies, strict=True))
-        return answers
+        return answers | {name: _affected(name, why) for name, why in refused.items()}
 
     # --- reads --------------------------------------------------------------------------------------------------
+
+    @served
+    async def WhoAmI(self, request: pb.WhoAmIRequest, context: Context) -> pb.WhoAmIResponse:
+        """Return the role of the caller, and the owner of the tasks that it submits."""
+        caller = proved_caller()
+        return pb.WhoAmIResponse(role=caller.role, owner=caller.owner if caller.has_name else caller.user)
 
     @served
     async def Get(self, request: pb.GetRequest, context: Context) -> pb.GetResponse:
@@ -184,7 +204,8 @@ class SchedulerService(AttemptCalls, SchedulerServicer):
         return pb.GetJobResponse(job=self._encode_job(job), read=self._view.read_info(request.options.stale))
 
     def _encode_job(self, job: Job) -> pb.Job:
-        return encode_job(job, self._member.state.dates, job_progress.title(self._member.state, job))
+        state = self._member.state
+        return encode_job(job, state.dates, owners.shown_spec(job_progress.spec_of(state, job)))
 
     @served
     async def ListJobs(self, request: pb.ListJobsRequest, context: Context) -> pb.ListJobsResponse:
@@ -197,6 +218,7 @@ class SchedulerService(AttemptCalls, SchedulerServicer):
             after=after,
             limit=size,
             unfinished_only=request.unfinished,
+            owner=request.owner,
             newest_first=request.newest_first,
         )
         return pb.ListJobsResponse(
@@ -220,9 +242,10 @@ class SchedulerService(AttemptCalls, SchedulerServicer):
             states=states,
             job_id=job_id,
             name=request.name,
+            owner=request.owner,
             newest_first=request.newest_first,
         )
-        tasks, cut = encode_page(page.tasks, PAGE_BYTES, self._member.state.dates)
+        tasks, cut = encode_page(map(owners.shown, page.tasks), PAGE_BYTES, self._member.state.dates)
         next_after = tasks[-1].task_id if cut else f"t{page.next_after}" if page.next_after else ""
         return pb.ListResponse(
             tasks=tasks, next_page_token=next_after, read=self._view.read_info(request.options.stale)
@@ -260,10 +283,11 @@ class SchedulerService(AttemptCalls, SchedulerServicer):
             await self._member.forwarder.until_current(context)
 
     def _task(self, task_id: int) -> Task:
+        """Return what the caller may see of a task. Raises TaskNotFound."""
         state = self._member.state
         task = state.tasks.get(task_id)
         if task is not None:
-            return task
+            return owners.shown(task)
         for job in (state.jobs[job_id] for job_id in state.arrays):
             if task_id in job.task_ids[job.total - job.uncreated :] and not job.stopping:
                 raise TaskNotFound(
@@ -389,12 +413,21 @@ def watch_responses(page: Page, watched: frozenset[Subject], dates: Dates) -> It
             response.next_index = change.index
             yield response
             response, size = pb.WatchResponse(), 0
-        encoded = encode_change(change, dates)
+        encoded = encode_change(_shown(change), dates)
         response.changes.append(encoded)
         size += encoded.ByteSize()
     if response.changes or response.gap:
         response.next_index = page.next_index
         yield response
+
+
+def _shown(change: Changed) -> Changed:
+    """Return what the caller may see of a change. The message about a task can quote its output."""
+    if isinstance(change, TaskChanged) and owners.is_hidden(change.task.spec):
+        return TaskChanged(
+            change.index, change.time_ms, change.change, owners.shown(change.task), change.node
+        )
+    return change
 
 
 def subjects_in(request: pb.WatchRequest) -> frozenset[Subject]:

@@ -14,6 +14,7 @@ from raftd.pb import admin_pb2, scheduler_pb2
 from raftd.pb.admin_pb2_grpc import AdminServicer
 from raftd.pb.blobs_pb2_grpc import BlobsServicer
 from raftd.pb.scheduler_pb2_grpc import SchedulerServicer
+from raftd.services import owners
 from raftd.services.gate import Callers, attempt_ended
 from raftd.services.grpc_status import Context, served
 from raftd.services.own_attempts import OwnAttemptCalls, answer
@@ -59,6 +60,10 @@ class WorkerCalls(OwnAttemptCalls, Callers, _RefusingServices):  # type: ignore[
         if caller.attempt is not None and not self._node.executor.slots.is_running(caller.attempt.token):
             raise attempt_ended(caller.attempt)
 
+    def _refuse_unless_checked(self) -> None:
+        if owners.is_limited():
+            raise self._no_member()
+
     def _no_member(self) -> NotLeader:
         """Return the error for a call that only a member can answer."""
         leader, address = self._members.leader() or ("", "")
@@ -74,6 +79,7 @@ class WorkerCalls(OwnAttemptCalls, Callers, _RefusingServices):  # type: ignore[
         self, request: scheduler_pb2.LogsRequest, context: Context
     ) -> AsyncIterator[scheduler_pb2.LogsResponse]:
         """Yield the output of an attempt that ran here. The request must contain the attempt's number."""
+        self._refuse_unless_checked()
         if not request.attempt:
             # The client wants the last attempt. Only members know which one that is.
             raise self._no_member()

@@ -130,4 +130,7 @@ def test_encoded_tasks_have_their_dependencies_and_jobs_their_type() -> None:
     waiting = encode_task(world.task(world.submit_after(*after).first_task_id), DATES)
     assert [(one.id, one.condition) for one in waiting.waiting_for] == [("t1", 1), ("j1", 2)]
     world.accept(graph("g", GraphTask(TaskSpec("noop"))))
-    assert [encode_job(world.state.jobs[job_id], DATES).graph for job_id in (1, 2)] == [False, True]
+    assert [encode_job(world.state.jobs[job_id], DATES, TaskSpec("noop")).graph for job_id in (1, 2)] == [
+        False,
+        True,
+    ]

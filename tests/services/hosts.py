@@ -289,11 +289,17 @@ async def serving(*hosts: Host) -> AsyncIterator[None]:
             await host.server.stop(0)
 
 
-def channel_to(address: str, token: str = TOKEN, cluster_id: int = CLUSTER) -> grpc.aio.Channel:
-    """Open the channel of a client to a member. Unless ``token`` is empty, each call contains it."""
+def channel_to(
+    address: str, token: str = TOKEN, cluster_id: int = CLUSTER, name: str = ""
+) -> grpc.aio.Channel:
+    """Open the channel of a client to a member. Unless ``token`` is empty, each call contains it.
+
+    Args:
+        name: to reach a worker, the name in its certificate.
+    """
     credentials = grpc.ssl_channel_credentials(signer_of(cluster_id).certificate)
     options = [
-        ("grpc.ssl_target_name_override", cluster_name(cluster_id)),
+        ("grpc.ssl_target_name_override", name or cluster_name(cluster_id)),
         ("grpc.use_local_subchannel_pool", 1),
     ]
     channel = grpc.aio.secure_channel(address, credentials, options)

@@ -11,7 +11,7 @@ from contextlib import contextmanager
 from pathlib import Path
 from tempfile import TemporaryDirectory
 
-from raftctl.client import errors
+from raftctl.client import errors, wire
 from raftctl.client.blobs.store import BlobStore
 from raftctl.client.models import ArrayRange, BlobRef, Task
 from raftd.scheduler.file_names import INLINE_BYTES, PROJECT, STDIN, name_for_index
@@ -109,6 +109,7 @@ class FileTransfers(BlobStore):
             NotInBackup: the cluster was made from a backup without the files.
             OSError: a file cannot be written.
         """
+        wire.refuse_hidden(task)
         written = []
         for name, ref in sorted(task.output_files.items()):
             target = Path(directory, check_name(name))

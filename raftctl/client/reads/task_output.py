@@ -41,7 +41,7 @@ REPORTED_FAILURES = 2
 
 def stdout_in_record(task: Task) -> bytes | None:
     """Return all of a program's stdout if the record of its task has it. The record survives the loss of the node."""
-    if task.kind != "shell" or task.state is not TaskState.SUCCEEDED:
+    if task.kind != "shell" or task.state is not TaskState.SUCCEEDED or task.hidden:
         return None
     stdout = b"" if task.result is None else task.result.inline
     return stdout if stdout is not None and len(stdout) < STDOUT_RESULT_BYTES else None

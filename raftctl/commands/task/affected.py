@@ -7,29 +7,28 @@ from raftctl.base.text import count_of
 from raftctl.cli import output
 from raftctl.cli.options import Invocation
 from raftctl.client.async_client import AsyncClient
-from raftctl.client.models import Affected, Task, TaskState
-from raftctl.client.user import user_name
+from raftctl.client.models import Affected, TaskState
 from raftctl.errors import CliError
-from raftd.errors import RaftdError
+from raftd.errors import RaftdError, Refused
 
 _TOGETHER = 1_000  # how many tasks or jobs one request cancels
 
 
-async def cancel_everything(asked: Invocation, client: AsyncClient, *, mine: bool) -> None:
-    """Cancel all tasks and jobs that have not ended. With `mine`, cancel only those that this user has submitted."""
-
-    def is_meant(task: Task) -> bool:
-        return not mine or task.owner == user_name()
-
+async def cancel_everything(asked: Invocation, client: AsyncClient, *, all_owners: bool) -> None:
+    """Cancel all tasks and jobs of this user that have not ended, or those of all owners."""
+    me = await client.whoami()
+    if all_owners and me.role != "operator":
+        raise Refused(
+            f"--all-owners needs the role operator, but you have the role {me.role}", "raftctl cancel all"
+        )
+    owner = "" if all_owners else me.owner
     # For each job and task: whether it runs, and a number that is lower for newer ones.
     found = {
         job.job_id: (job.running > 0, -job.first_task_id)
-        async for job in client.jobs(unfinished=True)
-        # All tasks of a job have the same owner.
-        if not mine or any([is_meant(task) async for task in client.tasks(job_id=job.job_id, limit=1)])
+        async for job in client.jobs(unfinished=True, owner=owner)
     }
-    async for task in client.tasks(states=[TaskState.PENDING, TaskState.RUNNING]):
-        if task.job_id not in found and is_meant(task):
+    async for task in client.tasks(states=[TaskState.PENDING, TaskState.RUNNING], owner=owner):
+        if task.job_id not in found:
             found[task.task_id] = task.state is TaskState.RUNNING, -int(task.task_id[1:])
     # The leader starts no task during a request, but it can between two. So cancel running work last, because that
     # frees slots. And cancel newer work first, because it may start when older work ends.
@@ -40,7 +39,7 @@ async def cancel_everything(asked: Invocation, client: AsyncClient, *, mine: boo
     if replies:
         show_cancelled(asked, replies[::-1])
     else:
-        output.say(asked, "there was nothing to cancel")
+        output.say(asked, "there was nothing to cancel" + (f" for the owner {owner}" if owner else ""))
 
 
 def show_cancelled(asked: Invocation, replies: Sequence[Affected]) -> None:

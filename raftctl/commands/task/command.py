@@ -15,8 +15,17 @@ from raftctl.cli.options import Invocation
 from raftctl.cli.running import stop_when_stdout_closes
 from raftctl.client.async_client import AsyncClient
 from raftctl.client.models import Accepted, Affected, TaskState, now_ms
+from raftctl.client.wire import refuse_hidden
 from raftctl.commands.task.affected import cancel_everything, show_affected, show_cancelled
-from raftctl.commands.task.listing import DEFAULT_LIMIT, Selection, print_for_people, print_for_programs
+from raftctl.commands.task.listing import (
+    DEFAULT_LIMIT,
+    Mine,
+    Owner,
+    Selection,
+    chosen_owner,
+    print_for_people,
+    print_for_programs,
+)
 from raftctl.commands.task.results import print_results, save_outputs
 from raftctl.commands.waiting.following import follow_several
 from raftctl.commands.waiting.messages import submitted_text
@@ -44,6 +53,8 @@ async def list_(
     ] = None,
     job: Annotated[str, typer.Option("--job", metavar="ID", help="Only the tasks of this job.")] = "",
     name: Annotated[str, typer.Option("--name", metavar="NAME", help="Only tasks with this name.")] = "",
+    owner: Owner = "",
+    mine: Mine = False,
     limit: Annotated[
         int | None,
         typer.Option("--limit", min=1, metavar="N", help="The newest N. [default: 100; all with -o or -q]"),
@@ -61,7 +72,7 @@ async def list_(
     chosen = await named(client, ids or (), Want.ALL, stale=stale)
     if job:
         chosen += await named(client, [job], Want.JOBS, stale=stale)
-    selection = Selection(chosen, states, name, stale)
+    selection = Selection(chosen, states, name, await chosen_owner(client, owner, mine=mine), stale)
     if asked.machine or asked.quiet:
         await print_for_programs(asked, selection.tasks(client, limit))
     else:
@@ -128,6 +139,7 @@ async def result(
       raftctl result j3 --into frames
     """
     tasks = [await client.task(task_id) for task_id in await named(client, ids, Want.TASKS)]
+    refuse_hidden(*tasks)
     for task in tasks:
         if not task.state.terminal:
             raise CliError(
@@ -283,23 +295,26 @@ async def cancel(
     asked: Invocation,
     client: AsyncClient,
     ids: OptionalIds = None,
-    mine: Annotated[bool, typer.Option("--mine", help="Cancel everything that you have submitted.")] = False,
-    all_: Annotated[bool, typer.Option("--all", help="Cancel all tasks and jobs.")] = False,
+    mine: Annotated[bool, typer.Option("--mine", "--all", help="Cancel everything that you own.")] = False,
+    all_owners: Annotated[
+        bool, typer.Option("--all-owners", help="Cancel everything of all owners.")
+    ] = False,
 ) -> None:
     """Cancel tasks and jobs.
 
-    Running tasks get SIGTERM, and SIGKILL if they do not end.
+    Running tasks get SIGTERM, and SIGKILL if they do not end. `all` means all that you own.
 
     Examples:
       raftctl cancel last
     """
-    if mine + all_ + bool(ids) != 1:
+    is_all = ids == ["all"]
+    if mine + all_owners + bool(ids and not (is_all and all_owners)) != 1:
         raise UsageError(
-            "name the tasks and jobs, or use either --mine or --all",
+            "name the tasks and jobs, or use either --mine or --all-owners",
             "raftctl cancel last, or raftctl cancel --mine",
         )
-    if mine or all_ or ids == ["all"]:
-        await cancel_everything(asked, client, mine=mine)
+    if mine or all_owners or is_all:
+        await cancel_everything(asked, client, all_owners=all_owners)
     else:
         show_cancelled(asked, await client.cancel(*await named(client, ids or (), Want.ALL)))
 

@@ -13,6 +13,7 @@ from raftctl.cli.options import Invocation
 from raftctl.client.async_client import AsyncClient
 from raftctl.client.models import Job, Task, now_ms
 from raftctl.commands.task.affected import show_cancelled
+from raftctl.commands.task.listing import Mine, Owner, chosen_owner
 from raftctl.commands.waiting.wait import exit_if_failed, failures_of, wait_for
 
 app = Commands("List, wait for and cancel arrays and graphs of tasks.")
@@ -29,6 +30,8 @@ async def list_(
     unfinished: Annotated[
         bool, typer.Option("--unfinished", help="Only jobs with tasks that have not ended.")
     ] = False,
+    owner: Owner = "",
+    mine: Mine = False,
     limit: Annotated[int, typer.Option("--limit", metavar="N", min=1, help="The newest N.")] = 100,
 ) -> None:
     """List the newest jobs, the latest at the end.
@@ -36,7 +39,9 @@ async def list_(
     Examples:
       raftctl job list --unfinished
     """
-    jobs = [job async for job in client.jobs(unfinished=unfinished, limit=limit, newest_first=True)][::-1]
+    owner = await chosen_owner(client, owner, mine=mine)
+    newest = client.jobs(unfinished=unfinished, owner=owner, limit=limit, newest_first=True)
+    jobs = [job async for job in newest][::-1]
     output.emit(
         asked,
         [views.data.job(job) for job in jobs],

@@ -2,6 +2,9 @@
 
 from collections.abc import AsyncIterator, Sequence
 from dataclasses import dataclass
+from typing import Annotated
+
+import typer
 
 from raftctl import views
 from raftctl.base.text import to_json
@@ -9,8 +12,19 @@ from raftctl.cli import output
 from raftctl.cli.options import Invocation, OutputFormat
 from raftctl.client.async_client import AsyncClient
 from raftctl.client.models import Task, TaskState, now_ms
+from raftctl.errors import UsageError
 
 DEFAULT_LIMIT = 100
+
+Owner = Annotated[str, typer.Option("--owner", metavar="NAME", help="Only those of this owner.")]
+Mine = Annotated[bool, typer.Option("--mine", help="Only your own.")]
+
+
+async def chosen_owner(client: AsyncClient, owner: str, *, mine: bool) -> str:
+    """Return the owner that ``--owner`` or ``--mine`` selects; empty for all."""
+    if owner and mine:
+        raise UsageError("--mine and --owner cannot be combined", "one of the two")
+    return (await client.whoami()).owner if mine else owner
 
 
 @dataclass(frozen=True, slots=True)
@@ -25,6 +39,7 @@ class Selection:
     ids: Sequence[str]
     states: Sequence[TaskState]
     name: str
+    owner: str
     stale: bool
 
     async def tasks(self, client: AsyncClient, limit: int | None) -> AsyncIterator[Task]:
@@ -45,13 +60,15 @@ class Selection:
         """Yield the selected tasks among one task, one job, or all tasks if `ident` is empty."""
         if ident.startswith("t"):
             task = await client.task(ident, stale=self.stale)
-            if (not self.states or task.state in self.states) and self.name in ("", task.name):
+            is_named = self.name in ("", task.name) and self.owner in ("", task.owner)
+            if is_named and (not self.states or task.state in self.states):
                 yield task
             return
         async for task in client.tasks(
             states=self.states,
             job_id=ident,
             name=self.name,
+            owner=self.owner,
             limit=limit,
             newest_first=limit is not None,
             stale=self.stale,
@@ -81,13 +98,14 @@ async def print_for_people(asked: Invocation, client: AsyncClient, selection: Se
         return
     tasks, read = found[-limit:], found[0].read
     console, width = output.console(), output.width_for_lines()
+    owner_width = views.tasks.width_of_owners(tasks)
     if selection.states in ([TaskState.FAILED], [TaskState.CANCELLED]):
         if (warning := views.style.staleness(read)) is not None:
             console.print(warning)
-        lines = list(views.failures.rows(tasks, width))
+        lines = list(views.failures.rows(tasks, width, owner_width))
     else:
-        console.print(views.tasks.header(read), soft_wrap=True)
-        lines = [views.tasks.line(task, now_ms(read), width) for task in tasks]
+        console.print(views.tasks.header(read, owner_width), soft_wrap=True)
+        lines = [views.tasks.line(task, now_ms(read), width, owner_width) for task in tasks]
     for line in lines:
         console.print(line, soft_wrap=True)
     if len(found) > limit:

@@ -16,6 +16,7 @@ from raftctl.client import errors
 from raftctl.client.async_client import AsyncClient
 from raftctl.client.models import Attempt, AttemptOutcome, LogChunk, Task
 from raftctl.client.reads.task_output import Seen
+from raftctl.client.wire import refuse_hidden
 from raftctl.commands.waiting.messages import waiting_text
 from raftctl.commands.waiting.printing import LogWriter, last_lines
 from raftctl.commands.waiting.transcript import Transcript
@@ -149,6 +150,7 @@ async def follow_several(
         if len(task_ids) > 1:
             output.say(asked, f"==> {task_id} <==")
         async with watching(asked, client, task_id) as watch:
+            refuse_hidden(watch.task)
             if attempt:
                 await _follow_attempt(asked, client, watch, attempt, tail, Printer(None))
             else:

@@ -18,6 +18,7 @@ from raftctl.cli.running import task_group
 from raftctl.client.async_client import AsyncClient
 from raftctl.client.models import LogChunk, OutputStream, Task, TaskState
 from raftctl.client.reads.task_output import stdout_in_record
+from raftctl.client.wire import refuse_hidden
 from raftd.errors import LogsGone, RaftdError
 
 
@@ -109,6 +110,7 @@ async def print_several(
             tasks = [task async for task in client.tasks(states=states, job_id=ident)]
         else:
             tasks = [await client.task(ident)]
+        refuse_hidden(*tasks)
         reasons = Counter[tuple[TaskState, str]]()
         for task in tasks:
             if (not failed_only or task.state is TaskState.FAILED) and not _is_repeated(task, reasons):

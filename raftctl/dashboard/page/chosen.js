@@ -30,14 +30,15 @@ export class Chosen {
     const id = `t${number}`
     const task = isLive ? await (await request(`/tasks/${id}`)).json() : this.cluster.task(number)
     const cancels = !task.finished_at
-    const button = create('button', { textContent: cancels ? 'Cancel' : 'Retry', hidden: !isLive })
+    const button = create('button', { textContent: cancels ? 'Cancel' : 'Retry', hidden: !this.cluster.mayChange(task.owner) })
     button.onclick = () => this.attempt(button, () => act(cancels ? '/cancel' : '/retry', [id]))
     const signal = this.#open(`${task.title} ${id}`, button)
     const why = task.reason ?? task.waits
     if (why) this.box.append(create('p', { textContent: why, className: task.state === 'failed' ? 'bad' : '' }))
     if (task.attempts.length) this.box.append(table(task.attempts.map(describeAttempt)))
-    if (!isLive) {
-      this.box.append(create('p', { textContent: 'A recording has no output and no results.', className: 'soft' }))
+    if (!isLive || task.hidden) {
+      const text = isLive ? `It belongs to ${task.owner || 'another owner'}, so you cannot read its output and its result.` : 'A recording has no output and no results.'
+      this.box.append(create('p', { textContent: text, className: 'soft' }))
       return
     }
     if (task.state === 'succeeded') {
@@ -55,7 +56,7 @@ export class Chosen {
     const info = isLive && node.health === 'up' ? await (await request(`/nodes/${name}`)).json() : null
     const actions = node.eligibility === 'ready' ? { cordoned: 'Cordon', draining: 'Drain' } : { ready: 'Give it tasks again' }
     const buttons = Object.entries(actions).map(([action, text]) => {
-      const button = create('button', { textContent: text, hidden: !isLive })
+      const button = create('button', { textContent: text, hidden: !this.cluster.isOperator })
       button.onclick = () => this.attempt(button, async () => {
         await act(`/nodes/${name}/${action}`)
         this.close()

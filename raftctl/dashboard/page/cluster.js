@@ -1,7 +1,7 @@
 /** Everything that this page knows about the cluster. Messages of the server change it. */
 
 import { Attempts } from './attempts.js'
-import { now } from './connection.js'
+import { isLive, now } from './connection.js'
 import { cutOffs, downtimes, gaps, leaderships, marks } from './elections.js'
 
 export class Cluster {
@@ -59,6 +59,15 @@ export class Cluster {
     this.termStarts = new Map(events.filter(one => one.event === 'term_began').map(one => [one.term, one.index]))
     this.marks = marks(this.leaderships, this.absences)
   }
+
+  /** Whether the user may change the nodes and all tasks. In a recording, nothing can be changed. */
+  get isOperator() { return isLive && this.state?.me.role === 'operator' }
+
+  /** Return whether the user may cancel and retry the tasks of an owner. */
+  mayChange(owner) { return this.isOperator || (this.mayRead(owner) && this.state.me.role !== 'viewer') }
+
+  /** Return whether the user may read the output and the results of an owner. */
+  mayRead(owner) { return isLive && (['operator', 'viewer'].includes(this.state?.me.role) || this.state?.me.owner === owner) }
 
   get nodes() { return this.state?.nodes ?? [] }
 

@@ -2,7 +2,7 @@
 
 import { Chosen } from './chosen.js'
 import { Cluster } from './cluster.js'
-import { isLive, messages, speed } from './connection.js'
+import { messages, speed } from './connection.js'
 import { Elections } from './election.js'
 import { RATE_MS, showHead } from './head.js'
 import { Raft } from './raft.js'
@@ -29,7 +29,7 @@ let timer = 0
 function chooseJob(job) {
   timeline.choose(job?.id ?? 0)
   chosen.close()
-  if (isLive && job?.kind === 'render-tile') showErrors(() => chosen.openPicture(job))
+  if (job?.kind === 'render-tile' && cluster.mayRead(job.owner)) showErrors(() => chosen.openPicture(job))
 }
 
 /** Show why something has failed, unless the user has closed what asked for it. */

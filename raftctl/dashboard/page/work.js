@@ -1,7 +1,7 @@
 /** The lists of jobs and tasks. */
 
 import { Look } from './attempts.js'
-import { act, isLive } from './connection.js'
+import { act } from './connection.js'
 import { clickableRow, create, find, showList, write } from './elements.js'
 import { duration, count } from './words.js'
 
@@ -71,7 +71,7 @@ export class Work {
     write(text.lastChild, isOpen ? `${count(ended)} of ${count(job.total)}${left}` : `${count(job.total)}${time}`)
     const button = action.firstChild
     button.dataset.path = isOpen ? '/cancel' : '/retry'
-    button.hidden = !isLive || (!isOpen && !job.failed)
+    button.hidden = !this.cluster.mayChange(job.owner) || (!isOpen && !job.failed)
     write(button, isOpen ? 'Cancel' : `Retry ${job.failed}`)
     button.ariaLabel = `${button.textContent} ${job.title} j${job.id}`
   }
@@ -136,7 +136,7 @@ export class Work {
     const state = find('state').value
     const button = find('act-on-all')
     const verb = { failed: 'Retry', running: 'Cancel', waiting: 'Cancel' }[state]
-    button.hidden = !isLive || !verb || !total
+    button.hidden = !this.cluster.isOperator || !verb || !total // the list does not know the owners
     write(button, `${verb} ${total === 1 ? 'this one' : `these ${count(total)}`}`)
   }
 

@@ -579,7 +579,7 @@ def test_last_is_never_a_task_of_another_user(
 
 
 @pytest.mark.parametrize(
-    ("words", "left"), [(["all"], set()), (["--mine"], {"t4", "t5", "t6"})], ids=["all", "mine"]
+    ("words", "left"), [(["--all-owners"], set()), (["all"], {"t4", "t5", "t6"})], ids=["all-owners", "all"]
 )
 def test_everything_can_be_cancelled_at_once(
     shell: Shell, cluster: Cluster, words: list[str], left: set[str]
@@ -593,7 +593,7 @@ def test_everything_can_be_cancelled_at_once(
     assert {"j1: 2 tasks cancelled", "t1 cancelled"} <= set(ran.out.splitlines())
     pending = {one.task_id for one in cluster.tasks.values() if one.state == pb.TASK_STATE_PENDING}
     assert pending == left
-    assert shell("cancel", *words).err == "there was nothing to cancel\n"
+    assert shell("cancel", *words).err.startswith("there was nothing to cancel")
 
 
 @pytest.mark.parametrize("words", [[], ["t1", "--mine"]])
