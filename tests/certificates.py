@@ -46,7 +46,7 @@ def client_encryption(cluster_id: int) -> Encryption:
 def member_node(cluster_id: int, store_id: int, name: str) -> LocalNode:
     """Return a member with its certificate and ``TOKEN``. ``msgspec.structs.replace`` sets the other fields."""
     encryption = certified(Owner(store_id, cluster_id), signer_of(cluster_id))
-    return LocalNode(cluster_id, store_id, name, encryption, TOKEN)
+    return LocalNode(cluster_id, store_id, name, encryption, {encryption.keys[0]: TOKEN})
 
 
 @cache

@@ -332,13 +332,15 @@ class Administration:
         """
         await self._sender.call_once(lambda s: s.admin.Uninvite, admin.UninviteRequest(name=name), timeout_s)
 
-    async def renew_key(self, *, timeout_s: float | None = None) -> n.KeyRenewal:
-        """Replace the key that signs the certificates of nodes, because a removed member still has it.
+    async def renew_key(self, certificates: str = "", *, timeout_s: float | None = None) -> n.KeyRenewal:
+        """Take one step in replacing the signing key and the cluster's token, as ``cluster renew-key`` does.
 
-        If the key is being replaced already, this only gives it to the members that do not have it yet.
+        Args:
+            certificates: empty to begin. Then those of the last answer, after the caller's join file has got them.
         """
-        answer = await self._sender.call_once(lambda s: s.admin.RenewKey, admin.RenewKeyRequest(), timeout_s)
-        return n.KeyRenewal(answer.left_ms, dict(answer.missing))
+        request = admin.RenewKeyRequest(certificates=certificates)
+        answer = await self._sender.call(lambda s: s.admin.RenewKey, request, timeout_s)
+        return n.KeyRenewal(answer.certificates, dict(answer.missing), answer.ended)
 
     async def invitations(self, *, timeout_s: float | None = None) -> tuple[n.Invitation, ...]:
         """Return the invitations that are valid now, oldest first."""

@@ -126,6 +126,7 @@ class Membership(Record):
         removed_stores: data directories that can never join again.
         answered_by: the node that answered.
         leads: whether that node is the leader; if not, the answer may be old.
+        certificates: the certificates of the signing keys, for join files.
     """
 
     members: tuple[Member, ...]
@@ -133,6 +134,7 @@ class Membership(Record):
     removed_stores: tuple[str, ...] = ()
     answered_by: str = ""
     leads: bool = False
+    certificates: str = ""
 
     def member(self, name: str) -> Member | None:
         """Return the member with this name, or None."""
@@ -246,15 +248,17 @@ class Invitation(Record):
 
 
 class KeyRenewal(Record):
-    """A replacement of the key that signs the certificates of nodes.
+    """The present step in replacing the key that signs the certificates of nodes.
 
     Attributes:
-        left_ms: how long certificates of the old key are still accepted.
-        missing: the members that do not have the new key yet, and why.
+        certificates: the signing certificates of this step.
+        missing: the nodes that have not taken this step, and what to do about them.
+        ended: whether all nodes refuse the old key and the old token.
     """
 
-    left_ms: int
+    certificates: str
     missing: Mapping[str, str]
+    ended: bool
 
 
 class Setting(Record):

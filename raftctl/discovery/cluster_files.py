@@ -448,6 +448,7 @@ class ClusterDirectory:
             self.absent,
             self.path,
             least_timeout_s=slow_elections.TIMEOUT_S if record.options.slow else 0.0,
+            find_again=lambda: self.endpoints(self.require()),
         )
 
 

@@ -61,6 +61,7 @@ class Endpoints(Record):
         least_timeout_s: how long to repeat requests at least if the caller chooses no timeout, because an election can
             take this long.
         join_file: the join file that contains the addresses and the token; empty if they come from elsewhere.
+        find_again: reads the token and the certificates again, because ``cluster renew-key`` replaces them.
     """
 
     addresses: tuple[tuple[str, str], ...]
@@ -75,6 +76,7 @@ class Endpoints(Record):
     least_timeout_s: float = 0.0
     last_leader: str = ""
     note_leader: Callable[[str], None] = _ignore
+    find_again: "Callable[[], Endpoints] | None" = None
 
     @property
     def title(self) -> str:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 from collections.abc import Sequence
+from functools import partial
 from pathlib import Path
 
 from msgspec.structs import replace
@@ -40,7 +41,12 @@ def find_endpoints(
     if token is not None and not (token.isascii() and token.isprintable()):
         raise UsageError("the token contains characters that are not printable ASCII", "leave out the token")
     found = _find(cluster, chosen_address(cluster, address))
-    return found if token is None else replace(found, token=token)
+    return found if token is None else _with_token(found, token)
+
+
+def _with_token(found: Endpoints, token: str) -> Endpoints:
+    again = found.find_again
+    return replace(found, token=token, find_again=again and (lambda: _with_token(again(), token)))
 
 
 def _find(cluster: str | None, address: str | None) -> Endpoints:
@@ -92,14 +98,20 @@ def _of_task(own_node: str, local: Endpoints | None) -> Endpoints:
     store_id, address, path = own_node.split(" ", 2)
     token, certificates = os.environ.get("RAFTCTL_TOKEN", ""), Path(path).read_text(encoding="ascii")
     found = local or Endpoints((), token, certificates, wake=start_elsewhere)
-    return replace(found, token=token, certificates=certificates, own_node=(address, int(store_id, 16)))
+    found = replace(found, certificates=certificates, own_node=(address, int(store_id, 16)))
+    return _with_token(replace(found, find_again=partial(_of_task, own_node, local)), token)
 
 
 def _of_join_file(name: str) -> Endpoints:
     path = Path(name).expanduser()
     found = join_file.read(path)
     return Endpoints(
-        found.addresses, found.token, found.signing_certificates, wake=start_elsewhere, join_file=str(path)
+        found.addresses,
+        found.token,
+        found.signing_certificates,
+        wake=start_elsewhere,
+        join_file=str(path),
+        find_again=partial(_of_join_file, str(path.absolute())),
     )
 
 

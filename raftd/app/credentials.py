@@ -17,14 +17,13 @@ from raftd.base.filesystem import RealFileSystem
 from raftd.errors import PeerUnreachable, RaftdError, Unavailable, WrongIdentity
 from raftd.scheduler.members import Member
 from raftd.security.certificates import (
-    has_newer_key,
+    is_later,
     is_usable,
     private_key,
     public_key,
-    valid_keys,
     validity_of,
 )
-from raftd.security.encryption import Encryption, Owner
+from raftd.security.encryption import Encryption, Owner, key_id
 from raftd.security.join_file import JoinFile, read
 from raftd.services.signing_keys import sign_own
 from raftd.storage.identity import Identity
@@ -44,9 +43,6 @@ log = logging.getLogger(__name__)
 LONGEST_PAUSE_S = 3600.0
 """How often to check at least whether the certificate needs a renewal: clocks can be set, and machines can sleep."""
 
-KEY_CHECK_S = 60.0
-"""How often a worker whose certificate does not end looks for a new signing key in its join file."""
-
 JOIN_S = 30.0
 JOIN_PAUSE_S = 0.5
 """A new worker tries for JOIN_S seconds to reach a member, and waits JOIN_PAUSE_S between tries."""
@@ -60,9 +56,11 @@ def member_node(config: Config, identity: Identity, start: int = 0) -> LocalNode
     """
     cluster_id, store_id = identity.cluster_id, identity.store_id
     joined = read_member_file(config, cluster_id)
-    keys = valid_keys(datetime.now(UTC), joined.signer)
+    keys = joined.signer
     encryption = Encryption(keys.certificate, sign_own(config, keys, Owner(store_id, cluster_id)))
-    return LocalNode(cluster_id, store_id, identity.name, encryption, joined.token, config.address, start)
+    tokens = {key_id(key.certificate): key.token for key in keys.keys.values()}
+    tokens[encryption.keys[0]] = joined.token
+    return LocalNode(cluster_id, store_id, identity.name, encryption, tokens, config.address, start)
 
 
 def worker_node(config: Config, identity: Identity, start: int) -> LocalNode:
@@ -103,21 +101,25 @@ def client_variables(config: Config, local: LocalNode) -> dict[str, str]:
 async def accept_invitation(data_dir: str, invitation: JoinFile) -> None:
     """Exchange the token of an invitation for a certificate, unless this worker has a valid one.
 
-    So the worker can start again after the invitation has ended. If its certificate has ended while it was off, it
-    needs a valid invitation again, and keeps its store.
+    So the worker can start again after the invitation has ended. If its certificate has ended while it was off, or
+    the signing key was replaced, it needs a valid invitation again, and keeps its store.
 
     Raises:
         Unavailable: no member has answered for ``JOIN_S`` seconds.
         RaftdError: a member refuses the invitation or the store.
     """
-    own = read_own(data_dir)
-    if not is_usable(own, datetime.now(UTC)):
-        await _join(data_dir, own, invitation)
+    own, trusted = read_own(data_dir), invitation.signing_certificates.encode()
+    # Never go back to the keys of an old file: a removed member may have them.
+    if b"BEGIN CERTIFICATE" in own and not is_later(trusted, read_trusted(data_dir)):
+        trusted = read_trusted(data_dir)
+    if is_usable(own, trusted, datetime.now(UTC)):
+        write_trusted(RealFileSystem(), data_dir, trusted)
+    else:
+        await _join(data_dir, own, invitation, Encryption(trusted))
 
 
-async def _join(data_dir: str, own: bytes, invitation: JoinFile) -> None:
+async def _join(data_dir: str, own: bytes, invitation: JoinFile, encryption: Encryption) -> None:
     """Get a certificate for the key in ``own`` with the token of an invitation, and store it."""
-    encryption = Encryption(invitation.signing_certificates.encode())
     addresses = [address for _, address in invitation.addresses]
     deadline, reason = time.monotonic() + JOIN_S, ""
     while time.monotonic() < deadline:
@@ -136,54 +138,20 @@ async def _join(data_dir: str, own: bytes, invitation: JoinFile) -> None:
     )
 
 
-async def renew_worker(data_dir: str, caller: Caller, members: Sequence[Member]) -> None:
-    """Let one of these members sign a new certificate for this worker, and use it."""
+async def renew_worker(data_dir: str, caller: Caller, members: Sequence[Member], token: str) -> None:
+    """Let one of these members sign a new certificate for this worker, and use it. ``token`` is of its invitation."""
     encryption = caller.local.encryption
     failure: RaftdError = PeerUnreachable("no member is known")
     for one in members:
         remote = RemoteNode(one.name, one.store_id, one.address)
         try:
-            credentials = await renew_certificate(caller, remote, public_key(encryption.own))
+            credentials = await renew_certificate(caller, remote, public_key(encryption.own), token)
         except RaftdError as error:
             failure = error
         else:
             encryption.renew(_store_certificate(data_dir, encryption.own, credentials), credentials.trusted)
             return
     raise failure
-
-
-async def follow_signing_key(
-    data_dir: str,
-    encryption: Encryption,
-    join_file: Callable[[], JoinFile],
-    renew: Callable[[], Awaitable[None]],
-) -> None:
-    """Get a certificate of each new signing key, for a worker whose certificate does not end. Runs until cancelled.
-
-    Other workers get the new key because they renew their certificates every two hours. This one sees it in its join
-    file, which ``raftctl`` updates. If the worker was off or asleep while the key was replaced, the members refuse its
-    old certificate. Only then does it need its invitation again.
-
-    Args:
-        join_file: returns what the join file contains now.
-        renew: gets a new certificate with the old one.
-    """
-    failure = ""
-    while True:
-        invitation = join_file()
-        try:
-            if has_newer_key(invitation.signing_certificates.encode(), encryption.trusted):
-                try:
-                    await renew()
-                except Unavailable:
-                    await _join(data_dir, encryption.own, invitation)
-                    encryption.renew(read_own(data_dir), read_trusted(data_dir))
-            failure = ""
-        except RaftdError as error:
-            if error.message != failure:
-                log.warning("cannot renew the certificate, whose signing key is replaced: %s", error.message)
-            failure = error.message
-        await asyncio.sleep(KEY_CHECK_S)
 
 
 def _store_certificate(data_dir: str, own: bytes, credentials: WorkerCredentials) -> bytes:

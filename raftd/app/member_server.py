@@ -159,7 +159,7 @@ class MemberServer:
             history=History(),
             awaited=AwaitedTasks(member.applier),
             copies=CopyStore(config.data_dir / "copies"),
-            signing_keys=SigningKeys(config, joined, parts.caller, member.members.remotes),
+            signing_keys=SigningKeys(member, joined),
         )
 
     def _services(self) -> Services:
@@ -210,7 +210,6 @@ class MemberServer:
                 member.comparison.propose(),
                 network.find_moved(moved, lambda: not member.node.leader),
                 network.probe_peers_while(lambda: not member.node.leader),
-                member.signing_keys.run(),
                 keep_renewed(member.local.encryption, member.signing_keys.renew_own),
                 self._confirm_removal(),
             )

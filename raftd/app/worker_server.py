@@ -6,22 +6,25 @@ It has the parts of a member that do not need the log. It finds the leader by as
 from __future__ import annotations
 
 import asyncio
+import logging
 from collections.abc import Sequence
 from contextlib import suppress
 from functools import partial
 
-from raftd.app.credentials import follow_signing_key, keep_renewed, renew_worker
+from raftd.app.credentials import accept_invitation, keep_renewed, renew_worker
 from raftd.app.parts import Fatal, Parts
 from raftd.base.config import Config
 from raftd.blobs.cluster import Blobs
 from raftd.errors import RaftdError
 from raftd.node.blob_directory import RemoteDirectory
-from raftd.security.certificates import validity_of
+from raftd.security.certificates import is_later
 from raftd.security.join_file import JoinFile, read
 from raftd.services.server import ServerHost, Services
 from raftd.services.serving import ServingNode
 from raftd.services.worker_calls import WorkerCalls
 from raftd.storage.directory import WorkerDirectory
+from raftd.storage.key_files import read_own, read_trusted
+from raftd.transport.admission import LogOnce
 from raftd.transport.discovery import Discovery
 from raftd.transport.member_calls import member_reports
 from raftd.transport.peer_blobs import GrpcPeerBlobs
@@ -43,6 +46,7 @@ class WorkerServer:
         self._directory = directory
         self._parts = parts = Parts(config, directory, fatal)
         self._joined = read(config.join_file)
+        self._has_later_keys = asyncio.Event()
         self.members = Discovery(
             partial(member_reports, parts.caller), self._addresses, directory.nodes(), directory.remember
         )
@@ -58,7 +62,7 @@ class WorkerServer:
             faults=parts.faults,
             started_at_ms=parts.started_at_ms,
         )
-        calls = WorkerCalls(self.node, self.members)
+        calls = WorkerCalls(self.node, self.members, self._renew_certificate)
         services = Services(scheduler=calls, admin=calls, blobs=calls, stores=self.members, callers=calls)
         self._host = ServerHost(config.listen, parts.local, parts.faults, self.members, services)
 
@@ -68,7 +72,11 @@ class WorkerServer:
         async with parts.starting() as started:
             started.push_async_callback(parts.mark_stopped)
             started.push_async_callback(parts.caller.close)
-            parts.keep_running(self.members.run(), self._keep_certificate())
+            parts.keep_running(
+                self.members.run(),
+                keep_renewed(parts.local.encryption, self._renew_certificate),
+                self._follow_file(),
+            )
             await parts.serve(self._host, self.executor, self.members.members)
             await parts.execute(self.executor)
             if self._config.metrics:
@@ -85,19 +93,29 @@ class WorkerServer:
         return self._joined
 
     def _addresses(self) -> Sequence[str]:
-        return [address for _, address in self._join_file().addresses]
+        """Return the addresses in the join file. The search for the leader calls this whenever a member has failed."""
+        joined = self._join_file()
+        if is_later(joined.signing_certificates.encode(), self._parts.local.encryption.trusted):
+            self._has_later_keys.set()
+        return [address for _, address in joined.addresses]
 
-    async def _keep_certificate(self) -> None:
-        encryption = self._parts.local.encryption
-        if validity_of(encryption.own).is_endless:
-            await follow_signing_key(
-                self._directory.path, encryption, self._join_file, self._renew_certificate
-            )
-        else:
-            await keep_renewed(encryption, self._renew_certificate)
+    async def _follow_file(self) -> None:
+        """Take new signing keys from the join file, if this worker was cut off while they were replaced."""
+        path, failures = self._directory.path, LogOnce()
+        while await self._has_later_keys.wait():
+            try:
+                await accept_invitation(path, self._joined)
+                self._parts.local.encryption.renew(read_own(path), read_trusted(path))
+            except RaftdError as error:
+                failures.once(
+                    logging.WARNING, f"cannot get a certificate of the new signing key: {error.message}"
+                )
+            self._has_later_keys.clear()
 
     async def _renew_certificate(self) -> None:
-        await renew_worker(self._directory.path, self._parts.caller, self.members.members())
+        await renew_worker(
+            self._directory.path, self._parts.caller, self.members.members(), self._join_file().token
+        )
 
     async def stop(self, *, hand_over: bool = True) -> None:
         """Stop all parts, within a bounded time, and report the outcome of stopped attempts if the leader answers.

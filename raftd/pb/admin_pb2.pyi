@@ -281,10 +281,13 @@ class MembersResponse(_message.Message):
     MEMBERS_FIELD_NUMBER: _builtins.int
     JOINT_FIELD_NUMBER: _builtins.int
     REMOVED_STORES_FIELD_NUMBER: _builtins.int
+    CERTIFICATES_FIELD_NUMBER: _builtins.int
     joint: _builtins.bool
     """The voters are being changed. Until this is complete, a decision needs a majority of the old voters, and also a
     majority of the new voters.
     """
+    certificates: _builtins.str
+    """PEM; the certificates of the keys that sign those of nodes"""
     @_builtins.property
     def members(self) -> _containers.RepeatedCompositeFieldContainer[Global___Member]: ...
     @_builtins.property
@@ -297,10 +300,11 @@ class MembersResponse(_message.Message):
         members: _abc.Iterable[Global___Member] | None = ...,
         joint: _builtins.bool = ...,
         removed_stores: _abc.Iterable[_builtins.str] | None = ...,
+        certificates: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["joint", b"joint", "members", b"members", "removed_stores", b"removed_stores"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["certificates", b"certificates", "joint", b"joint", "members", b"members", "removed_stores", b"removed_stores"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1361,12 +1365,19 @@ Global___GetInvitationsResponse: _TypeAlias = GetInvitationsResponse  # noqa: Y0
 class RenewKeyRequest(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
+    CERTIFICATES_FIELD_NUMBER: _builtins.int
+    certificates: _builtins.str
+    """PEM; the signing certificates in the caller's join file. The next step waits until they are those of the cluster.
+    Empty to begin a renewal, unless one is in progress.
+    """
     def __init__(
         self,
+        *,
+        certificates: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["certificates", b"certificates"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1396,43 +1407,89 @@ class RenewKeyResponse(_message.Message):
         def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
         def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-    LEFT_MS_FIELD_NUMBER: _builtins.int
     MISSING_FIELD_NUMBER: _builtins.int
-    left_ms: _builtins.int
-    """how long certificates of the old key are still accepted"""
+    CERTIFICATES_FIELD_NUMBER: _builtins.int
+    ENDED_FIELD_NUMBER: _builtins.int
+    certificates: _builtins.str
+    """PEM; the signing certificates of the present step"""
+    ended: _builtins.bool
     @_builtins.property
     def missing(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]:
-        """members that do not have the new key yet, and why"""
+        """nodes that have not taken the present step, and what to do about them"""
 
     def __init__(
         self,
         *,
-        left_ms: _builtins.int = ...,
         missing: _abc.Mapping[_builtins.str, _builtins.str] | None = ...,
+        certificates: _builtins.str = ...,
+        ended: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["left_ms", b"left_ms", "missing", b"missing"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["certificates", b"certificates", "ended", b"ended", "missing", b"missing"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___RenewKeyResponse: _TypeAlias = RenewKeyResponse  # noqa: Y015
 
 @_typing.final
+class UpdateKeysRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    CERTIFICATES_FIELD_NUMBER: _builtins.int
+    KEYS_FIELD_NUMBER: _builtins.int
+    certificates: _builtins.bytes
+    """PEM; the signing certificates of the present step"""
+    keys: _builtins.bytes
+    """PEM; their private keys; only for members, and only in the first step"""
+    def __init__(
+        self,
+        *,
+        certificates: _builtins.bytes = ...,
+        keys: _builtins.bytes = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["certificates", b"certificates", "keys", b"keys"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___UpdateKeysRequest: _TypeAlias = UpdateKeysRequest  # noqa: Y015
+
+@_typing.final
+class UpdateKeysResponse(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    def __init__(
+        self,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___UpdateKeysResponse: _TypeAlias = UpdateKeysResponse  # noqa: Y015
+
+@_typing.final
 class JoinRequest(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
     PUBLIC_KEY_FIELD_NUMBER: _builtins.int
+    TOKEN_FIELD_NUMBER: _builtins.int
     public_key: _builtins.bytes
     """PEM; the store id of the worker is computed from it"""
+    token: _builtins.str
+    """of the worker's invitation; needed to replace a certificate of an old signing key"""
     def __init__(
         self,
         *,
         public_key: _builtins.bytes = ...,
+        token: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["public_key", b"public_key"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["public_key", b"public_key", "token", b"token"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -144,6 +144,11 @@ class AdminStub(object):
                 request_serializer=raftd_dot_pb_dot_admin__pb2.RenewKeyRequest.SerializeToString,
                 response_deserializer=raftd_dot_pb_dot_admin__pb2.RenewKeyResponse.FromString,
                 _registered_method=True)
+        self.UpdateKeys = channel.unary_unary(
+                '/raftd.v1.Admin/UpdateKeys',
+                request_serializer=raftd_dot_pb_dot_admin__pb2.UpdateKeysRequest.SerializeToString,
+                response_deserializer=raftd_dot_pb_dot_admin__pb2.UpdateKeysResponse.FromString,
+                _registered_method=True)
         self.Join = channel.unary_unary(
                 '/raftd.v1.Admin/Join',
                 request_serializer=raftd_dot_pb_dot_admin__pb2.JoinRequest.SerializeToString,
@@ -301,8 +306,15 @@ class AdminServicer(object):
         raise NotImplementedError('Method not implemented!')
 
     def RenewKey(self, request, context):
-        """Creates a new key that signs certificates, and gives it to all members. If the key is being replaced already, this
-        only gives it to the members that do not have it yet.
+        """Takes one step in replacing the key that signs certificates, and with it the cluster's token. The caller repeats
+        this call until the renewal has ended.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def UpdateKeys(self, request, context):
+        """The leader tells a node to take the present step of the renewal. A worker then calls Join.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -428,6 +440,11 @@ def add_AdminServicer_to_server(servicer, server):
                     servicer.RenewKey,
                     request_deserializer=raftd_dot_pb_dot_admin__pb2.RenewKeyRequest.FromString,
                     response_serializer=raftd_dot_pb_dot_admin__pb2.RenewKeyResponse.SerializeToString,
+            ),
+            'UpdateKeys': grpc.unary_unary_rpc_method_handler(
+                    servicer.UpdateKeys,
+                    request_deserializer=raftd_dot_pb_dot_admin__pb2.UpdateKeysRequest.FromString,
+                    response_serializer=raftd_dot_pb_dot_admin__pb2.UpdateKeysResponse.SerializeToString,
             ),
             'Join': grpc.unary_unary_rpc_method_handler(
                     servicer.Join,
@@ -1029,6 +1046,33 @@ class Admin(object):
             '/raftd.v1.Admin/RenewKey',
             raftd_dot_pb_dot_admin__pb2.RenewKeyRequest.SerializeToString,
             raftd_dot_pb_dot_admin__pb2.RenewKeyResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def UpdateKeys(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/raftd.v1.Admin/UpdateKeys',
+            raftd_dot_pb_dot_admin__pb2.UpdateKeysRequest.SerializeToString,
+            raftd_dot_pb_dot_admin__pb2.UpdateKeysResponse.FromString,
             options,
             channel_credentials,
             insecure,

@@ -63,9 +63,11 @@ class AdminStub:
     Uninvite: _aio.UnaryUnaryMultiCallable[_admin_pb2.UninviteRequest, _admin_pb2.UninviteResponse]
     GetInvitations: _aio.UnaryUnaryMultiCallable[_admin_pb2.GetInvitationsRequest, _admin_pb2.GetInvitationsResponse]
     RenewKey: _aio.UnaryUnaryMultiCallable[_admin_pb2.RenewKeyRequest, _admin_pb2.RenewKeyResponse]
-    """Creates a new key that signs certificates, and gives it to all members. If the key is being replaced already, this
-    only gives it to the members that do not have it yet.
+    """Takes one step in replacing the key that signs certificates, and with it the cluster's token. The caller repeats
+    this call until the renewal has ended.
     """
+    UpdateKeys: _aio.UnaryUnaryMultiCallable[_admin_pb2.UpdateKeysRequest, _admin_pb2.UpdateKeysResponse]
+    """The leader tells a node to take the present step of the renewal. A worker then calls Join."""
     Join: _aio.UnaryUnaryMultiCallable[_admin_pb2.JoinRequest, _admin_pb2.JoinResponse]
     """Gives a worker what it needs for calls to other nodes. Needs the token of an invitation for workers, or a valid
     certificate of the worker, which it renews in this way.
@@ -252,9 +254,17 @@ class AdminServicer(metaclass=_abc_1.ABCMeta):
         request: _admin_pb2.RenewKeyRequest,
         context: _aio.ServicerContext[_admin_pb2.RenewKeyRequest, _abc.Awaitable[_admin_pb2.RenewKeyResponse]],
     ) -> _abc.Awaitable[_admin_pb2.RenewKeyResponse]:
-        """Creates a new key that signs certificates, and gives it to all members. If the key is being replaced already, this
-        only gives it to the members that do not have it yet.
+        """Takes one step in replacing the key that signs certificates, and with it the cluster's token. The caller repeats
+        this call until the renewal has ended.
         """
+
+    @_abc_1.abstractmethod
+    def UpdateKeys(
+        self,
+        request: _admin_pb2.UpdateKeysRequest,
+        context: _aio.ServicerContext[_admin_pb2.UpdateKeysRequest, _abc.Awaitable[_admin_pb2.UpdateKeysResponse]],
+    ) -> _abc.Awaitable[_admin_pb2.UpdateKeysResponse]:
+        """The leader tells a node to take the present step of the renewal. A worker then calls Join."""
 
     @_abc_1.abstractmethod
     def Join(

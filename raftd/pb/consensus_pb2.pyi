@@ -679,45 +679,6 @@ class ReadIndexResponse(_message.Message):
 Global___ReadIndexResponse: _TypeAlias = ReadIndexResponse  # noqa: Y015
 
 @_typing.final
-class ShareKeysRequest(_message.Message):
-    DESCRIPTOR: _descriptor.Descriptor
-
-    KEYS_FIELD_NUMBER: _builtins.int
-    CERTIFICATES_FIELD_NUMBER: _builtins.int
-    keys: _builtins.bytes
-    """PEM; private keys"""
-    certificates: _builtins.bytes
-    """PEM; their certificates"""
-    def __init__(
-        self,
-        *,
-        keys: _builtins.bytes = ...,
-        certificates: _builtins.bytes = ...,
-    ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
-    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["certificates", b"certificates", "keys", b"keys"]  # noqa: Y015
-    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    def WhichOneof(self, oneof_group: _Never) -> None: ...
-
-Global___ShareKeysRequest: _TypeAlias = ShareKeysRequest  # noqa: Y015
-
-@_typing.final
-class ShareKeysResponse(_message.Message):
-    DESCRIPTOR: _descriptor.Descriptor
-
-    def __init__(
-        self,
-    ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
-    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _Never  # noqa: Y015
-    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    def WhichOneof(self, oneof_group: _Never) -> None: ...
-
-Global___ShareKeysResponse: _TypeAlias = ShareKeysResponse  # noqa: Y015
-
-@_typing.final
 class StateDigest(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 

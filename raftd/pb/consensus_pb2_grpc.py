@@ -54,11 +54,6 @@ class ConsensusStub(object):
                 request_serializer=raftd_dot_pb_dot_consensus__pb2.LatestStartRequest.SerializeToString,
                 response_deserializer=raftd_dot_pb_dot_consensus__pb2.LatestStartResponse.FromString,
                 _registered_method=True)
-        self.ShareKeys = channel.unary_unary(
-                '/raftd.v1.Consensus/ShareKeys',
-                request_serializer=raftd_dot_pb_dot_consensus__pb2.ShareKeysRequest.SerializeToString,
-                response_deserializer=raftd_dot_pb_dot_consensus__pb2.ShareKeysResponse.FromString,
-                _registered_method=True)
         self.CompareStates = channel.unary_unary(
                 '/raftd.v1.Consensus/CompareStates',
                 request_serializer=raftd_dot_pb_dot_consensus__pb2.StateDigest.SerializeToString,
@@ -103,13 +98,6 @@ class ConsensusServicer(object):
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
-    def ShareKeys(self, request, context):
-        """Gives another member the keys that sign certificates, while the key is being replaced.
-        """
-        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
-        context.set_details('Method not implemented!')
-        raise NotImplementedError('Method not implemented!')
-
     def CompareStates(self, request, context):
         """Sends the digest of the sender's state after a log entry. The answer is that of the receiver, or empty if the
         receiver has not computed it yet.
@@ -140,11 +128,6 @@ def add_ConsensusServicer_to_server(servicer, server):
                     servicer.GetLatestStart,
                     request_deserializer=raftd_dot_pb_dot_consensus__pb2.LatestStartRequest.FromString,
                     response_serializer=raftd_dot_pb_dot_consensus__pb2.LatestStartResponse.SerializeToString,
-            ),
-            'ShareKeys': grpc.unary_unary_rpc_method_handler(
-                    servicer.ShareKeys,
-                    request_deserializer=raftd_dot_pb_dot_consensus__pb2.ShareKeysRequest.FromString,
-                    response_serializer=raftd_dot_pb_dot_consensus__pb2.ShareKeysResponse.SerializeToString,
             ),
             'CompareStates': grpc.unary_unary_rpc_method_handler(
                     servicer.CompareStates,
@@ -260,33 +243,6 @@ class Consensus(object):
             '/raftd.v1.Consensus/GetLatestStart',
             raftd_dot_pb_dot_consensus__pb2.LatestStartRequest.SerializeToString,
             raftd_dot_pb_dot_consensus__pb2.LatestStartResponse.FromString,
-            options,
-            channel_credentials,
-            insecure,
-            call_credentials,
-            compression,
-            wait_for_ready,
-            timeout,
-            metadata,
-            _registered_method=True)
-
-    @staticmethod
-    def ShareKeys(request,
-            target,
-            options=(),
-            channel_credentials=None,
-            call_credentials=None,
-            insecure=False,
-            compression=None,
-            wait_for_ready=None,
-            timeout=None,
-            metadata=None):
-        return grpc.experimental.unary_unary(
-            request,
-            target,
-            '/raftd.v1.Consensus/ShareKeys',
-            raftd_dot_pb_dot_consensus__pb2.ShareKeysRequest.SerializeToString,
-            raftd_dot_pb_dot_consensus__pb2.ShareKeysResponse.FromString,
             options,
             channel_credentials,
             insecure,

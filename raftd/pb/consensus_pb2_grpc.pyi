@@ -37,8 +37,6 @@ class ConsensusStub:
     """A node whose data directory is a copy asks all other members whether the original was started after the copy was
     made. Members that wait for such answers themselves can already answer.
     """
-    ShareKeys: _aio.UnaryUnaryMultiCallable[_consensus_pb2.ShareKeysRequest, _consensus_pb2.ShareKeysResponse]
-    """Gives another member the keys that sign certificates, while the key is being replaced."""
     CompareStates: _aio.UnaryUnaryMultiCallable[_consensus_pb2.StateDigest, _consensus_pb2.StateDigest]
     """Sends the digest of the sender's state after a log entry. The answer is that of the receiver, or empty if the
     receiver has not computed it yet.
@@ -86,14 +84,6 @@ class ConsensusServicer(metaclass=_abc_1.ABCMeta):
         """A node whose data directory is a copy asks all other members whether the original was started after the copy was
         made. Members that wait for such answers themselves can already answer.
         """
-
-    @_abc_1.abstractmethod
-    def ShareKeys(
-        self,
-        request: _consensus_pb2.ShareKeysRequest,
-        context: _aio.ServicerContext[_consensus_pb2.ShareKeysRequest, _abc.Awaitable[_consensus_pb2.ShareKeysResponse]],
-    ) -> _abc.Awaitable[_consensus_pb2.ShareKeysResponse]:
-        """Gives another member the keys that sign certificates, while the key is being replaced."""
 
     @_abc_1.abstractmethod
     def CompareStates(

@@ -21,6 +21,7 @@ from raftd.scheduler.model import (
     Dependency,
     Eligibility,
     FencingToken,
+    Keys,
     NodeRole,
     Record,
     StopReason,
@@ -399,6 +400,18 @@ class RecordBackup(Record, tag=35):
     by: str = ""
 
 
+class ChangeKeys(Record, tag=30):
+    """Take one step of a renewal of the signing key, unless the keys differ from ``before``.
+
+    Attributes:
+        by: see ``Cancel``.
+    """
+
+    before: Keys
+    after: Keys
+    by: str = ""
+
+
 class MembershipChangeKind(IntEnum):
     """What a membership change does with a store."""
 
@@ -457,6 +470,7 @@ Command: TypeAlias = (
     | UseFormat
     | CompareStates
     | RecordBackup
+    | ChangeKeys
 )
 
 

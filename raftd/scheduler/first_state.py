@@ -16,7 +16,7 @@ from raftd.scheduler.commands import NodeLost
 from raftd.scheduler.file_names import NOT_IN_BACKUP, SURROUNDINGS, SURROUNDINGS_VARIABLE, split_surroundings
 from raftd.scheduler.member_rules import add_founding_members
 from raftd.scheduler.members import Genesis
-from raftd.scheduler.model import Node, StopReason, Task, TaskSpec
+from raftd.scheduler.model import Keys, Node, StopReason, Task, TaskSpec
 from raftd.scheduler.nodes import node_lost
 from raftd.scheduler.state import ApplyContext, FrozenState
 from raftd.scheduler.tables import PackedTask, SharingTask, as_task, pack
@@ -42,6 +42,7 @@ def begin_again(ctx: ApplyContext, genesis: Genesis, stored_blobs: Collection[st
     state.format = FORMAT  # an older version would compute another state from the same backup
     state.removed_stores = frozenset()
     state.invitations = ()
+    state.keys = Keys()
     add_founding_members(ctx, genesis)
     state.next_task_id += SKIPPED_IDS
     state.next_job_id += SKIPPED_IDS

@@ -19,6 +19,7 @@ from raftd.scheduler.cancellation import cancel, enforce_max_failures, expire, m
 from raftd.scheduler.commands import (
     Batch,
     Cancel,
+    ChangeKeys,
     CompareStates,
     DeclareDead,
     Expire,
@@ -52,6 +53,7 @@ from raftd.scheduler.creation import create_next
 from raftd.scheduler.dependencies import start_next, update_dependents
 from raftd.scheduler.first_state import begin_again
 from raftd.scheduler.invitations import invite, uninvite
+from raftd.scheduler.keys import change_keys
 from raftd.scheduler.member_rules import add_founding_members, change_members
 from raftd.scheduler.members import Genesis
 from raftd.scheduler.model import MAX_TIME_MS
@@ -108,6 +110,7 @@ _RULES: dict[type, Callable[[ApplyContext, Any], Reply]] = {
     SetWaiting: set_waiting,
     Invite: invite,
     Uninvite: uninvite,
+    ChangeKeys: change_keys,
     UseFormat: use_format,
     CompareStates: _compare_states,
     RecordBackup: _record_backup,

@@ -711,6 +711,20 @@ class Invitation(Record):
         return token_digest[:16].hex()
 
 
+class Keys(Record):
+    """The keys that sign certificates, each as its fingerprint (``raftd.scheduler.keys``).
+
+    Attributes:
+        trusted: the valid keys. The first one signs. Empty if the cluster still has the key of its first join files.
+        new: the key that is replacing the other one; empty if no renewal is in progress.
+        removed_count: how many stores had been removed when the newest key was created.
+    """
+
+    trusted: tuple[str, ...] = ()
+    new: str = ""
+    removed_count: int = 0
+
+
 class Settings(SparseRecord):
     """Replicated settings. All nodes use the same values at the same log index.
 

@@ -25,6 +25,7 @@ from raftd.scheduler.model import (
     BlobRecord,
     Invitation,
     Job,
+    Keys,
     LargeArray,
     Node,
     ReceivedFile,
@@ -81,6 +82,7 @@ class Head(Record):
     dates: Dates = Dates()
     invitations: tuple[Invitation, ...] = ()
     format: int = FIRST_FORMAT
+    keys: Keys = Keys()
 
 
 @dataclass(frozen=True, slots=True)
@@ -111,6 +113,7 @@ class State:
         removed_stores: ids of stores that were removed. They can never be members or executors again.
         nodes: nodes by name, in the order of their registration.
         invitations: the tokens of persons and workers, oldest first. Some may have ended.
+        keys: the keys that sign certificates.
         blob_names: names of blobs, oldest first. Removed names stay here, so that they never refer to other bytes.
         arrays: the large arrays by job id, oldest first.
         format: the format that the cluster uses (``raftd.base.formats``). It never goes back.
@@ -128,6 +131,7 @@ class State:
         "indexes",
         "invitations",
         "jobs",
+        "keys",
         "kinds",
         "members",
         "next_job_id",
@@ -149,6 +153,7 @@ class State:
         self.cluster_time_ms = 0
         self.dates = Dates()
         self.invitations: tuple[Invitation, ...] = ()
+        self.keys = Keys()
         self.format = BASE_FORMAT
         self.token_counter = 0
         self.next_task_id = 1
@@ -343,6 +348,7 @@ class State:
             removed_stores=tuple(sorted(self.removed_stores)),
             dates=self.dates,
             invitations=self.invitations,
+            keys=self.keys,
             format=self.format,
         )
         return FrozenState(
@@ -368,6 +374,7 @@ class State:
         state.cluster_time_ms = state.indexes.now_ms = head.cluster_time_ms
         state.dates = head.dates
         state.invitations = head.invitations
+        state.keys = head.keys
         state.format = head.format
         state.token_counter = head.counters.token
         state.next_task_id = head.counters.next_task_id

@@ -9,18 +9,21 @@ Keys and certificates are PEM texts, as gRPC and ``ssl`` expect them. This modul
 from __future__ import annotations
 
 import hashlib
-import re
+import hmac
+from collections.abc import Sequence
+from contextlib import suppress
 from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta
+from functools import lru_cache
 
 from cryptography import x509
-from cryptography.exceptions import UnsupportedAlgorithm
+from cryptography.exceptions import InvalidSignature, UnsupportedAlgorithm
 from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
 from raftd.errors import InvalidRequest
-from raftd.security.encryption import Owner, signer_name, store_name
+from raftd.security.encryption import Owner, key_id, pem_parts, signer_name, store_name
 
 MEMBER_LIFETIME = timedelta(days=365)
 WORKER_LIFETIME = timedelta(days=1)
@@ -30,13 +33,6 @@ CLOCK_DIFFERENCE = timedelta(hours=1)
 
 ALWAYS = (datetime(1970, 1, 1, tzinfo=UTC), datetime(9999, 12, 31, 23, 59, 59, tzinfo=UTC))
 """When the certificate of a signing key is valid. The end is that of RFC 5280 for certificates that do not end."""
-
-KEY_STEP = WORKER_LIFETIME
-"""How long each of the two steps takes in which the signing key is replaced (``valid_keys``).
-
-Workers learn of a new key when they renew their certificates. So after the first step, each worker with a valid
-certificate accepts the new key. After the second step, no worker has a certificate of the old key any more.
-"""
 
 _CURVE = ec.SECP256R1
 """gRPC refuses Ed25519 certificates, and RSA keys are slow to create."""
@@ -84,61 +80,58 @@ class Signer:
     key: bytes
     certificate: bytes
 
-    @property
-    def is_being_replaced(self) -> bool:
-        """Whether certificates of several keys are accepted."""
-        return len(_parts(self.certificate)) > 1
-
     def belongs_to(self, cluster_id: int) -> bool:
         """Return whether all keys were created for this cluster."""
         subject = _subject(signer_name(cluster_id))
-        return all(x509.load_pem_x509_certificate(one).subject == subject for one in _parts(self.certificate))
+        return all(
+            x509.load_pem_x509_certificate(one).subject == subject for one in pem_parts(self.certificate)
+        )
 
     @property
-    def created_at(self) -> datetime:
-        """When the newest key was created."""
-        return max(map(_begin, _parts(self.certificate)))
+    def keys(self) -> dict[str, Signer]:
+        """Each key by its fingerprint. It covers the private key too, so a certificate cannot come with another one."""
+        pairs = zip(pem_parts(self.key), pem_parts(self.certificate), strict=False)
+        return {hashlib.sha256(key + one).hexdigest(): Signer(key, one) for key, one in pairs}
 
     @property
-    def replaced_at(self) -> datetime:
-        """From when on only certificates of the newest key are accepted."""
-        return self.created_at + 2 * KEY_STEP
+    def token(self) -> str:
+        """The cluster's token that belongs to the first key. Only the first token of a cluster is random instead."""
+        return hmac.digest(pem_parts(self.key)[0], b"token", "sha256").hex()
 
 
-def valid_keys(now: datetime, *known: Signer) -> Signer:
-    """Return which of the known signing keys are valid at a time, with the key that signs first.
+def valid_keys(trusted: Sequence[str], own: Signer, *received: Signer) -> Signer:
+    """Return the keys that a member must use: those that the log names, if it has them.
 
-    A new key replaces the old one in two steps, which take ``KEY_STEP`` each:
+    A member keeps its own keys if they are of a later step. It applies old entries when it has started or joined.
 
-    1. The old key signs, and the nodes learn to accept certificates of the new one.
-    2. The new key signs, and the nodes still accept certificates of the old one.
-
-    After that, only the new key is valid. Each node decides this from the time in the certificate of the new key, so
-    the nodes need not agree on each step.
+    Args:
+        trusted: the fingerprints in the applied state.
+        own: the keys that the member uses now.
+        received: what another member has sent.
     """
-    keys = {
-        certificate: key
-        for signer in known
-        for certificate, key in zip(_parts(signer.certificate), _parts(signer.key), strict=True)
-    }
-    found = sorted(keys, key=lambda one: (_begin(one), one))
-
-    def newest(steps: int) -> int:
-        """Return the position of the newest key that is at least this many steps old; 0 if there is none."""
-        return max((at for at, one in enumerate(found) if _begin(one) + steps * KEY_STEP <= now), default=0)
-
-    signing = found[newest(1)]
-    valid = [signing, *(one for one in found[newest(2) :] if one != signing)]
-    return Signer(b"".join(keys[one] for one in valid), b"".join(valid))
+    known = {name: key for signer in (own, *received) for name, key in signer.keys.items()}
+    if not trusted or not known.keys() >= set(trusted):
+        return own
+    chosen = [known[name] for name in trusted]
+    wanted = Signer(b"".join(one.key for one in chosen), b"".join(one.certificate for one in chosen))
+    return own if is_later(own.certificate, wanted.certificate) else wanted
 
 
-def create_signer(cluster_id: int, begin: datetime = ALWAYS[0]) -> Signer:
+def is_later(trusted: bytes, other: bytes) -> bool:
+    """Return whether these signing certificates are of a later step than the others (``raftd.scheduler.keys``)."""
+    first, second = ([_begin(one) for one in pem_parts(text)] for text in (trusted, other))
+    return (max(first), first[0], min(first)) > (max(second), second[0], min(second))
+
+
+def create_signer(cluster_id: int, replaces: bytes = b"") -> Signer:
     """Return a new signing key, with a certificate that does not end.
 
     Args:
         cluster_id: the cluster.
-        begin: the time, if the key replaces another one.
+        replaces: the certificates of the present keys. The new one begins a second later. This orders the keys, and
+            needs no clock.
     """
+    begin = max(map(_begin, pem_parts(replaces))) + timedelta(seconds=1) if replaces else ALWAYS[0]
     created = create_key()
     key = _private(created)
     subject = _subject(signer_name(cluster_id))
@@ -219,11 +212,6 @@ class Validity:
     issued: datetime
     ends: datetime
 
-    @property
-    def is_endless(self) -> bool:
-        """Whether the certificate is one of ``issue_endless``. It never needs a renewal because of its age."""
-        return self.ends == ALWAYS[1]
-
     def needs_renewal(self, now: datetime) -> bool:
         """Return whether a twelfth of the time has passed. Then the node asks for a new certificate."""
         return now >= self.issued + (self.ends - self.issued) / 12
@@ -237,25 +225,31 @@ class Validity:
         return now > self.ends
 
 
-def has_newer_key(certificates: bytes, known: bytes) -> bool:
-    """Return whether these signing certificates contain a newer key than the one that signs in ``known``."""
-    return max(map(_begin, _parts(certificates))) > _begin(_parts(known)[0])
+@lru_cache(maxsize=4096)
+def signing_key_of(certificate: bytes, trusted: bytes) -> str:
+    """Return the ``key_id`` of the key that has signed a node's certificate; empty if it is not one of ``trusted``.
+
+    Only the signature shows this: a key can write any issuer into a certificate.
+    """
+    found = x509.load_pem_x509_certificate(certificate)
+    for one in pem_parts(trusted):
+        with suppress(InvalidSignature, ValueError):
+            found.verify_directly_issued_by(x509.load_pem_x509_certificate(one))
+            return key_id(one)
+    return ""
 
 
-def is_usable(own: bytes, now: datetime) -> bool:
-    """Return whether a PEM text with a private key also contains a certificate that has not ended."""
-    return b"BEGIN CERTIFICATE" in own and not validity_of(own).has_ended(now)
+def is_usable(own: bytes, trusted: bytes, now: datetime) -> bool:
+    """Return whether a PEM text with a private key also contains a valid certificate of a trusted key."""
+    if b"BEGIN CERTIFICATE" not in own:
+        return False
+    return bool(signing_key_of(own, trusted)) and not validity_of(own).has_ended(now)
 
 
 def validity_of(certificate: bytes) -> Validity:
     """Return when a node's certificate was issued, and when it ends."""
     found = x509.load_pem_x509_certificate(certificate)
     return Validity(found.not_valid_before_utc + CLOCK_DIFFERENCE, found.not_valid_after_utc)
-
-
-def _parts(text: bytes) -> list[bytes]:
-    """Return the keys or certificates in a PEM text."""
-    return re.findall(rb"-----BEGIN .*?-----END [^\n]*\n", text, re.DOTALL)
 
 
 def _begin(certificate: bytes) -> datetime:

@@ -17,6 +17,7 @@ has shown its certificate.
 
 from __future__ import annotations
 
+import hashlib
 import os
 import re
 import ssl
@@ -28,7 +29,7 @@ import grpc
 from msgspec import Struct
 
 from raftd.base.addresses import node_port
-from raftd.errors import ConfigError, WrongIdentity
+from raftd.errors import ConfigError, PeerUnreachable, WrongIdentity
 
 Options = Sequence[tuple[str, int | str]]
 
@@ -50,6 +51,16 @@ def cluster_name(cluster_id: int) -> str:
 def signer_name(cluster_id: int) -> str:
     """Return the name in the certificate of the cluster's signing key."""
     return f"raftd cluster {cluster_id:016x}"
+
+
+def pem_parts(text: bytes) -> list[bytes]:
+    """Return the keys or certificates in a PEM text."""
+    return re.findall(rb"-----BEGIN .*?-----END [^\n]*\n", text, re.DOTALL)
+
+
+def key_id(certificate: bytes) -> str:
+    """Return a short name for the signing key that has this certificate."""
+    return hashlib.sha256(certificate).hexdigest()[:16]
 
 
 class Owner(Struct, frozen=True):
@@ -105,7 +116,7 @@ _REFUSALS = (
     (
         "CERTIFICATE_VERIFY_FAILED",
         "belongs to another cluster, or the signing key of the cluster was replaced",
-        "use a new join file: raftctl cluster invite NAME --role ROLE. For a member, see docs/many-machines.md",
+        "let an operator run: raftctl cluster update-file FILE. For a member's file, see docs/many-machines.md",
     ),
     ("Hostname Verification", "is a worker, or another node than expected", "use the address of a member"),
 )
@@ -144,11 +155,13 @@ class Encryption:
 
     Attributes:
         trusted, own: the current values. ``renew`` replaces them.
+        keys: the ``key_id`` of each key in ``trusted``. The first one signs.
     """
 
     def __init__(self, trusted: bytes, own: bytes = b"") -> None:
         _silence_handshakes()
         self.trusted = trusted
+        self.keys = tuple(map(key_id, pem_parts(trusted)))
         self.own = b""
         self.cluster_id = _cluster_id(trusted)
         self._credentials = grpc.ssl_channel_credentials(trusted)
@@ -165,7 +178,19 @@ class Encryption:
         trusted = trusted or self.trusted
         self._credentials = grpc.ssl_channel_credentials(trusted, own, own)
         self.trusted = trusted
-        self.own = own  # last: gRPC reads both in another thread when this one has changed
+        self.keys = tuple(map(key_id, pem_parts(trusted)))
+        self.own = own
+
+    def check_keys(self, *keys: str) -> None:
+        """Raise ``PeerUnreachable`` unless these keys are still valid. TLS checks them only for a new connection.
+
+        Args:
+            keys: the key that has proved a caller. Or, for a connection that this node has opened, all ``keys`` of that
+                time, because gRPC does not tell which of them the other end has used.
+        """
+        for key in keys:
+            if key not in self.keys:
+                raise PeerUnreachable("the connection is older than the present signing key of the cluster")
 
     def name(self, store_id: int) -> str:
         """Return the name that the certificate of a node must contain.
@@ -187,7 +212,7 @@ class Encryption:
         Args:
             for_nodes: whether callers must have a certificate. gRPC for Python cannot make it optional.
         """
-        used = self.own
+        used = self.own, self.trusted
 
         def configuration() -> Any:
             roots = self.trusted if for_nodes else None
@@ -195,9 +220,9 @@ class Encryption:
 
         def renewed() -> Any:
             nonlocal used
-            if used == self.own:
+            if used == (self.own, self.trusted):
                 return None
-            used = self.own
+            used = self.own, self.trusted
             return configuration()
 
         return grpc.dynamic_ssl_server_credentials(configuration(), renewed, for_nodes)

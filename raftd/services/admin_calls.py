@@ -30,6 +30,7 @@ from raftd.scheduler.replies import NodeSet
 from raftd.scheduler.settings import LIMITS
 from raftd.services.grpc_status import Context, own_call, remaining_s, served
 from raftd.services.invitation_calls import InvitationCalls
+from raftd.services.key_calls import KeyCalls
 from raftd.services.proved_caller import proved_caller
 from raftd.services.raft_calls import RaftCalls
 from raftd.services.serving_member import on_leader
@@ -46,7 +47,7 @@ it may have to fetch and verify gigabytes, and the client would give up."""
 _ELIGIBILITY = {eligibility.name.lower(): eligibility for eligibility in Eligibility}
 
 
-class AdminService(InvitationCalls, RaftCalls, AdminServicer):
+class AdminService(InvitationCalls, KeyCalls, RaftCalls, AdminServicer):
     """Serves operators on one member."""
 
     @served
@@ -141,6 +142,7 @@ class AdminService(InvitationCalls, RaftCalls, AdminServicer):
             ],
             joint=bool(self._member.node.status().configuration.outgoing),
             removed_stores=map(hex_id, sorted(self._member.state.removed_stores)),
+            certificates=self._member.local.encryption.trusted.decode(),
         )
 
     @served
@@ -275,12 +277,6 @@ class AdminService(InvitationCalls, RaftCalls, AdminServicer):
         """Return the replicated settings with their defaults and limits."""
         await self._member.forwarder.until_current(context)
         return pb.GetSettingsResponse(settings=_settings(self._member.state.settings))
-
-    @served
-    @on_leader()
-    async def RenewKey(self, request: pb.RenewKeyRequest, context: Context) -> pb.RenewKeyResponse:
-        """Replace the key that signs certificates; see admin.proto."""
-        return await self._member.signing_keys.replace()
 
     @served
     async def TakeSnapshot(

@@ -34,7 +34,7 @@ class ClientInterceptor(grpc.aio.ServerInterceptor):
     """
 
     def __init__(self, local: LocalNode, callers: Callers) -> None:
-        self._cluster_token = local.token.encode()
+        self._local = local
         self._strangers = StrangerLimits()
         self._callers = callers
 
@@ -44,13 +44,13 @@ class ClientInterceptor(grpc.aio.ServerInterceptor):
         """See ``grpc.aio.ServerInterceptor``."""
         handler = await continuation(handler_call_details)
         method, metadata = handler_call_details.method, dict(handler_call_details.invocation_metadata)
-        if handler and rights.is_for_strangers(method) and not self._is_cluster_token(_token(metadata)):
+        if handler and rights.is_for_strangers(method) and not self._key_of(_token(metadata)):
             return self._strangers.limited(handler)
         try:
             caller = await self._prove(metadata)
             if handler is None:
                 return refusing_unknown(handler_call_details)
-            gate = Gate(method, caller, partial(self._callers.check, caller))
+            gate = Gate(method, caller, partial(self._check, caller))
         except RaftdError as error:
             return refusing(error)
 
@@ -62,9 +62,18 @@ class ClientInterceptor(grpc.aio.ServerInterceptor):
 
         return with_behaviour(handler, answer)
 
-    def _is_cluster_token(self, token: bytes) -> bool:
-        # Compare in constant time, so that the duration does not reveal how much of a wrong token is right.
-        return bool(self._cluster_token) and hmac.compare_digest(token, self._cluster_token)
+    def _check(self, caller: ProvedCaller) -> None:
+        if caller.key:
+            self._local.encryption.check_keys(caller.key)
+        self._callers.check(caller)
+
+    def _key_of(self, token: bytes) -> str:
+        """Return the valid signing key to which a token of the cluster belongs; empty for any other token."""
+        for key in self._local.encryption.keys:
+            # Compare in constant time, so that the duration does not reveal how much of a wrong token is right.
+            if key in self._local.tokens and hmac.compare_digest(token, self._local.tokens[key].encode()):
+                return key
+        return ""
 
     async def _prove(self, metadata: Mapping[str, str | bytes]) -> ProvedCaller:
         """Return the owner of the token in a call.
@@ -80,9 +89,10 @@ class ClientInterceptor(grpc.aio.ServerInterceptor):
                 try_="start the node with its join file: raftd run --join-file FILE",
             )
         token = _token(metadata)
-        if self._is_cluster_token(token):
+        if key := self._key_of(token):
             # This token has no name, so the word of the client counts.
-            return ProvedCaller(Role.OPERATOR, unquote(str(metadata.get(USER_KEY, "")))[:MAX_USER_CHARS])
+            user = unquote(str(metadata.get(USER_KEY, "")))[:MAX_USER_CHARS]
+            return ProvedCaller(Role.OPERATOR, user, key=key)
         if (attempt := AttemptId.read(token)) is not None:
             return await self._callers.of_attempt(attempt, token.decode())
         if (invitation := InvitationToken.read(token)) is not None:

@@ -183,12 +183,6 @@ class ConsensusService(MemberService, ConsensusServicer):
         start = self._latest_start(members.name_of(request.store_id), request.store_id)
         return latest_start_response(start, members.remotes(), self._member.state.removed_stores)
 
-    @served
-    async def ShareKeys(self, request: pb.ShareKeysRequest, context: Context) -> pb.ShareKeysResponse:
-        """Store the keys that sign certificates; see consensus.proto."""
-        self._member.signing_keys.accept(request)
-        return pb.ShareKeysResponse()
-
     def _latest_start(self, name: str, store_id: NodeId) -> Start:
         """Return the latest start of a store that this node has heard of, or that has registered in the log."""
         heard, node = self._starts.latest(store_id), self._member.state.nodes.get(name)

@@ -5,14 +5,14 @@ from __future__ import annotations
 import hashlib
 
 from raftd.base.config import check_name
-from raftd.errors import InvalidRequest, NameTaken, StoreRemoved
+from raftd.errors import InvalidRequest, NameTaken, StoreRemoved, Unauthenticated
 from raftd.pb import admin_pb2 as pb
 from raftd.scheduler.commands import Invite, Uninvite
 from raftd.scheduler.invitations import current_invitations
 from raftd.security.certificates import store_id_of
-from raftd.security.join_file import INVITED_ROLES
+from raftd.security.join_file import INVITED_ROLES, WORKER
 from raftd.services.grpc_status import Context, served
-from raftd.services.proved_caller import proved_caller
+from raftd.services.proved_caller import ProvedCaller, proved_caller
 from raftd.services.serving_member import MemberService, on_leader
 from raftd.services.tokens import InvitationToken
 from raftd.transport.channels import hex_id
@@ -71,7 +71,21 @@ class InvitationCalls(MemberService):
             raise StoreRemoved(
                 f"store {hex_id(store_id)} was removed from the cluster", try_="use a new data directory"
             )
+        caller = proved_caller()
+        # A removed member can make any certificate with the old key. It does not have the token of the invitation.
+        if caller.key and caller.key != self._member.local.encryption.keys[0]:
+            self._check_token(caller, request.token)
         return pb.JoinResponse(
             certificate=self._member.signing_keys.sign_worker(request.public_key),
             trusted=self._member.local.encryption.trusted,
         )
+
+    def _check_token(self, worker: ProvedCaller, text: str) -> None:
+        """Refuse a worker unless this is the token of an invitation for workers, which may have ended."""
+        token = InvitationToken.read(text.encode())
+        digests = (one.token_digest for one in self._member.state.invitations if one.role == WORKER)
+        if token is None or token.digest not in digests:
+            raise Unauthenticated(
+                f"{worker.node} needs the token of its invitation to get a certificate of the new signing key",
+                try_=f"give it its join file again, or: raftctl node remove {worker.node} --force",
+            )

@@ -9,8 +9,10 @@ from __future__ import annotations
 from typing import Any
 
 import grpc
+from msgspec.structs import replace
 
 from raftd.errors import PeerUnreachable, RaftdError, StoreRemoved, WrongIdentity
+from raftd.security.certificates import signing_key_of
 from raftd.security.encryption import owner_of
 from raftd.services.gate import Callers, Gate
 from raftd.services.grpc_status import Context, abort_with
@@ -70,7 +72,7 @@ class NodeInterceptor(grpc.aio.ServerInterceptor):
                     raise self._cut(sender.name)
 
             try:
-                response = await self._gate(method, _prove(context, sender), passed_on).run(
+                response = await self._gate(method, _prove(context, sender, self._local), passed_on).run(
                     handler, request, context, check_cut
                 )
                 check_cut()
@@ -84,11 +86,14 @@ class NodeInterceptor(grpc.aio.ServerInterceptor):
     def _gate(self, method: str, node: ProvedCaller, passed_on: str) -> Gate:
         """Return the gate for a call of a node. If a member passes a caller on, both must be allowed."""
         # What a worker says about callers counts for nothing.
-        caller = ProvedCaller.from_header(passed_on) if passed_on and node.role is Role.MEMBER else node
+        caller = node
+        if passed_on and node.role is Role.MEMBER:
+            caller = replace(ProvedCaller.from_header(passed_on), key=node.key)
 
         def check() -> None:
             if method != RAFT_STREAM:  # its handler first takes the last messages of a leader that leaves
                 self._admission.check_store(node.node, node.store_id)
+            self._local.encryption.check_keys(node.key)
             self._callers.check(node)
             if caller is not node:
                 self._callers.check(caller)
@@ -99,15 +104,18 @@ class NodeInterceptor(grpc.aio.ServerInterceptor):
         return PeerUnreachable(f"{self._local.name} cannot reach {peer}: the network between them is cut")
 
 
-def _prove(context: Context, sender: CallerIdentity) -> ProvedCaller:
+def _prove(context: Context, sender: CallerIdentity, local: LocalNode) -> ProvedCaller:
     """Return the node that makes a call. Refuse it if its certificate belongs to another store."""
-    owner = owner_of(context.auth_context().get("x509_subject_alternative_name", ()))
+    shown = context.auth_context()
+    owner = owner_of(shown.get("x509_subject_alternative_name", ()))
     if sender.store_id != owner.store_id:
         raise WrongIdentity(
             f"the call names store {hex_id(sender.store_id)} as its sender, but the certificate belongs to store "
             f"{hex_id(owner.store_id)}",
             try_="start each node with its own join file and data directory",
         )
+    (certificate,) = shown["x509_pem_cert"]
+    key = signing_key_of(certificate, local.encryption.trusted)
     return ProvedCaller(
-        Role.MEMBER if owner.is_member else Role.WORKER, node=sender.name, store_id=owner.store_id
+        Role.MEMBER if owner.is_member else Role.WORKER, node=sender.name, store_id=owner.store_id, key=key
     )

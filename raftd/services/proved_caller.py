@@ -29,6 +29,8 @@ class ProvedCaller(Struct, frozen=True, omit_defaults=True):
         attempt: the attempt whose token a client has shown; None for all other callers.
         node: the name of the calling node; empty for a client.
         store_id: the store that the certificate of the calling node names; 0 for a client.
+        key: the signing key that its certificate or the cluster's token belongs to; empty for other tokens. For a
+            forwarded call, this is the key of the forwarding member: nothing else proves the caller.
     """
 
     role: Role
@@ -39,6 +41,7 @@ class ProvedCaller(Struct, frozen=True, omit_defaults=True):
     attempt: AttemptId | None = None
     node: str = ""
     store_id: int = 0
+    key: str = ""
 
     @property
     def has_name(self) -> bool:

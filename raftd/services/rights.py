@@ -81,6 +81,7 @@ RIGHTS: dict[str, tuple[Role, ...]] = {
     "Admin/Uninvite": _OPERATORS,
     "Admin/GetInvitations": _OPERATORS,
     "Admin/RenewKey": _OPERATORS,
+    "Admin/UpdateKeys": _MEMBERS,
     # Run tasks.
     "Admin/Join": (Role.NEW_WORKER, *_NODES),
     "Scheduler/Attach": _NODES,
@@ -93,7 +94,6 @@ RIGHTS: dict[str, tuple[Role, ...]] = {
     "Consensus/GetReadIndex": _MEMBERS,
     "Consensus/GetLatestStart": _MEMBERS,
     "Consensus/CompareStates": _MEMBERS,
-    "Consensus/ShareKeys": _MEMBERS,
 }
 """For each call, the roles that may make it. The least powerful role comes first: a refusal names it."""
 

@@ -5,11 +5,11 @@ A worker has no log. It refuses every other call and names the leader.
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Awaitable, Callable
 from typing import Any
 
 from raftd.codec.mirror import parse_id
-from raftd.errors import NotLeader
+from raftd.errors import NotLeader, Rejected
 from raftd.pb import admin_pb2, scheduler_pb2
 from raftd.pb.admin_pb2_grpc import AdminServicer
 from raftd.pb.blobs_pb2_grpc import BlobsServicer
@@ -42,12 +42,13 @@ _RefusingServices = _refusing(SchedulerServicer, AdminServicer, BlobsServicer)
 
 
 class WorkerCalls(OwnAttemptCalls, Callers, _RefusingServices):  # type: ignore[misc,valid-type]  # made at runtime
-    """All services of a worker. ``members`` knows the members and the leader."""
+    """All services of a worker. ``members`` knows the members and the leader; ``renew`` gets a new certificate."""
 
-    def __init__(self, node: ServingNode, members: Discovery) -> None:
+    def __init__(self, node: ServingNode, members: Discovery, renew: Callable[[], Awaitable[None]]) -> None:
         super().__init__(node)
         self._node = node
         self._members = members
+        self._renew = renew
 
     async def of_attempt(self, attempt: AttemptId, token: str) -> ProvedCaller:
         """See ``Callers``. A worker does not know the owners of tasks."""
@@ -98,6 +99,18 @@ class WorkerCalls(OwnAttemptCalls, Callers, _RefusingServices):  # type: ignore[
         if (remote := members.remote(members.leader_name)) is not None:
             info.leader_address = remote.address
         return info
+
+    @served
+    async def UpdateKeys(
+        self, request: admin_pb2.UpdateKeysRequest, context: Context
+    ) -> admin_pb2.UpdateKeysResponse:
+        """Get the present signing keys and a new certificate from a member; see admin.proto."""
+        local = self._node.local
+        if local.encryption.trusted != request.certificates:
+            await self._renew()
+        if local.encryption.trusted != request.certificates:
+            raise Rejected(f"{local.name} got other signing keys than the leader has")
+        return admin_pb2.UpdateKeysResponse()
 
     @served
     async def Members(self, request: admin_pb2.MembersRequest, context: Context) -> admin_pb2.MembersResponse:

@@ -5,6 +5,9 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
+from functools import partial
+
 import grpc
 
 from raftd.codec.attach_messages import DOWN, UP
@@ -20,14 +23,19 @@ class AttachStream:
 
     When the stream has ended, ``send`` and ``receive`` raise a ``RaftdError`` whose type says why, for example
     ``IncarnationLost``.
+
+    Args:
+        check: raises an error if the leader has been proved by a signing key that may not be valid any more.
     """
 
-    def __init__(self, channel: grpc.aio.Channel, metadata: Metadata) -> None:
+    def __init__(self, channel: grpc.aio.Channel, metadata: Metadata, check: Callable[[], None]) -> None:
+        self._check = check
         self._channel = channel
         self._stream = Stream(SchedulerStub(channel).Attach(metadata=metadata))
 
     async def send(self, message: AttachUp) -> None:
         """Send one message, and wait if the leader is slow."""
+        self._check()
         try:
             await self._stream.write(UP.to_message(message))
         except grpc.aio.AioRpcError as error:
@@ -36,9 +44,11 @@ class AttachStream:
     async def receive(self) -> AttachDown:
         """Return the next message. Raises ``UnknownFormat`` if this version cannot read it."""
         try:
-            return DOWN.from_message(await self._stream.read())
+            message = await self._stream.read()
         except grpc.aio.AioRpcError as error:
             raise call_failed(error).error() from None
+        self._check()
+        return DOWN.from_message(message)
 
     async def close(self) -> None:
         """End the stream. Idempotent."""
@@ -54,6 +64,7 @@ class AttachTransport:
 
     async def connect(self, leader_name: str, address: str) -> AttachStream:
         """Open a stream to the leader. Raises ``PeerUnreachable`` if it cannot be reached."""
-        leader = RemoteNode(leader_name, 0, address)
+        leader, encryption = RemoteNode(leader_name, 0, address), self._caller.local.encryption
+        check = partial(encryption.check_keys, *encryption.keys)
         channel = await self._caller.open_connected(leader, bulk=False)
-        return AttachStream(channel, self._caller.metadata(leader))
+        return AttachStream(channel, self._caller.metadata(leader), check)

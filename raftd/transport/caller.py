@@ -11,7 +11,6 @@ from collections.abc import AsyncGenerator
 from enum import StrEnum
 
 import grpc
-from msgspec.structs import replace
 
 from raftd.errors import (
     DeadlinePassed,
@@ -23,7 +22,7 @@ from raftd.errors import (
     UnknownFormat,
     from_code,
 )
-from raftd.security.encryption import Encryption, explain_refusal, node_address
+from raftd.security.encryption import explain_refusal, node_address
 from raftd.transport.channels import (
     CONNECT_TIMEOUT_MS,
     LocalNode,
@@ -123,19 +122,24 @@ class Caller:
     def __init__(self, local: LocalNode, faults: FaultTable) -> None:
         self.local = local
         self._faults = faults
-        self._channels: dict[tuple[Purpose, RemoteNode], tuple[grpc.aio.Channel, bytes]] = {}
-        """For each purpose and node: the channel, and the certificate of this node with which it was opened."""
+        self._channels: dict[tuple[Purpose, RemoteNode], tuple[grpc.aio.Channel, bytes, tuple[str, ...]]] = {}
+        """For each purpose and node: the channel, and this node's certificate and signing keys when it was opened."""
+        self._replaced: list[grpc.aio.Channel] = []
+        """Channels of earlier signing keys. Closing them would cancel the tasks that wait for their last answers."""
 
     async def _channel(self, purpose: Purpose, remote: RemoteNode) -> grpc.aio.Channel:
         """Return the shared channel for this purpose and node."""
-        own = self.local.encryption.own
+        own, keys = self.local.encryption.own, self.local.encryption.keys
         kept = self._channels.get((purpose, remote))
+        if kept is not None and kept[2] != keys:
+            self._replaced.append(kept[0])
+            kept = None
         # A channel keeps the certificate with which it was opened, and connects again with it, even if it has expired.
         # An open connection continues to work. After it was lost, no call is left that needs the old channel.
         if kept is not None and (kept[1] == own or kept[0].get_state() is grpc.ChannelConnectivity.READY):
             return kept[0]
         opened = self.open(remote, bulk=purpose in (Purpose.BLOBS, Purpose.COMPLETE_OUTPUT))
-        self._channels[purpose, remote] = opened, own
+        self._channels[purpose, remote] = opened, own, keys
         if kept is not None:
             await kept[0].close()
         return opened
@@ -143,10 +147,6 @@ class Caller:
     def open(self, remote: RemoteNode, *, bulk: bool = False) -> grpc.aio.Channel:
         """Open a channel for one use, which the caller must close. ``bulk``: see ``channel_options``."""
         return open_channel(remote.address, self.local.encryption, remote.store_id, bulk=bulk)
-
-    def with_encryption(self, encryption: Encryption) -> Caller:
-        """Return a caller for the same node that shows another certificate."""
-        return Caller(replace(self.local, encryption=encryption), self._faults)
 
     def metadata(self, remote: RemoteNode, *more: tuple[str, str]) -> Metadata:
         """Return the metadata of a call to ``remote``."""
@@ -285,11 +285,13 @@ class Caller:
         self, remote: RemoteNode, method: str, request: bytes, purpose: Purpose, timeout: float | None
     ) -> AsyncGenerator[bytes, None]:
         """Send one request and yield the answers as bytes. Raises the errors of ``unary``."""
+        keys = self.local.encryption.keys
         channel = await self.connect(remote, purpose, CONNECT_TIMEOUT_S if timeout is None else timeout)
         ask: grpc.aio.UnaryStreamMultiCallable[bytes, bytes] = channel.unary_stream(method)
         call = ask(request, timeout=timeout, metadata=self.metadata(remote, (FORWARDED_KEY, self.local.name)))
         try:
             async for response in call:
+                self.local.encryption.check_keys(*keys)
                 yield response
         except grpc.aio.AioRpcError as error:
             raise call_failed(error) from None
@@ -299,5 +301,7 @@ class Caller:
     async def close(self) -> None:
         """Close every channel."""
         while self._channels:
-            _, (channel, _) = self._channels.popitem()
+            _, (channel, _, _) = self._channels.popitem()
             await channel.close()
+        while self._replaced:
+            await self._replaced.pop().close()

@@ -48,7 +48,7 @@ class LocalNode(Struct, frozen=True):
 
     Attributes:
         encryption: its certificate, and the signing certificates that it accepts.
-        token: the cluster's token, with which a member checks clients; empty on a worker. Nodes never send it.
+        tokens: the cluster's token for each of ``Encryption.keys``; empty on a worker. Nodes never send them.
         address: the address that it serves on.
         start: a random number that this process chose when it started, so that others notice a restart; 0 if unknown.
         own_starts: the numbers of all starts in the data directory of a member; only needed for Raft's streams.
@@ -58,7 +58,7 @@ class LocalNode(Struct, frozen=True):
     store_id: int
     name: str
     encryption: Encryption
-    token: str = ""
+    tokens: dict[str, str] = {}
     address: str = ""
     start: int = 0
     own_starts: Container[int] = ()

@@ -126,18 +126,6 @@ async def ask_latest_start(caller: Caller, remote: RemoteNode, timeout_s: float)
 
 ASK_TIMEOUT_S = 5.0
 
-SHARE_KEYS = "/raftd.v1.Consensus/ShareKeys"
-
-
-async def share_keys(caller: Caller, remote: RemoteNode, keys: bytes, certificates: bytes) -> None:
-    """Give another member the keys that sign certificates. Its own certificate shows that it is this member.
-
-    Raises:
-        RaftdError: it does not answer, or cannot store them.
-    """
-    request = consensus_pb2.ShareKeysRequest(keys=keys, certificates=certificates).SerializeToString()
-    await caller.unary_on_new_connection(remote, SHARE_KEYS, request, ASK_TIMEOUT_S)
-
 
 @dataclass(frozen=True, slots=True)
 class MemberReport:
@@ -165,12 +153,14 @@ async def member_reports(caller: Caller, remote: RemoteNode) -> AsyncGenerator[M
         PeerUnreachable: no node answers there, or the network is cut (fault injection).
         RaftdError: the member refuses.
     """
+    keys = caller.local.encryption.keys
     async with await caller.open_connected(remote) as channel:
         call = AdminStub(channel).WatchMembers(
             admin_pb2.WatchMembersRequest(), metadata=caller.metadata(remote)
         )
         try:
             async for response in call:
+                caller.local.encryption.check_keys(*keys)
                 yield _report(response)
         except grpc.aio.AioRpcError as error:
             raise call_failed(error).error() from None
@@ -207,13 +197,15 @@ async def join_cluster(
     return WorkerCredentials(answer.certificate, answer.trusted)
 
 
-async def renew_certificate(caller: Caller, remote: RemoteNode, public_key: bytes) -> WorkerCredentials:
+async def renew_certificate(
+    caller: Caller, remote: RemoteNode, public_key: bytes, token: str
+) -> WorkerCredentials:
     """Let a member sign a new certificate for this worker, which still has a valid one.
 
     Raises:
         RaftdError: the member does not answer, or refuses.
     """
-    request = admin_pb2.JoinRequest(public_key=public_key)
+    request = admin_pb2.JoinRequest(public_key=public_key, token=token)
     try:
         answer = await caller.unary(remote, JOIN, request.SerializeToString(), ASK_TIMEOUT_S)
     except CallFailed as failed:

@@ -17,7 +17,7 @@ import grpc
 
 from raftd.base.pauses import GrowingPause
 from raftd.codec.raft_messages import encode_message
-from raftd.errors import RaftdError
+from raftd.errors import PeerUnreachable, RaftdError
 from raftd.pb import consensus_pb2 as pb
 from raftd.pb.consensus_pb2_grpc import ConsensusStub
 from raftd.raft.messages import Message
@@ -148,6 +148,7 @@ class RaftSender:
 
     async def _send_until_ended(self, channel: grpc.aio.Channel) -> CallFailed:
         """Open a stream and send batches. Return the status with which the stream has ended."""
+        keys = self._local.encryption.keys
         stream = Stream(ConsensusStub(channel).Stream(metadata=call_metadata(self._local, self.remote)))
         # If the stream ends while there is nothing to send, wake the loop below. Its write then raises the status.
         stream.call.add_done_callback(lambda _: self._batch_due.set())
@@ -157,6 +158,7 @@ class RaftSender:
             unconfirmed_count = 0
             while True:
                 await self._batch_due.wait()
+                self._local.encryption.check_keys(*keys)
                 messages = self._take_batch()
                 if not self._queue:
                     self._batch_due.clear()
@@ -170,6 +172,8 @@ class RaftSender:
                     unconfirmed_count -= BATCHES_PER_RECEIPT
         except grpc.aio.AioRpcError as error:
             return call_failed(error)
+        except PeerUnreachable as error:
+            return CallFailed(grpc.StatusCode.UNAVAILABLE, error.message)
         finally:
             stream.call.cancel()
 

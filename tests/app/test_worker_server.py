@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager
-from datetime import UTC, datetime, timedelta
 from pathlib import Path
 from typing import Any
 
@@ -28,11 +27,9 @@ from raftd.pb.admin_pb2_grpc import AdminStub
 from raftd.pb.blobs_pb2_grpc import BlobsStub
 from raftd.pb.scheduler_pb2_grpc import SchedulerStub
 from raftd.scheduler.blob_records import find_blob
-from raftd.security.certificates import create_signer, valid_keys
 from raftd.security.join_file import WORKER, JoinFile, read, write
 from raftd.storage.directory import WorkerDirectory
 from raftd.storage.identity import read_identity
-from raftd.storage.key_files import read_trusted
 from raftd.transport.caller import CallFailed
 from raftd.transport.channels import NODE_KEY, RemoteNode
 from tests.app.test_member_server import fatal, founded, running
@@ -265,29 +262,5 @@ def test_a_worker_needs_its_invitation_only_until_it_has_a_certificate(
             await accept_invitation(path, await invited(config))
         await accept_invitation(path, replace(invitation, token="wrong"))
         assert not any(TOKEN.encode() in file.read_bytes() for file in config.data_dir.iterdir())
-
-    run(scenario())
-
-
-@pytest.mark.parametrize("days", [0, 3], ids=["while the key is replaced", "after the worker has missed it"])
-def test_a_certificate_without_end_follows_the_signing_key(tmp_path: Path, days: int) -> None:
-    async def scenario() -> None:
-        member = founded(tmp_path, 1, one_machine=True)
-        config = worker_config(tmp_path, member.listen)
-        async with running(member), working(config) as worker:
-            await eventually(lambda: worker.node.slots_ready, 30, "its slot")
-        now, own = datetime.now(UTC), read(member.join_file)
-        keys = valid_keys(now, own.signer, create_signer(CLUSTER, now - timedelta(days=days)))
-        certificates = keys.certificate.decode()
-        renewed = replace(own, signing_key=keys.key.decode(), signing_certificates=certificates)
-        write(member.join_file, renewed, replace=True)
-        # While the members accept its old certificate, the worker needs no invitation.
-        invitation = replace(read(config.join_file), signing_certificates=certificates)
-        write(config.join_file, invitation if days else replace(invitation, token="withdrawn"), replace=True)
-        async with running(member), working(config) as worker:
-            await eventually(
-                lambda: read_trusted(str(config.data_dir)) == keys.certificate, 30, "the new key"
-            )
-            await eventually(lambda: worker.node.slots_ready, 30, "its slot")
 
     run(scenario())

@@ -25,6 +25,7 @@ from raftd.raft.membership import ChangeKind, MemberChange
 from raftd.scheduler.commands import (
     Batch,
     Cancel,
+    ChangeKeys,
     Command,
     CompareStates,
     DeclareDead,
@@ -69,6 +70,7 @@ from raftd.scheduler.model import (
     Dependency,
     Eligibility,
     FencingToken,
+    Keys,
     NodeRole,
     StopReason,
     TaskSpec,
@@ -161,6 +163,7 @@ COMMANDS: list[Command] = [
     CompareStates(),
     UseFormat(4),
     RecordBackup("n1", "anna"),
+    ChangeKeys(Keys(), Keys(("old", "new"), "new", 1), "anna"),
 ]
 
 

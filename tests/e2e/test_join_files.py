@@ -10,6 +10,7 @@ from pathlib import Path
 
 import pytest
 
+from raftd.errors import ExitCode
 from raftd.security.join_file import read
 from tests.e2e.conftest import COMMAND_TIMEOUT_S, Cluster, says
 from tests.support import free_port, free_ports, wait_until
@@ -84,16 +85,18 @@ def test_a_cluster_starts_from_join_files_and_never_forgets_a_vote(farm: Cluster
     # The members allow all kinds of tasks.
     farm.run("--join-file", "n1.join", "submit", "shell", "--wait", "--", "true")
 
-    # The same command starts a member again. If the signing key was replaced in the meantime, it gets the new one.
+    # The same command starts a member again. A renewal of the signing key waits for it.
     first.terminate()
     first.wait(COMMAND_TIMEOUT_S)
     renew = ("--join-file", "n2.join", "cluster", "renew-key")
-    assert farm.json(*renew)["missing"].keys() == {"n1"}
+    assert (
+        "raftctl node remove n1" in farm.run(*renew, "--timeout", "2s", code=ExitCode.WAIT_TIMED_OUT).stderr
+    )
     again, said = start("n1")
     says(said, "incarnation 2) serves on")
-    wait_until(lambda: not farm.json(*renew)["missing"], 60, "n1 has the new signing key")
+    farm.run(*renew)
     keys = {read(farm.home / f"{name}.join").signing_key for name in ("n1", "n2", "n3")}
-    assert [key.count("BEGIN PRIVATE KEY") for key in keys] == [2]
+    assert [key.count("BEGIN PRIVATE KEY") for key in keys] == [1]
 
     # If its disk is lost, the same command must not create an empty store that does not know the member's votes.
     again.kill()

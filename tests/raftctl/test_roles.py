@@ -43,7 +43,7 @@ SUBMITTER = VIEWER | calls(
 )
 OF_ATTEMPTS = calls(Scheduler="DeclareWaiting")
 OF_NODES = calls(Scheduler="Attach StoreLogs", Admin="Join", Blobs="PutCopies GetCopies")
-OF_MEMBERS = {call for call in CALLS if call.startswith("Consensus/")}
+OF_MEMBERS = {call for call in CALLS if call.startswith("Consensus/")} | calls(Admin="UpdateKeys")
 OPERATOR = set(CALLS) - OF_ATTEMPTS - OF_NODES - OF_MEMBERS
 EXPECTED = {
     "a stranger": set(),
@@ -59,7 +59,7 @@ EXPECTED = {
 
 REQUESTS = {
     "Admin/TransferLeadership": admin_pb2.TransferLeadershipRequest(target="nobody").SerializeToString(),
-    "Admin/RenewKey": b"\xf8\x07\x01",  # an unknown field, so that the handler refuses it and the keys stay
+    "Admin/RenewKey": admin_pb2.RenewKeyRequest(certificates="do not begin").SerializeToString(),
 }
 """All other requests are empty. Most handlers refuse them as invalid, which shows that the gate has let them pass."""
 

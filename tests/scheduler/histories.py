@@ -23,6 +23,7 @@ from raftd.scheduler import queries
 from raftd.scheduler.commands import (
     Batch,
     Cancel,
+    ChangeKeys,
     Command,
     CompareStates,
     Expire,
@@ -64,6 +65,7 @@ from raftd.scheduler.model import (
     Eligibility,
     FencingToken,
     Health,
+    Keys,
     NodeRole,
     Settings,
     StopReason,
@@ -526,7 +528,8 @@ class Historian:
             case 4:
                 invited = random.choice(("anna", "ben", "", "x" * 70))
                 invite = Invite(invited, "operator", b"digest", random.choice((0, 0, 5_000, _U64)))
-                return random.choice((invite, Uninvite(invited), CompareStates(), RecordBackup("n1")))
+                keys = ChangeKeys(Keys(), Keys(("old", "new"), "new"))
+                return random.choice((invite, Uninvite(invited), CompareStates(), RecordBackup("n1"), keys))
             case _:
                 return random.choice(
                     (SetSettings(random.choice(_SETTINGS)), UseFormat(random.choice((0, FORMAT))))

@@ -17,16 +17,16 @@ from raftd.base.filesystem import RealFileSystem
 from raftd.errors import InvalidRequest, WrongIdentity
 from raftd.security.certificates import (
     CLOCK_DIFFERENCE,
-    KEY_STEP,
     Signer,
     create_key,
     create_signer,
     issue,
     public_key,
+    signing_key_of,
     valid_keys,
     validity_of,
 )
-from raftd.security.encryption import Owner, cluster_name, owner_of, store_name
+from raftd.security.encryption import Owner, cluster_name, key_id, owner_of, store_name
 from raftd.storage.key_files import CERTIFICATE_FILE, TRUSTED_FILE, write_certificate
 
 CLUSTER = 0xC1
@@ -122,32 +122,35 @@ def test_the_signing_key_can_be_replaced(tmp_path: Path, new_first: bool) -> Non
     assert connect(after, before, store_name(0x1A)) == (WORKER, MEMBER)
 
 
-def test_a_new_signing_key_replaces_the_old_one_in_two_steps() -> None:
-    old, new = create_signer(CLUSTER), create_signer(CLUSTER, NOW.replace(microsecond=0))
-    first_step = Signer(old.key + new.key, old.certificate + new.certificate)
-    second_step = Signer(new.key + old.key, new.certificate + old.certificate)
-    moment = timedelta(milliseconds=1)
-    for known in ((old, new), (new, old), (first_step,), (second_step, old)):
-        for after, valid in (
-            (timedelta(0), first_step),
-            (KEY_STEP - moment, first_step),
-            (KEY_STEP, second_step),
-            (2 * KEY_STEP - moment, second_step),
-            (2 * KEY_STEP, new),
-        ):
-            assert valid_keys(new.created_at + after, *known) == valid
-    assert first_step.replaced_at == new.created_at + 2 * KEY_STEP
-    assert (first_step.is_being_replaced, new.is_being_replaced) == (True, False)
+def together(*keys: Signer) -> Signer:
+    return Signer(b"".join(one.key for one in keys), b"".join(one.certificate for one in keys))
 
 
-def test_two_new_signing_keys_are_accepted_if_two_leaders_have_created_them() -> None:
-    old, one, other = (
-        create_signer(CLUSTER),
-        *(create_signer(CLUSTER, NOW + timedelta(hours=h)) for h in (0, 1)),
-    )
-    both = valid_keys(NOW + 2 * KEY_STEP, old, other, one)
-    assert both == valid_keys(NOW + 2 * KEY_STEP, one, old, other)
-    assert both == Signer(other.key + one.key, other.certificate + one.certificate)
+def test_a_member_follows_the_keys_in_the_log_and_never_goes_back() -> None:
+    steps = [old := create_signer(CLUSTER)]
+    for _ in range(2):
+        new = create_signer(CLUSTER, old.certificate)
+        steps += [together(old, new), together(new, old), old := new]
+    for at, own in enumerate(steps):
+        for earlier in steps[:at]:  # the member applies old entries, and even has their keys
+            assert valid_keys(list(earlier.keys), own, earlier) == own
+        for later in steps[at:]:
+            assert valid_keys(list(later.keys), own, later) == later
+        assert valid_keys((), own, steps[-1]) == own
+    assert valid_keys(list(steps[1].keys), steps[0]) == steps[0], "it has not received the new key yet"
+
+
+def test_a_certificate_in_the_log_is_not_accepted_with_another_private_key() -> None:
+    old = create_signer(CLUSTER)
+    new = create_signer(CLUSTER, old.certificate)
+    assert valid_keys(list(together(old, new).keys), old, Signer(create_key(), new.certificate)) == old
+
+
+def test_only_the_signature_shows_which_key_has_made_a_certificate() -> None:
+    old, new = create_signer(CLUSTER), create_signer(CLUSTER)
+    forged = issue(Signer(old.key, new.certificate), public_key(create_key()), MEMBER, NOW)
+    assert signing_key_of(forged, new.certificate + old.certificate) == key_id(old.certificate)
+    assert not signing_key_of(forged, new.certificate)
 
 
 def test_a_certificate_is_valid_an_hour_before_it_is_issued_and_ends(tmp_path: Path) -> None:

@@ -183,7 +183,7 @@ class ServedCluster:
             history=member.history,
             awaited=member.awaited,
             copies=copies,
-            signing_keys=SigningKeys(member.parts.config, joined, caller, members.remotes),
+            signing_keys=SigningKeys(replace(member.parts, local=local), joined),
         )
         self.cluster.wire.reads[member.store_id] = PeerCalls(caller, members.remote)
         services = Services(

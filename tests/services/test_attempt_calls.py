@@ -59,7 +59,9 @@ def test_a_node_knows_whether_the_client_of_a_complete_output_is_there(tmp_path:
         output.write("stdout", b"hello")
         server = grpc.aio.server()
         worker = SimpleNamespace(local=worker_node(0xC1, 9, "w1"), executor=SimpleNamespace(logs=store))
-        add_SchedulerServicer_to_server(WorkerCalls(cast("Any", worker), cast("Any", None)), server)
+        add_SchedulerServicer_to_server(
+            WorkerCalls(cast("Any", worker), cast("Any", None), cast("Any", None)), server
+        )
         port = server.add_insecure_port("127.0.0.1:0")
         await server.start()
         for consume in (True, False):

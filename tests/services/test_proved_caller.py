@@ -5,6 +5,8 @@ from __future__ import annotations
 from pathlib import Path
 from urllib.parse import quote
 
+from msgspec.structs import replace
+
 from raftd.pb import admin_pb2 as pb
 from raftd.pb.admin_pb2_grpc import AdminServicer, AdminStub
 from raftd.services.client_port import MAX_USER_CHARS
@@ -36,7 +38,7 @@ def test_with_the_token_of_the_cluster_the_client_says_its_name(tmp_path: Path) 
         metadata = ((USER_KEY, quote("ä" * 1000)), (CALLER_KEY, ProvedCaller(Role.MEMBER).to_header()))
         async with serving(host), channel_to(host.address) as channel:
             await AdminStub(channel).NodeInfo(pb.NodeInfoRequest(), metadata=metadata)
-        assert admin.caller == ProvedCaller(Role.OPERATOR, "ä" * MAX_USER_CHARS)
+        assert replace(admin.caller, key="") == ProvedCaller(Role.OPERATOR, "ä" * MAX_USER_CHARS)
 
     run(scenario())
 
@@ -57,6 +59,6 @@ def test_only_a_member_can_pass_a_caller_on(tmp_path: Path) -> None:
                 async with channel_of(node, host.address) as channel:
                     metadata = (*call_metadata(node, host.remote), *said)
                     await AdminStub(channel).NodeInfo(pb.NodeInfoRequest(), metadata=metadata)
-                assert admin.caller == expected
+                assert replace(admin.caller, key="") == expected
 
     run(scenario())

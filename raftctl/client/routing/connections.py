@@ -11,6 +11,7 @@ from typing import Any, TypeAlias, TypeVar
 from urllib.parse import quote
 
 from grpc import aio
+from msgspec.structs import replace
 
 from raftctl.client import errors
 from raftctl.client.routing.addresses import AddressBook
@@ -134,6 +135,7 @@ class Connections:
         self._sender = (("raftd-version", __version__), ("raftd-user", quote(user_name())))
         self._encryption = Encryption(endpoints.certificates.encode())
         self._stubs: dict[str, Stubs] = {}
+        self._replaced: list[Stubs] = []  # of earlier signing keys; calls may still use them
         self._closed = False
 
     @property
@@ -166,22 +168,32 @@ class Connections:
         if not self._closed and self.nodes.last_leader != self.endpoints.last_leader:
             self.endpoints.note_leader(self.nodes.last_leader)
         self._closed = True
-        await asyncio.gather(*(stubs.close() for stubs in self._stubs.values()))
+        await asyncio.gather(*(stubs.close() for stubs in (*self._stubs.values(), *self._replaced)))
         self._stubs.clear()
 
     @contextlib.contextmanager
-    def calling(self, address: str) -> Iterator[None]:
+    def calling(self, address: str, token: str = "") -> Iterator[None]:
         """Convert the errors of a call to one node within the block, and note what they show about the nodes.
+
+        Args:
+            token: the token of ``endpoints`` when the call began, if that was long before this block.
 
         Raises:
             NodeUnreachable: the node cannot be reached, or an ``asyncio.timeout`` within the block has expired.
             ClientClosed: the client was closed during the call.
             RaftdError: what the node answered.
         """
+        token = token or self.endpoints.token
         try:
             yield
         except aio.AioRpcError as error:
-            raise self._note_failure(address, error) from error
+            found = self._note_failure(address, error)
+            if isinstance(found, errors.NodeUnreachable | errors.Unauthenticated):
+                self._read_keys_again()
+            if isinstance(found, errors.Unauthenticated) and token != self.endpoints.token:
+                # All callers repeat a request after this error.
+                found = errors.PeerUnreachable("the token of the cluster was replaced")
+            raise found from error
         except TimeoutError:
             self.nodes.note_silence(address)
             raise errors.NodeUnreachable(f"{self.nodes.name_of(address)} does not answer in time") from None
@@ -191,6 +203,19 @@ class Connections:
             if self._closed and task is not None and not task.cancelling():
                 raise errors.ClientClosed("the client was closed before the cluster had answered") from None
             raise
+
+    def _read_keys_again(self) -> None:
+        """Use the token and the certificates that the join file contains now, unless it belongs to another cluster."""
+        with contextlib.suppress(errors.RaftdError, OSError):
+            old = self.endpoints
+            new = old if old.find_again is None else old.find_again()
+            if new.certificates != old.certificates:
+                encryption = Encryption(new.certificates.encode())
+                if encryption.cluster_id != self._encryption.cluster_id:
+                    return
+                self._replaced += self._stubs.values()
+                self._encryption, self._stubs, self.refusal = encryption, {}, None
+            self.endpoints = replace(old, token=new.token, certificates=new.certificates)
 
     def _note_failure(self, address: str, error: aio.AioRpcError) -> errors.RaftdError:
         name = self.nodes.name_of(address)
@@ -273,6 +298,7 @@ class Connections:
             RaftdError: what the node answered, or why the stream broke.
         """
         call = pick(self.stubs(address))(request, metadata=self.metadata)
+        token = self.endpoints.token
         reading: asyncio.Future[Any] | None = None
         ends = set() if until is None else {until}
         try:
@@ -282,7 +308,7 @@ class Connections:
                 if not reading.done():
                     yield None
                     continue
-                with self.calling(address):
+                with self.calling(address, token):
                     response = reading.result()
                 reading = None
                 if response is aio.EOF:

@@ -19,7 +19,7 @@ from raftctl.cluster.ports import metrics_address
 from raftctl.cluster.request import DEFAULT_SIZE, MAX_SIZE, MAX_WORKERS, UpRequest, check_kinds
 from raftctl.cluster.start_errors import Degraded
 from raftctl.cluster.starting import Outcome
-from raftctl.commands.cluster import conditions, join_files, listing, recovery
+from raftctl.commands.cluster import conditions, join_files, keys, listing, recovery
 from raftctl.commands.cluster.local import Moved, Name, launching, local_directory
 from raftctl.commands.node.eligibility import drained
 from raftctl.discovery import defaults
@@ -145,7 +145,8 @@ app.command()(join_files.prepare)
 app.command()(join_files.invite)
 app.command()(join_files.invitations)
 app.command()(join_files.uninvite)
-app.command("renew-key")(join_files.renew_key)
+app.command("renew-key")(keys.renew_key)
+app.command("update-file")(keys.update_file)
 app.command()(recovery.recover)
 
 

@@ -5,6 +5,7 @@ from pathlib import Path
 from typing import Annotated, Any
 
 import typer
+from msgspec.structs import replace
 
 from raftctl import views
 from raftctl.base.durations import format_duration, parse_duration_ms
@@ -19,7 +20,6 @@ from raftctl.cluster.request import ALLOW_NONE, check_kinds
 from raftctl.discovery.choice import check_cluster_name
 from raftctl.discovery.cluster_files import ClusterDirectory
 from raftctl.discovery.find import find_endpoints
-from raftctl.discovery.locks import exclusive
 from raftctl.errors import UsageError, naming_file
 from raftd.security import join_file
 
@@ -127,10 +127,13 @@ async def invite(
     file = Path(f"{name}.join")
     join_files.check_new([file], force=force)
     own = join_file.read(used_file(asked))
-    members = member_words(await client.admin.members())
+    membership = await client.admin.members()
     token = await client.admin.invite(name, role, duration_ms=duration_ms)
     allowed = join_file.allowed(kinds) if role == join_file.WORKER else ()
-    content = own.for_invitation(name, role, token, members, allowed)
+    content = replace(
+        own.for_invitation(name, role, token, member_words(membership), allowed),
+        signing_certificates=membership.certificates,
+    )
     with naming_file(file):
         join_file.write(file, content, replace=force)
     owner = "workers" if role == join_file.WORKER else f"{name} ({role})"
@@ -172,40 +175,6 @@ async def uninvite(asked: Invocation, client: AsyncClient, name: Invited) -> Non
     """
     await client.admin.uninvite(name)
     emit(asked, {"name": name}, [name], lambda: f"withdrew the invitation {name}")
-
-
-async def renew_key(asked: Invocation, client: AsyncClient) -> None:
-    """Replace the key that signs certificates.
-
-    A removed member still has the old key, which is accepted for two more days. The cluster continues to run. Join
-    files of persons and workers that were written before work for one more day.
-
-    Examples:
-      raftctl cluster renew-key
-      raftctl cluster renew-key -o json
-    """
-    found = await client.admin.renew_key()
-    if client.cluster:  # the workers of a local cluster see the new key in their join file
-        directory = ClusterDirectory(client.cluster)
-        with interrupts.raising(), exclusive(directory.name, asked.timeout_s()):
-            join_files.refresh_invitation(directory, directory.require())
-    left = format_duration(found.left_ms)
-    emit(
-        asked,
-        {"old_key_ends_in_ms": found.left_ms, "missing": dict(found.missing)},
-        found.missing,
-        lambda: f"the cluster has a new signing key; the old one is accepted for {left} more",
-    )
-    if not asked.machine:
-        for name, why in found.missing.items():
-            say(
-                asked,
-                f"{name} does not have the new key yet, and must be back within {left} to get it: {why}",
-            )
-        say(
-            asked,
-            "try: write new join files for persons and workers today: raftctl cluster invite NAME --role ROLE",
-        )
 
 
 async def invitations(asked: Invocation, client: AsyncClient) -> None:

@@ -195,6 +195,10 @@ async def remove(
     output.emit(asked, value, [name], lambda: f"removed {name}{by_hand}; {_voters_text(members)}")
     _note_kept_files(asked, name, kept)
     _note_even_voters(asked, members)
+    if not is_worker and not asked.machine:
+        output.say(
+            asked, f"{name} still knows the cluster's secrets; try: {_command(asked, 'cluster renew-key')}"
+        )
 
 
 # --- new nodes -------------------------------------------------------------------------------------------------------

@@ -44,6 +44,7 @@ REMOTE = (
     "cluster invite anna --role viewer",
     "cluster uninvite anna",
     "cluster renew-key",
+    "cluster update-file anna.join",
     "bench commit --duration 1s",
 )
 """Commands that change something on any cluster, or on its nodes, with example arguments."""

@@ -157,16 +157,6 @@ def test_an_invitation_is_written_to_a_file_and_can_be_withdrawn(shell: Shell, c
     assert shell("cluster", "invitations", "-o", "name").out == "anna\n"
 
 
-@pytest.mark.cluster(3)
-def test_renew_key_names_the_members_that_do_not_have_the_new_key(shell: Shell, cluster: Cluster) -> None:
-    cluster.stop("n3")
-    ran = shell("cluster", "renew-key")
-    assert ran.out == "the cluster has a new signing key; the old one is accepted for 1d23h more\n"
-    assert "n3 does not have the new key yet, and must be back within 1d23h" in ran.err
-    assert "n2" not in ran.err
-    assert "write new join files" in ran.err
-
-
 def test_a_new_member_gets_a_join_file_if_the_command_has_the_signing_key(
     cluster: Cluster, capsys: pytest.CaptureFixture[str]
 ) -> None:
@@ -193,7 +183,7 @@ def test_a_new_member_gets_a_join_file_if_the_command_has_the_signing_key(
     assert "n1.join has no key to sign the certificate of a new node" in capsys.readouterr().err
 
 
-def test_an_invitation_contains_the_certificates_of_the_file_that_was_used(
+def test_an_invitation_contains_the_certificates_and_no_key(
     cluster: Cluster, capsys: pytest.CaptureFixture[str]
 ) -> None:
     used = write_file_of(cluster)

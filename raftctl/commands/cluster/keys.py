@@ -1,0 +1,110 @@
+"""``raftctl cluster renew-key`` and ``update-file``: replace the secrets of the members, and update join files."""
+
+from pathlib import Path
+from typing import Annotated
+
+import typer
+from msgspec.structs import replace
+
+from raftctl.cli import interrupts
+from raftctl.cli.options import Invocation
+from raftctl.cli.output import emit, progress, say
+from raftctl.client.async_client import AsyncClient
+from raftctl.client.polling import Wait
+from raftctl.cluster import join_files
+from raftctl.commands.cluster.join_files import member_words, used_file
+from raftctl.discovery.cluster_files import ClusterDirectory
+from raftctl.discovery.locks import exclusive
+from raftctl.errors import CliError, UsageError, naming_file
+from raftd.security import join_file
+
+TIMEOUT_S = 30.0
+PAUSE_S = 0.2
+
+
+async def renew_key(asked: Invocation, client: AsyncClient) -> None:
+    """Replace the secrets that a removed member still has.
+
+    These are the key that signs certificates, and the cluster's token. Tasks continue to run. The command waits for all
+    members and all connected workers; if it is interrupted, run it again. Join files of persons and workers then need
+    `cluster update-file`.
+
+    Examples:
+      raftctl cluster renew-key
+      raftctl --join-file m1.join cluster renew-key --timeout 5m
+    """
+    stored = ""
+
+    async def lacks() -> str:
+        nonlocal stored
+        step = await client.admin.renew_key(stored)
+        stored = _store(asked, client, step.certificates)
+        if step.ended:
+            return ""
+        if not step.missing and stored != step.certificates:
+            raise CliError(
+                f"{used_file(asked)} is a copy of a member's file, and stops working with the next step",
+                "continue on a member with its own file, or with the file that this writes: "
+                "raftctl cluster invite NAME --role operator",
+            )
+        waiting = "".join(f"; waiting for {name}: {why}" for name, why in step.missing.items())
+        return f"the old key is still accepted{waiting}"
+
+    with progress(asked) as show:
+        await Wait(asked.timeout_s(TIMEOUT_S), show).until(lacks, pause_s=PAUSE_S)
+    # The removed machine may have added a member or an invitation before the end, so show all of them.
+    members = {one.name: one.address for one in (await client.admin.members()).members}
+    invited = {one.name: one.role for one in await client.admin.invitations()}
+    lines = (
+        "replaced the signing key and the cluster's token; check that you know all who still have access",
+        *(f"  member {name} at {address}" for name, address in members.items()),
+        *(f"  invitation {name} ({role})" for name, role in invited.items()),
+    )
+    emit(asked, {"members": members, "invitations": invited}, members, lambda: "\n".join(lines))
+    if not asked.machine:
+        say(
+            asked, "other join files have only the old key; copy those of members again. Running workers stay"
+        )
+        say(asked, "try: for the files of persons and workers: raftctl cluster update-file FILE...")
+
+
+def _store(asked: Invocation, client: AsyncClient, certificates: str) -> str:
+    """Write the certificates to the join files that no member writes. Return those in the file of this command."""
+    if client.cluster:
+        directory = ClusterDirectory(client.cluster)
+        with interrupts.raising(), exclusive(directory.name, asked.timeout_s()):
+            join_files.refresh_invitation(directory, directory.require())
+    path = used_file(asked)
+    own = join_file.read(path)
+    if own.role == join_file.MEMBER or own.signing_certificates == certificates:
+        return own.signing_certificates
+    with naming_file(path):
+        join_file.write(path, replace(own, signing_certificates=certificates), replace=True)
+    return certificates
+
+
+async def update_file(
+    asked: Invocation,
+    client: AsyncClient,
+    files: Annotated[list[Path], typer.Argument(metavar="FILE...", help="Join files of persons or workers.")],
+) -> None:
+    """Write the present keys and members into join files.
+
+    Each file keeps its invitation, so its workers stay. Running programs and workers read it again by themselves.
+
+    Examples:
+      raftctl cluster update-file anna.join farm.join
+    """
+    own, found = join_file.read(used_file(asked)), await client.admin.members()
+    contents = {path: join_file.read(path) for path in files}
+    for path, one in contents.items():
+        if one.role == join_file.MEMBER or one.cluster_id != own.cluster_id:
+            raise UsageError(
+                f"{path} is not an invitation to this cluster", "leave it out; a member updates its own file"
+            )
+    for path, one in contents.items():
+        updated = replace(one, members=member_words(found), signing_certificates=found.certificates)
+        with naming_file(path):
+            join_file.write(path, updated, replace=True)
+    names = [str(path) for path in contents]
+    emit(asked, {"files": names}, names, lambda: f"updated {', '.join(names)}")

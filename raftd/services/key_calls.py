@@ -1,0 +1,122 @@
+"""Replaces the signing key and the cluster's token while the cluster runs. ``raftd.scheduler.keys`` has the steps.
+
+Each call of ``RenewKey`` asks all nodes, and takes at most one step. The leader keeps nothing between two calls, so
+another leader or another command can continue at any time.
+
+The leader sends the new key to the addresses of the members. No call returns it: a removed member could make that call.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import Sequence
+
+from raftd.errors import ConfigError, RaftdError, Rejected
+from raftd.pb import admin_pb2 as pb
+from raftd.scheduler.commands import ChangeKeys
+from raftd.scheduler.keys import next_step
+from raftd.scheduler.model import Health, Keys
+from raftd.security.certificates import Signer, create_signer
+from raftd.services.grpc_status import Context, served
+from raftd.services.proved_caller import proved_caller
+from raftd.services.serving_member import MemberService, on_leader
+from raftd.transport.channels import RemoteNode
+
+log = logging.getLogger(__name__)
+
+UPDATE_KEYS = "/raftd.v1.Admin/UpdateKeys"
+ANSWER_S = 2.0
+
+_FOR_MEMBER = "start it, or: raftctl node remove {}"
+_FOR_WORKER = "stop it, or: raftctl node remove {} --force"
+
+
+class KeyCalls(MemberService):
+    """The calls of the Admin service that replace the signing key."""
+
+    @served
+    @on_leader(repeatable=True)
+    async def RenewKey(self, request: pb.RenewKeyRequest, context: Context) -> pb.RenewKeyResponse:
+        """Take the next step if all nodes and the caller have taken the present one; see admin.proto."""
+        member, own = self._member, self._member.signing_keys
+        await member.forwarder.until_current(context)
+        own.update()
+        keys, missing = member.state.keys, {}
+        # An earlier leader may have failed before it gave its new key to this one. That key has signed nothing yet.
+        if keys.new not in own.used.keys if keys.new else not request.certificates:
+            await self._begin(keys, context)
+        elif keys.new:
+            missing = await self._missing()
+            if not missing and request.certificates.encode() == own.used.certificate:
+                await self._step(keys, context)
+        if member.state.keys != keys and member.state.keys.new:
+            missing = await self._missing()
+        return pb.RenewKeyResponse(
+            missing=missing, certificates=own.used.certificate.decode(), ended=not member.state.keys.new
+        )
+
+    async def _step(self, before: Keys, context: Context) -> None:
+        if (after := next_step(before, len(self._member.state.removed_stores))) is None:
+            await self._begin(before, context)
+        else:
+            await self._execute(ChangeKeys(before, after, proved_caller().user), context)
+
+    async def _begin(self, before: Keys, context: Context) -> None:
+        member, own = self._member, self._member.signing_keys
+        new = create_signer(member.local.cluster_id, own.used.certificate)
+        old_name, (new_name,) = next(iter(own.used.keys)), new.keys
+        after = Keys((old_name, new_name), new_name, len(member.state.removed_stores))
+        await self._execute(ChangeKeys(before, after, proved_caller().user), context)
+        own.update(new)
+
+    async def _missing(self) -> dict[str, str]:
+        """Tell the nodes to take the present step. Return the names of those that have not, and why."""
+        member, used = self._member, self._member.signing_keys.used
+        keys = member.state.keys
+        request = pb.UpdateKeysRequest(
+            certificates=used.certificate, keys=b"" if keys.trusted[0] == keys.new else used.key
+        )
+        others = [one for one in member.members.remotes() if one.store_id != member.local.store_id]
+        # Members come first, because a worker gets its certificate from any of them.
+        if missing := await self._ask(others, request, _FOR_MEMBER):
+            return missing
+        workers = [
+            RemoteNode(one.name, one.store_id, one.address)
+            for one in member.state.nodes.values()
+            if one.health is not Health.LOST
+            and not (member.members.name_of(one.store_id) or member.members.is_removed(one.store_id))
+        ]
+        return await self._ask(workers, pb.UpdateKeysRequest(certificates=used.certificate), _FOR_WORKER)
+
+    async def _ask(
+        self, nodes: Sequence[RemoteNode], request: pb.UpdateKeysRequest, advice: str
+    ) -> dict[str, str]:
+        async def problem(node: RemoteNode) -> str:
+            try:
+                await self._member.caller.unary_on_new_connection(
+                    node, UPDATE_KEYS, request.SerializeToString(), ANSWER_S
+                )
+            except RaftdError as error:
+                return f"{error.message} (try: {error.try_ or advice.format(node.name)})"
+            return ""
+
+        problems = await asyncio.gather(*map(problem, nodes))
+        return {node.name: text for node, text in zip(nodes, problems, strict=True) if text}
+
+    @served
+    async def UpdateKeys(self, request: pb.UpdateKeysRequest, context: Context) -> pb.UpdateKeysResponse:
+        """Take the present step, with the new key in the request; see admin.proto."""
+        member, own = self._member, self._member.signing_keys
+        await member.forwarder.until_current(context)
+        received = Signer(request.keys, request.certificates if request.keys else b"")
+        if not received.keys.keys() <= set(member.state.keys.trusted):
+            log.warning("refused a signing key from %s: the log does not name it", proved_caller().node)
+            raise Rejected(f"{member.local.name} refuses a signing key that the log does not name")
+        own.update(received)
+        if own.used.certificate != request.certificates:
+            raise ConfigError(
+                f"{member.local.name} has other signing keys than the leader",
+                try_="copy token, signing_certificates and signing_key from the leader's join file, and restart it",
+            )
+        return pb.UpdateKeysResponse()
