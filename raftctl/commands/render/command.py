@@ -115,32 +115,7 @@ async def render(
     if bundle is not None:
         frame = replace(frame, scene=f"blob:{(await client.blob_put(bundle)).digest}")
     job = await _submit(asked, client, frame, priority, request_id or new_request_id())
-    again = f"run it again with --request-id {job.request_id}"
-    try:
-        # Writing the file needs Mitsuba. Import it while the cluster renders, so that this takes no extra time.
-        (tasks, fetched), _ = await asyncio.gather(
-            _collect(asked, client, job), asyncio.to_thread(picture.load_mitsuba)
-        )
-        whole = picture.assemble(fetched)
-        await asyncio.to_thread(picture.write_picture, whole, file)
-    except asyncio.CancelledError:
-        say_continues(asked, (job.job_id,))
-        output.say(asked, f"to continue, {again}")
-        raise
-    except OSError as error:
-        raise CliError(after_submission(error, job.job_id).message, again) from error
-    summary = {
-        "output": str(file),
-        "sha256": hashlib.sha256(file.read_bytes()).hexdigest(),
-        "job_id": job.job_id,
-        "request_id": job.request_id,
-        "width": whole.width,
-        "height": whole.height,
-        "tiles": len(fetched),
-        "elapsed_ms": round((time.monotonic() - began_s) * 1000),
-        "rendered_again": sum(map(_was_lost, tasks)),
-        "nodes": dict(sorted(Counter(task.attempts[-1].node for task in tasks if task.attempts).items())),
-    }
+    summary = await _finish(asked, client, job, file, began_s)
     output.emit(asked, summary, [str(file)], lambda: ending(summary))
 
 
@@ -189,6 +164,38 @@ async def _submit(
     tiles = count_of(len(job.task_ids), "tile")
     output.say(asked, f"{job.job_id}{continued}: {frame.words}{tiles}, request id {request_id}")
     return job
+
+
+async def _finish(
+    asked: Invocation, client: AsyncClient, job: Accepted, file: Path, began_s: float
+) -> dict[str, Any]:
+    """Wait for the tiles, write the picture to `file`, and return the summary that ``-o json`` prints."""
+    again = f"run it again with --request-id {job.request_id}"
+    try:
+        # Writing the file needs Mitsuba. Import it while the cluster renders, so that this takes no extra time.
+        (tasks, fetched), _ = await asyncio.gather(
+            _collect(asked, client, job), asyncio.to_thread(picture.load_mitsuba)
+        )
+        whole = picture.assemble(fetched)
+        await asyncio.to_thread(picture.write_picture, whole, file)
+    except asyncio.CancelledError:
+        say_continues(asked, (job.job_id,))
+        output.say(asked, f"to continue, {again}")
+        raise
+    except OSError as error:
+        raise CliError(after_submission(error, job.job_id).message, again) from error
+    return {
+        "output": str(file),
+        "sha256": hashlib.sha256(await asyncio.to_thread(file.read_bytes)).hexdigest(),
+        "job_id": job.job_id,
+        "request_id": job.request_id,
+        "width": whole.width,
+        "height": whole.height,
+        "tiles": len(fetched),
+        "elapsed_ms": round((time.monotonic() - began_s) * 1000),
+        "rendered_again": sum(map(_was_lost, tasks)),
+        "nodes": dict(sorted(Counter(task.attempts[-1].node for task in tasks if task.attempts).items())),
+    }
 
 
 async def _collect(
