@@ -18,7 +18,6 @@ from typing import Any, TypeAlias
 from raftctl.cli import root
 from raftctl.cli.options import Invocation, OutputFormat
 from raftctl.cluster.request import ALLOW_NONE
-from raftctl.discovery.choice import JOIN_FILE
 from raftctl.discovery.cluster_files import ClusterDirectory, cluster_names
 from raftctl.discovery.cluster_record import DEFAULT_ALLOW
 from raftctl.discovery.endpoints import Endpoints
@@ -169,12 +168,8 @@ class _Place:
     def pass_word(self, word: str) -> None:
         """Process one word. Call this for each word before the cursor, from left to right."""
         if self.option is not None:
-            if self.option.name == "cluster":
-                self.asked.cluster = word
-            elif self.option.name == "address":
-                self.asked.address_option = word
-            elif self.option.name == "join_file":
-                self.asked.address_option = JOIN_FILE + word
+            if self.option.name in ("cluster", "address", "join_file"):
+                self.asked.take(self.option.name, word)
             self.option = None
         elif word == "--":
             self.only_arguments = True

@@ -7,12 +7,12 @@ import os
 import re
 from enum import StrEnum
 from pathlib import Path
-from typing import Annotated, Any
+from typing import Any
 
 import typer
-import typer.main
 from msgspec import Struct
 from msgspec.structs import replace
+from typer.core import TyperOption
 
 from raftctl.base.durations import parse_duration_ms
 from raftctl.discovery import defaults
@@ -69,8 +69,31 @@ class Invocation(Struct):
     quiet: bool = False
     verbose: bool = False
     timeout_ms: int | None = None
-    no_color: bool = False
     failure_code: ExitCode | None = None
+
+    def take(self, name: str, value: Any) -> None:
+        """Store the value of the global option with this name, such as ``join_file``. Raises UsageError."""
+        if name == "timeout":
+            self.timeout_ms = parse_duration_ms(value)
+        elif name == "output":
+            for word in value:
+                if word in set(OutputFormat):
+                    self.format, self.has_format = OutputFormat(word), True
+                elif (
+                    word == "yaml"
+                ):  # an earlier format; `result -o yaml` must not write a file with this name
+                    raise UsageError("-o yaml was removed", "-o json, which every YAML parser reads")
+                else:
+                    self.output_file = Path(word)
+        elif name == "address":
+            _, mark, file = (self.address_option or "").partition(JOIN_FILE)
+            self.address_option = value if JOIN_FILE in value else value + mark + file
+        elif name == "join_file":
+            self.address_option = (self.address_option or "").partition(JOIN_FILE)[0] + JOIN_FILE + value
+        elif name == "no_color":
+            os.environ["NO_COLOR"] = "1"
+        else:
+            setattr(self, name, value)
 
     @property
     def machine(self) -> bool:
@@ -194,69 +217,34 @@ def _keep(ctx: typer.Context, param: typer.CallbackParam, value: Any) -> Any:
     Typer calls this for the options before the command, and again for those after it. A missing option changes nothing.
     """
     _refuse_empty(param.opts[0], value)
-    if not value or ctx.resilient_parsing:
-        return value
-    kept = _kept(ctx)
-    if param.name == "timeout":
-        kept.timeout_ms = parse_duration_ms(value)
-    elif param.name == "output":
-        for word in value:
-            if word in set(OutputFormat):
-                kept.format, kept.has_format = OutputFormat(word), True
-            elif word == "yaml":  # an earlier format; `result -o yaml` must not write a file with this name
-                raise UsageError("-o yaml was removed", "-o json, which every YAML parser reads")
-            else:
-                kept.output_file = Path(word)
-    elif param.name == "address":
-        _, mark, file = (kept.address_option or "").partition(JOIN_FILE)
-        kept.address_option = value if JOIN_FILE in value else value + mark + file
-    elif param.name == "join_file":
-        kept.address_option = (kept.address_option or "").partition(JOIN_FILE)[0] + JOIN_FILE + value
-    elif param.name is not None:
-        setattr(kept, param.name, value)
-    if param.name == "no_color":
-        os.environ["NO_COLOR"] = "1"
+    if value:
+        _kept(ctx).take(param.name or "", value)
     return value
 
 
-def _option(*names: str, help: str, metavar: str | None = None) -> Any:
-    return typer.Option(*names, help=help, metavar=metavar, expose_value=False, show_default=False)
+def _option(*names: str, help: str, metavar: str | None = None, multiple: bool = False) -> TyperOption:
+    """Return a global option. Without `metavar`, it takes no value."""
+    return TyperOption(
+        param_decls=list(names),
+        help=help,
+        metavar=metavar,
+        is_flag=metavar is None,
+        multiple=multiple,
+        callback=_keep,
+        expose_value=False,
+    )
 
 
-def _declare_options(
-    cluster: Annotated[
-        str | None, _option("--cluster", "-c", metavar="NAME", help="Use this local cluster.")
-    ] = None,
-    join_file: Annotated[
-        str | None, _option("--join-file", metavar="FILE", help="Use the cluster that this file belongs to.")
-    ] = None,
-    address: Annotated[
-        str | None, _option("--address", metavar="HOST:PORT,...", help="Ask these nodes of the cluster.")
-    ] = None,
-    output: Annotated[
-        list[str] | None,
-        _option("--output", "-o", metavar="FORMAT", help="Output format: table, wide, json or name."),
-    ] = None,
-    quiet: Annotated[
-        bool, _option("--quiet", "-q", help="Print only ids or names, and no messages.")
-    ] = False,
-    verbose: Annotated[
-        bool, _option("--verbose", "-v", help="Print progress, and the traceback of an error.")
-    ] = False,
-    timeout: Annotated[
-        str | None,
-        _option("--timeout", metavar="10s", help="How long to wait for the answer."),
-    ] = None,
-    no_color: Annotated[bool, _option("--no-color", help="Print no colours, as with NO_COLOR=1.")] = False,
-) -> None:
-    """Do nothing. This function only declares the options: typer reads them from its signature."""
-
-
-def global_parameters() -> list[Any]:
+def global_parameters() -> list[TyperOption]:
     """Return new parameters to add to a command. Their values go to `Invocation`, not to the command's function."""
-    donor = typer.Typer(add_completion=False)
-    donor.command()(_declare_options)
-    parameters: list[Any] = typer.main.get_command(donor).params
-    for parameter in parameters:
-        parameter.callback = _keep
-    return parameters
+    formats = "Output format: table, wide, json or name."
+    return [
+        _option("--cluster", "-c", metavar="NAME", help="Use this local cluster."),
+        _option("--join-file", metavar="FILE", help="Use the cluster that this file belongs to."),
+        _option("--address", metavar="HOST:PORT,...", help="Ask these nodes of the cluster."),
+        _option("--output", "-o", metavar="FORMAT", help=formats, multiple=True),
+        _option("--quiet", "-q", help="Print only ids or names, and no messages."),
+        _option("--verbose", "-v", help="Print progress, and the traceback of an error."),
+        _option("--timeout", metavar="10s", help="How long to wait for the answer."),
+        _option("--no-color", help="Print no colours, as with NO_COLOR=1."),
+    ]
