@@ -7,25 +7,31 @@ description, or exits with code FILES if the shell should complete file names. I
 
 from __future__ import annotations
 
+import asyncio
 import os
 import shlex
 import signal
 import sys
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
+from importlib.metadata import entry_points
 from typing import Any, TypeAlias
+
+from msgspec.structs import replace
 
 from raftctl.cli import root
 from raftctl.cli.options import Invocation, OutputFormat
+from raftctl.client.async_client import AsyncClient
 from raftctl.cluster.request import ALLOW_NONE
 from raftctl.discovery.cluster_files import ClusterDirectory, cluster_names
 from raftctl.discovery.cluster_record import DEFAULT_ALLOW
-from raftctl.discovery.endpoints import Endpoints
 from raftctl.discovery.find import find_endpoints
+from raftd.errors import RaftdError
+from raftd.scheduler.model import Settings
 
-COMMAND = "__complete"
 FILES = 3
 LIMIT_S = 3.0
+NEWEST_COUNT = 30
 ANSWER_S = 1.0
 """How long to wait for a node that is asked for the newest tasks or jobs."""
 
@@ -163,7 +169,6 @@ class _Place:
     only_arguments: bool = False
     arguments: int = 0
     asked: Invocation = field(default_factory=Invocation)
-    _below: Mapping[str, Any] = field(default_factory=dict)
 
     def pass_word(self, word: str) -> None:
         """Process one word. Call this for each word before the cursor, from left to right."""
@@ -242,48 +247,49 @@ def _nodes(asked: Invocation) -> Found:
     return {} if record is None else {**dict.fromkeys(record.names, ""), "leader": "the current leader"}
 
 
-def _endpoints(asked: Invocation) -> Endpoints:
-    return find_endpoints(asked.cluster, asked.address)
-
-
 def _tasks(asked: Invocation) -> Found:
-    from raftctl.client.reads.peek import newest_tasks
-
-    return {"last": "what you submitted last", **newest_tasks(_endpoints(asked), ANSWER_S)}
+    return {"last": "what you submitted last", **asyncio.run(_newest(asked, jobs=False))}
 
 
 def _jobs(asked: Invocation) -> Found:
-    from raftctl.client.reads.peek import newest_jobs
-
-    return {"last": "your newest job", **newest_jobs(_endpoints(asked), ANSWER_S)}
+    return {"last": "your newest job", **asyncio.run(_newest(asked, jobs=True))}
 
 
 def _work(asked: Invocation) -> Found:
     return {**_jobs(asked), **_tasks(asked)}
 
 
-def _kinds(_: Invocation) -> Found:
-    from importlib.metadata import entry_points
+async def _newest(asked: Invocation, *, jobs: bool) -> Found:
+    """Return the newest tasks or jobs that any node knows. If none answers soon, return nothing."""
+    endpoints = find_endpoints(asked.cluster, asked.address)
+    absent = endpoints.absent()
+    running = tuple((name, address) for name, address in endpoints.addresses if name not in absent)
+    if not running:
+        return {}
+    client = AsyncClient(replace(endpoints, addresses=running), timeout_s=ANSWER_S)
+    try:
+        async with client, asyncio.timeout(ANSWER_S):
+            if jobs:
+                return {
+                    job.job_id: f"{job.name or job.kind or 'graph'} ({job.ended}/{job.total})"
+                    async for job in client.jobs(newest_first=True, limit=NEWEST_COUNT, stale=True)
+                }
+            tasks = client.tasks(newest_first=True, limit=NEWEST_COUNT, stale=True)
+            return {task.task_id: f"{task.title} ({task.state})" async for task in tasks}
+    except (RaftdError, TimeoutError):
+        return {}
 
+
+def _kinds(_: Invocation) -> Found:
     return dict.fromkeys(sorted(entry_points(group="raftd.tasks").names), "")
 
 
-def _settings(_: Invocation) -> Found:
-    from raftctl.client.reads.peek import SETTINGS
-
-    return {f"{name}=": "" for name in SETTINGS}
-
-
-def _each(names: Iterable[str], source: Source) -> dict[str, Source]:
-    return dict.fromkeys(names, source)
-
-
-_STATES = _fixed("pending", "running", "succeeded", "failed", "cancelled")
-
 _SOURCES: dict[str, Source] = {
-    **_each(("node", "nodes", "old", "replaced", "sender", "receiver", "groups"), _nodes),
-    **_each(("scene", "assemble", "config", "stdin", "file", "to", "cwd", "args", "join_file"), _files),
-    **_each(("cluster", "cluster_name"), _clusters),
+    **dict.fromkeys(("node", "nodes", "old", "replaced", "sender", "receiver", "groups"), _nodes),
+    **dict.fromkeys(
+        ("scene", "assemble", "config", "stdin", "file", "to", "cwd", "args", "join_file"), _files
+    ),
+    **dict.fromkeys(("cluster", "cluster_name"), _clusters),
     "cluster up nodes": _fixed(),
     "ids": _work,
     "after": _work,
@@ -293,8 +299,8 @@ _SOURCES: dict[str, Source] = {
     "job cancel ids": _jobs,
     "kind": _kinds,
     "allow": _fixed(*DEFAULT_ALLOW, ALLOW_NONE),
-    "changes": _settings,
-    "state": _STATES,
+    "changes": _fixed(*(f"{name}=" for name in Settings.__struct_fields__)),
+    "state": _fixed("pending", "running", "succeeded", "failed", "cancelled"),
     "for_": _fixed("leader", "healthy", "idle"),
     "output": _fixed(*OutputFormat),
     "shell": _fixed(*SCRIPTS),

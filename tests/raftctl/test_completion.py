@@ -93,7 +93,7 @@ def test_every_source_belongs_to_a_parameter() -> None:
 def complete(*arguments: str) -> tuple[int, str, str]:
     """Ask for the completions of a command line, as a shell does."""
     ran = subprocess.run(
-        [sys.executable, "-m", "raftctl", completion.COMMAND, *arguments],
+        [sys.executable, "-m", "raftctl", "__complete", *arguments],
         capture_output=True,
         text=True,
         check=False,

@@ -7,9 +7,8 @@ from pathlib import Path
 import msgspec
 import pytest
 
+from raftctl.cli import completion
 from raftctl.cli.dispatch import run
-from raftctl.client.reads.peek import newest_tasks
-from raftctl.discovery.find import find_endpoints
 from raftd.backup.archive import Restoration, checksum_of, encode_about, encode_member
 from raftd.errors import ExitCode
 from raftd.security import join_file
@@ -101,7 +100,8 @@ def test_a_join_file_contains_the_addresses_and_the_token(
     cluster.submit()
     assert run([*words, "task", "list", "-o", "name"]) == ExitCode.OK
     assert capsys.readouterr().out == "t1\n"
-    assert newest_tasks(find_endpoints(address="@n1.join"), 10) == {"t1": "noop (pending)"}, "for Tab"
+    monkeypatch.setattr(completion, "ANSWER_S", 10)
+    assert completion.candidates([*words, "logs", "t"]) == {"t1": "noop (pending)"}
     assert run([*words, "cluster", "stop"]) == ExitCode.USAGE
     assert way in capsys.readouterr().err
 
