@@ -9,7 +9,7 @@ import select
 import signal
 import sys
 from collections.abc import AsyncIterator, Coroutine, Iterator
-from contextlib import asynccontextmanager, contextmanager
+from contextlib import AbstractAsyncContextManager, asynccontextmanager, contextmanager
 from typing import Any, TypeVar
 
 from raftctl.cli import interrupts
@@ -80,16 +80,21 @@ async def task_group() -> AsyncIterator[asyncio.TaskGroup]:
 
 
 @asynccontextmanager
-async def stop_when_stdout_closes() -> AsyncIterator[None]:
+async def alongside(coroutine: Coroutine[Any, Any, None]) -> AsyncIterator[None]:
+    """Run a coroutine until the block ends. If it fails, interrupt the block and raise its error."""
+    async with task_group() as group:
+        task = group.create_task(coroutine)
+        yield
+        task.cancel()
+
+
+def stop_when_stdout_closes() -> AbstractAsyncContextManager[None]:
     """Run the block, but raise BrokenPipeError as soon as the program that reads stdout has ended.
 
     ``raftctl logs -f t1 | head -1`` needs this, because ``head`` ends after one line. Without the check, the command
     would notice that only when the task prints its next line.
     """
-    async with task_group() as group:
-        checking = group.create_task(_wait_until_stdout_closes())
-        yield
-        checking.cancel()
+    return alongside(_wait_until_stdout_closes())
 
 
 async def _wait_until_stdout_closes() -> None:

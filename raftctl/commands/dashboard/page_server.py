@@ -8,6 +8,7 @@ import secrets
 import socket
 import webbrowser
 from collections.abc import Callable
+from contextlib import nullcontext
 from importlib.util import find_spec
 from pathlib import Path
 from tempfile import NamedTemporaryFile, gettempdir
@@ -17,7 +18,7 @@ import typer
 
 from raftctl.cli import output
 from raftctl.cli.options import Invocation
-from raftctl.cli.running import task_group
+from raftctl.cli.running import alongside
 from raftctl.errors import CliError, naming_file
 
 if TYPE_CHECKING:
@@ -69,11 +70,8 @@ async def serve_page(
         output.emit(asked, {"address": address}, [address], lambda: address)
         output.say(asked, "Open this address in a browser on this machine. Ctrl-C ends the page.")
         app = make_app(actual_port, token)
-        async with task_group() as group:
-            opening = group.create_task(_open(address, app.is_used)) if opens else None
+        async with alongside(_open(address, app.is_used)) if opens else nullcontext():
             await serve(app, listening)
-            if opening is not None:
-                opening.cancel()
 
 
 def _listen(port: int | None) -> socket.socket:

@@ -11,7 +11,7 @@ import typer
 from raftctl import views
 from raftctl.cli import output
 from raftctl.cli.options import Invocation
-from raftctl.cli.running import caught_signals, only_timeout_s, stop_when_stdout_closes, task_group
+from raftctl.cli.running import alongside, caught_signals, only_timeout_s, stop_when_stdout_closes, task_group
 from raftctl.client import errors
 from raftctl.client.async_client import AsyncClient
 from raftctl.client.models import AttemptOutcome, Submission, Task, TaskState
@@ -95,11 +95,9 @@ class AttachedProgram:
             async with (
                 watching(asked, client, task_id) as watch,
                 stop_when_stdout_closes(),
-                task_group() as group,
+                alongside(self._react(watch, signals)),
             ):
-                reacting = group.create_task(self._react(watch, signals))
                 task = await follow_task(asked, client, watch, transcript=transcript)
-                reacting.cancel()
             if task.output_files:
                 output.say(asked, f"to get its files: raftctl result {task_id} --into DIR")
             status, is_special = exit_status(task, was_interrupted=self._interrupts > 0)

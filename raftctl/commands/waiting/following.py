@@ -11,7 +11,7 @@ from functools import partial
 
 from raftctl.cli import output
 from raftctl.cli.options import Invocation
-from raftctl.cli.running import task_group
+from raftctl.cli.running import alongside
 from raftctl.client import errors
 from raftctl.client.async_client import AsyncClient
 from raftctl.client.models import Attempt, AttemptOutcome, LogChunk, Task
@@ -130,10 +130,8 @@ async def watching(asked: Invocation, client: AsyncClient, task_id: str) -> Asyn
                         break
 
     with later:
-        async with task_group() as group:
-            receiving = group.create_task(receive())
+        async with alongside(receive()):
             yield watch
-            receiving.cancel()
 
 
 def transcript_of(asked: Invocation, task_id: str) -> closing[Transcript]:

@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING
 from raftctl.base.text import count_of
 from raftctl.cli import output
 from raftctl.cli.options import Invocation
+from raftctl.cli.running import alongside
 from raftctl.client.async_client import AsyncClient
 from raftctl.client.errors import Unavailable
 from raftctl.client.models import Job, Task, TaskState
@@ -39,12 +40,8 @@ async def showing_progress(
             return
         is_one_task = len(ids) == 1 and ids[0].startswith("t")
         look = partial(_one_task, client, ids[0]) if is_one_task else _counter(client, ids, ended)
-        looking = asyncio.create_task(_keep_showing(look, show))
-        try:
+        async with alongside(_keep_showing(look, show)):
             yield
-        finally:
-            looking.cancel()
-            await asyncio.gather(looking, return_exceptions=True)
 
 
 def _counter(client: AsyncClient, ids: Sequence[str], ended: Mapping[str, Task | Job]) -> Look:
