@@ -55,7 +55,12 @@ def emit(
     """
     _progress_line.remove()
     try:
-        _write_answer(asked, value, names, draw, brief)
+        if asked.format is OutputFormat.JSON:
+            write_data(to_json(value, indent=2) + "\n")
+        elif asked.format is OutputFormat.NAME or (asked.quiet and brief is None):
+            write_data("".join(f"{name}\n" for name in names))
+        else:
+            _show_drawn(brief() if asked.quiet and brief is not None else draw())
         sys.stdout.flush()
     except OSError as error:
         said = draw()
@@ -71,24 +76,11 @@ def one_or_all(values: list[Any]) -> Any:
     return values[0] if len(values) == 1 else values
 
 
-def _write_answer(
-    asked: Invocation,
-    value: Any,
-    names: Iterable[str],
-    draw: Callable[[], RenderableType | str],
-    brief: Callable[[], RenderableType | str] | None,
-) -> None:
-    if asked.format is OutputFormat.JSON:
-        json_document(value)
-    elif asked.format is OutputFormat.NAME or (asked.quiet and brief is None):
-        write_data("".join(f"{name}\n" for name in names))
-    else:
-        drawn = brief() if asked.quiet and brief is not None else draw()
-        if isinstance(drawn, str):
-            if drawn:
-                show(drawn)
-        else:
-            console().print(drawn)
+def _show_drawn(drawn: RenderableType | str) -> None:
+    if not isinstance(drawn, str):
+        console().print(drawn)
+    elif drawn:
+        show(drawn)
 
 
 def check_lines(asked: Invocation) -> None:
@@ -97,11 +89,6 @@ def check_lines(asked: Invocation) -> None:
         raise UsageError(
             f"-o {asked.format} cannot be used with a command that prints continuously", "-o json"
         )
-
-
-def json_document(value: Any) -> None:
-    """Print one value as indented JSON."""
-    write_data(to_json(value, indent=2) + "\n")
 
 
 def json_line(value: Any) -> None:
