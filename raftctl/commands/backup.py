@@ -4,11 +4,10 @@ from __future__ import annotations
 
 from datetime import UTC, datetime
 from pathlib import Path
-from typing import Annotated, Any
+from typing import Annotated
 
 import typer
 
-from raftctl.base.durations import iso
 from raftctl.base.text import count_of, printable
 from raftctl.cli import interrupts, output
 from raftctl.cli.commands import Commands
@@ -16,6 +15,7 @@ from raftctl.cli.options import Invocation
 from raftctl.client.async_client import AsyncClient
 from raftctl.client.blobs.backups import SILENCE_S
 from raftctl.errors import UsageError
+from raftctl.views.data import record
 from raftd.backup.archive import Checked, check_backup
 
 app = Commands()
@@ -69,27 +69,10 @@ async def backup(
             force=force,
             timeout_s=asked.timeout_s(SILENCE_S),
         )
-    _print(asked, file, found)
-
-
-def _print(asked: Invocation, file: Path, found: Checked) -> None:
-    about = found.about
-    value: dict[str, Any] = {
+    value = {
         "file": str(file),
-        "size_bytes": found.size_bytes,
-        "checksum": found.checksum,
-        "cluster_id": about.cluster_id,
-        "index": about.index,
-        "made_at": iso(about.made_at_ms),
-        "version": about.version,
-        "pending": about.pending,
-        "running": about.running,
-        "succeeded": about.succeeded,
-        "failed": about.failed,
-        "cancelled": about.cancelled,
-        "blobs": found.blob_count,
-        "missing_blobs": found.missing_count,
-        "without_results": about.without_results,
+        **record(found, about="", one_machine="", blob_count="blobs", missing_count="missing_blobs"),
+        **record(found.about, epoch=""),
     }
     output.emit(asked, value, [str(file)], lambda: _text(file, found))
 
