@@ -133,7 +133,7 @@ class RaftScheduler(CallSystem, ProgramSystem, StoreSystem):
         await self._bench.call_many(count)
 
     async def run_programs(self, count: int) -> None:
-        await self._bench.run_programs(count)
+        await self._bench.run_array(count, "shell", "true")
 
     async def store(self) -> None:
         await self._bench.store()

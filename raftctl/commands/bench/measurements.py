@@ -12,6 +12,7 @@ import time
 from collections import defaultdict
 from collections.abc import Awaitable, Callable, Mapping
 from dataclasses import dataclass, field
+from functools import partial
 from statistics import median
 from typing import Any
 
@@ -66,16 +67,10 @@ class Workbench:
         self._tasks.append(accepted.task_id)
         await self.client.wait([accepted.task_id])
 
-    async def run_array(self, count: int) -> None:
-        """Run an array of no-op tasks, and wait until all have ended."""
-        await self._run_array(self._noop, count)
-
-    async def run_programs(self, count: int) -> None:
-        """Run the program ``true`` many times, and wait until all have ended."""
-        await self._run_array(Submission("shell", ("true",), name=self._name), count)
-
-    async def _run_array(self, submission: Submission, count: int) -> None:
-        accepted = await self.client.submit(replace(submission, array=ArrayRange(0, count - 1)))
+    async def run_array(self, count: int, kind: str = "noop", *args: str) -> None:
+        """Run an array of tasks, and wait until all have ended."""
+        array = Submission(kind, args, name=self._name, array=ArrayRange(0, count - 1))
+        accepted = await self.client.submit(array)
         self._jobs.append(accepted.job_id)
         await self.client.wait_job(accepted.job_id)
 
@@ -175,24 +170,16 @@ class Measurement:
                 return figure
 
 
-def _single(pick: Callable[[Workbench], timing.Action]) -> Callable[[Workbench, Figure], Awaitable[None]]:
-    """Return a function for `Measurement.round`. It repeats one operation, and stores how long each one took."""
-
-    async def round_(bench: Workbench, figure: Figure) -> None:
-        figure.times_ms += await timing.one_at_a_time(pick(bench), ROUND_S)
-
-    return round_
+async def _single(action: Callable[[Workbench], Awaitable[None]], bench: Workbench, figure: Figure) -> None:
+    """Repeat one operation for a round, and store how long each one took."""
+    figure.times_ms += await timing.one_at_a_time(partial(action, bench), ROUND_S)
 
 
-def _burst(
-    pick: Callable[[Workbench], Callable[[int], Awaitable[None]]],
-) -> Callable[[Workbench, Figure], Awaitable[None]]:
-    """Return a function for `Measurement.round`. It starts many operations together, and stores their rate."""
-
-    async def round_(bench: Workbench, figure: Figure) -> None:
-        figure.rates.append(await timing.burst(pick(bench), BURST))
-
-    return round_
+async def _burst(
+    action: Callable[[Workbench, int], Awaitable[None]], bench: Workbench, figure: Figure
+) -> None:
+    """Start many operations together, and store their rate."""
+    figure.rates.append(await timing.burst(partial(action, bench), BURST))
 
 
 async def _callers(bench: Workbench, figure: Figure) -> None:
@@ -200,13 +187,13 @@ async def _callers(bench: Workbench, figure: Figure) -> None:
 
 
 MEASUREMENTS = {
-    "commit": Measurement("submissions, one at a time", _single(lambda bench: bench.store)),
+    "commit": Measurement("submissions, one at a time", partial(_single, Workbench.store)),
     "commits": Measurement(f"submissions by {CALLERS} callers", _callers),
-    "bulk": Measurement(f"{BURST:,} submissions in one request", _burst(lambda bench: bench.store_many)),
-    "task": Measurement("no-op tasks, one at a time", _single(lambda bench: bench.run_task)),
-    "array": Measurement(f"an array of {BURST:,} no-op tasks", _burst(lambda bench: bench.run_array)),
-    "call": Measurement("Python calls, one at a time", _single(lambda bench: bench.call), PYTHON),
-    "calls": Measurement(f"{BURST:,} Python calls at once", _burst(lambda bench: bench.call_many), PYTHON),
+    "bulk": Measurement(f"{BURST:,} submissions in one request", partial(_burst, Workbench.store_many)),
+    "task": Measurement("no-op tasks, one at a time", partial(_single, Workbench.run_task)),
+    "array": Measurement(f"an array of {BURST:,} no-op tasks", partial(_burst, Workbench.run_array)),
+    "call": Measurement("Python calls, one at a time", partial(_single, Workbench.call), PYTHON),
+    "calls": Measurement(f"{BURST:,} Python calls at once", partial(_burst, Workbench.call_many), PYTHON),
 }
 
 
@@ -251,7 +238,7 @@ class Finding:
 
     code: str
     message: str
-    try_: str = field(default="")
+    try_: str = ""
 
 
 async def look(bench: Workbench, *, local: bool) -> Conditions:

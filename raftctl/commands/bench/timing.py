@@ -31,16 +31,8 @@ async def at_once(action: Action, callers: int, duration_s: float) -> float:
     Each caller repeats it for `duration_s`, but at least once.
     """
     began_s = time.monotonic()
-    counts = await asyncio.gather(*(_repeat(action, began_s + duration_s) for _ in range(callers)))
-    return sum(counts) / (time.monotonic() - began_s)
-
-
-async def _repeat(action: Action, end_s: float) -> int:
-    count = 0
-    while not count or time.monotonic() < end_s:
-        await action()
-        count += 1
-    return count
+    times_ms = await asyncio.gather(*(one_at_a_time(action, duration_s) for _ in range(callers)))
+    return sum(map(len, times_ms)) / (time.monotonic() - began_s)
 
 
 async def burst(action: Callable[[int], Awaitable[object]], count: int) -> float:
