@@ -138,12 +138,6 @@ class Membership(Record):
         """Return the member with this name, or None."""
         return next((member for member in self.members if member.name == name), None)
 
-    def stays(self, name: str) -> bool:
-        """Return whether this node is a member and no current change removes it."""
-        found = self.member(name)
-        replaced = any(member.replaces == name for member in self.members)
-        return found is not None and not (found.leaving or replaced or self.joint)
-
     @property
     def voters(self) -> tuple[Member, ...]:
         """The members that vote, except those that the current change of the membership removes."""
