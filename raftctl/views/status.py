@@ -13,11 +13,10 @@ cluster are lines of text, for ``raftctl events`` and ``--watch``.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 
 from msgspec.structs import replace
 from rich.console import Group, RenderableType
-from rich.table import Table
 from rich.text import Text
 
 from raftctl.base.durations import ago, between, clock, format_duration, without_fraction
@@ -54,14 +53,6 @@ def summary(view: ClusterView, cluster: str, columns: int | None = None) -> Text
     Args:
         columns: the width of the terminal; if the line is longer, the commit index is left out first.
     """
-    line = _summary(view, cluster, commit=True)
-    if columns is not None and line.cell_len > columns:
-        line = _summary(view, cluster, commit=False)
-        line.truncate(columns, overflow="ellipsis")
-    return line
-
-
-def _summary(view: ClusterView, cluster: str, *, commit: bool) -> Text:
     found = view.status
     line = Text(cluster or found.cluster_id, style="bold")
     dot = ("  ", "dim")
@@ -76,8 +67,10 @@ def _summary(view: ClusterView, cluster: str, *, commit: bool) -> Text:
     )
     line.append(*dot).append("queue ", style="dim")
     line.append(f"{found.pending} pending {found.running} running")
-    if commit:
-        line.append(*dot).append("commit ", style="dim").append(str(found.commit_index))
+    whole = line.copy().append(*dot).append("commit ", style="dim").append(str(found.commit_index))
+    if columns is None or whole.cell_len <= columns:
+        return whole
+    line.truncate(columns, overflow="ellipsis")
     return line
 
 
@@ -100,7 +93,7 @@ def partition(view: ClusterView) -> str:
     return f"cut: {words}" if words else ""
 
 
-def jobs(view: ClusterView, steady: Steady, limit: int | None = None) -> Table:
+def jobs(view: ClusterView) -> Section:
     """Return the *Jobs* table: how much of each unfinished job is done."""
     found = view.status
     rows = [
@@ -112,11 +105,10 @@ def jobs(view: ClusterView, steady: Steady, limit: int | None = None) -> Table:
             "-" if row.left_ms is None else about(row.left_ms),
             row.task,
         )
-        for row in found.jobs[:limit]
+        for row in found.jobs
     ]
     columns = {"ID": "", "PROGRESS": "", ">ENDED": "", ">FAILED": "", "TIME LEFT": "", "TASK": ""}
-    note = f"{len(rows)} of {found.job_count}" if found.job_count > len(rows) else ""
-    return style.filled("Jobs", columns, rows, steady, note=note)
+    return Section("Jobs", columns, rows, _shown_of(found.job_count))
 
 
 def about(left_ms: int) -> str:
@@ -127,17 +119,13 @@ def about(left_ms: int) -> str:
     return f"about {rough_time(min(round(seconds, -1), 50) if seconds < 60 else seconds)}"
 
 
-def executing(
-    found: Places, steady: Steady, since_ms: int = 0, limit: int | None = None, *, one_slot: bool = False
-) -> RenderableType:
+def executing(found: Places, since_ms: int = 0, *, one_slot: bool = False) -> Section:
     """Return the *Executing* table.
 
     Args:
         since_ms: the age of the view, which is added to the run times of the tasks.
         one_slot: whether each node has only one slot. Then the number of the slot is left out.
     """
-    if not found.executing:
-        return style.heading("Executing", "nothing")
     rows = [
         (
             _noted(row.node, found),
@@ -147,7 +135,7 @@ def executing(
             Text("stopping", style="yellow") if row.stopping else style.bar(row.progress, row.message[:24]),
             f"attempt {row.attempt}: {row.task}" if row.attempt > 1 else row.task,
         )
-        for row in found.executing[:limit]
+        for row in found.executing
     ]
     columns = {
         "NODE": "",
@@ -157,7 +145,7 @@ def executing(
         "PROGRESS": "-",
         "TASK": "",
     }
-    return style.filled("Executing", columns, rows, steady, note=_hidden(len(found.executing), limit))
+    return Section("Executing", columns, rows, _shown_of(len(rows)), if_empty="nothing")
 
 
 def _noted(name: str, found: Places) -> Text:
@@ -166,12 +154,8 @@ def _noted(name: str, found: Places) -> Text:
     return text.append(f", {note}", style="not bold yellow") if note else text
 
 
-def free_nodes(
-    view: ClusterView, found: Places, steady: Steady, since_ms: int = 0, limit: int | None = None
-) -> RenderableType:
+def free_nodes(view: ClusterView, found: Places, since_ms: int = 0) -> Section:
     """Return the *Free Nodes* table."""
-    if not found.free:
-        return style.heading("Free Nodes", "none")
     rows = [
         (
             Text(row.node, style="bold"),
@@ -180,7 +164,7 @@ def free_nodes(
             style.state(found.notes.get(row.node, "ready")),
             _silence(row, since_ms),
         )
-        for row in found.free[:limit]
+        for row in found.free
     ]
     only_voters = all(node.role == "voter" for node in view.status.nodes)
     columns = {
@@ -190,7 +174,7 @@ def free_nodes(
         "STATE": "ready",
         ">LAST SEEN": "now",
     }
-    return style.filled("Free Nodes", columns, rows, steady, note=_hidden(len(found.free), limit))
+    return Section("Free Nodes", columns, rows, _shown_of(len(rows)), if_empty="none")
 
 
 def _silence(row: FreeNodeRow, since_ms: int) -> str:
@@ -204,20 +188,21 @@ def _silence(row: FreeNodeRow, since_ms: int) -> str:
     )
 
 
-def away(found: Places, since_ms: int = 0, limit: int | None = None) -> Table:
+def away(found: Places, since_ms: int = 0) -> Section:
     """Return the *Away* table: nodes that accept no tasks, why not, and when other nodes can run their tasks."""
-    rows = found.away
-    ran = ["TASKS"] if any(row.task_ids for row in rows) else []
-    made = style.table("Away", "NODE", "ROLE", "STATE", *ran, "ADDRESS", note=_hidden(len(rows), limit))
-    for row in rows[:limit]:
-        made.add_row(
+    ran = ["TASKS"] if any(row.task_ids for row in found.away) else []
+    rows: list[Sequence[RenderableType]] = [
+        (
             Text(row.node.name, style="bold"),
             row.node.role,
             Text(", ".join(row.reasons), style="red"),
             *([_placed_again(row, since_ms)] if ran else []),
             row.node.address,
         )
-    return made
+        for row in found.away
+    ]
+    columns = dict.fromkeys(("NODE", "ROLE", "STATE", *ran, "ADDRESS"), "")
+    return Section("Away", columns, rows, _shown_of(len(rows)))
 
 
 def _placed_again(row: AwayNode, since_ms: int) -> str:
@@ -233,7 +218,7 @@ def _placed_again(row: AwayNode, since_ms: int) -> str:
     return f"{tasks}, placed again in {format_duration(max(left_ms - since_ms, 0))}"
 
 
-def failed(view: ClusterView, now: int, steady: Steady, limit: int | None = None) -> Table:
+def failed(view: ClusterView, now: int) -> Section:
     """Return the table of the tasks that failed last, with their reasons."""
     rows = [
         (
@@ -243,10 +228,10 @@ def failed(view: ClusterView, now: int, steady: Steady, limit: int | None = None
             short_title(task, MAX_TITLE),
             Text(printable(brief(task.reason)), style="red"),
         )
-        for task in recent_failures(view, now)[:limit]
+        for task in recent_failures(view, now)
     ]
     columns = {"ID": "", "NODE": "", "AT": "", "FAILED TASK": "", "REASON": ""}
-    return style.filled("Failed", columns, rows, steady)
+    return Section("Failed", columns, rows)
 
 
 def recent_failures(view: ClusterView, now: int) -> tuple[Task, ...]:
@@ -261,13 +246,15 @@ def without_jobs(view: ClusterView, tasks: Sequence[Task]) -> tuple[Task, ...]:
     return tuple(task for task in tasks if task.job_id not in shown)
 
 
-def pending(view: ClusterView, now: int, steady: Steady, limit: int | None = None) -> Table:
+def pending(view: ClusterView, now: int) -> Section:
     """Return the table of the tasks that are next in the queue."""
-    tasks = without_jobs(view, view.status.next_pending)[:limit]
+    tasks = without_jobs(view, view.status.next_pending)
     rows = [(task.task_id, _waiting(task, now), str(task.priority), task.title) for task in tasks]
-    more = view.status.pending - len(tasks)
+    total = view.status.pending
     columns = {"ID": "", ">WAITING": "", ">PRIORITY": "0", "TASK": ""}
-    return style.filled("Pending", columns, rows, steady, note=f"and {more} more" if more > 0 else "")
+    return Section(
+        "Pending", columns, rows, lambda shown: f"and {total - shown} more" if total > shown else ""
+    )
 
 
 def _waiting(task: Task, now: int) -> str:
@@ -277,15 +264,10 @@ def _waiting(task: Task, now: int) -> str:
     return ago(task.submitted_at_ms, now).removesuffix(" ago")
 
 
-def recently_ended(view: ClusterView, now: int) -> tuple[Task, ...]:
-    """Return the rows of the table *Recent*: tasks that ended last and are not in *Jobs* or *Failed*."""
-    above = {task.task_id for task in recent_failures(view, now)}
-    return tuple(task for task in without_jobs(view, view.status.recent) if task.task_id not in above)
-
-
-def recent(view: ClusterView, now: int, steady: Steady, limit: int | None = None) -> Table:
-    """Return the table of the tasks that ended last."""
+def recent(view: ClusterView, now: int) -> Section:
+    """Return the table of the tasks that ended last, without those in *Jobs* and *Failed*."""
     found = view.status
+    above = {task.task_id for task in recent_failures(view, now)}
     rows = [
         (
             task.task_id,
@@ -295,15 +277,17 @@ def recent(view: ClusterView, now: int, steady: Steady, limit: int | None = None
             clock(task.finished_at_ms),
             task.title,
         )
-        for task in recently_ended(view, now)[:limit]
+        for task in without_jobs(view, found.recent)
+        if task.task_id not in above
     ]
     counts = f"{found.succeeded} succeeded, {found.failed} failed, {found.cancelled} cancelled"
     columns = {"ID": "", "STATE": "succeeded", "NODE": "", ">TOOK": "", "AT": "", "TASK": ""}
-    return style.filled("Recent", columns, rows, steady, note=counts)
+    return Section("Recent", columns, rows, lambda _: counts)
 
 
-def _hidden(count: int, limit: int | None) -> str:
-    return f"{limit} of {count}" if limit is not None and count > limit else ""
+def _shown_of(total: int) -> Callable[[int], str]:
+    """Return the note of a table that says if rows are left out: ``5 of 12``."""
+    return lambda shown: f"{shown} of {total}" if total > shown else ""
 
 
 def page(
@@ -347,42 +331,26 @@ def page(
         *news,
     ]
     if lines is not None:
-        for line in head:
-            line.no_wrap, line.overflow = True, "ellipsis"
-    one_slot = all(node.slots <= 1 for node in found.nodes)
+        head = [_unwrapped(line) for line in head]
     sections = (
-        Section("Jobs", len(found.jobs), lambda limit: jobs(view, steady, limit)),
-        Section(
-            "Executing",
-            len(nodes.executing),
-            lambda limit: executing(nodes, steady, since_ms, limit, one_slot=one_slot),
-            vital=True,
-        ),
-        Section(
-            "Free Nodes",
-            len(nodes.free),
-            lambda limit: free_nodes(view, nodes, steady, since_ms, limit),
-            vital=True,
-        ),
-        Section("Away", len(nodes.away), lambda limit: away(nodes, since_ms, limit)),
-        Section("Failed", len(recent_failures(view, now)), lambda limit: failed(view, now, steady, limit)),
-        Section(
-            "Pending",
-            len(without_jobs(view, found.next_pending)),
-            lambda limit: pending(view, now, steady, limit),
-        ),
-        Section("Recent", len(recently_ended(view, now)), lambda limit: recent(view, now, steady, limit)),
-        Section("Changes", len(happened), lambda limit: _happened(happened, limit), frame=1),
+        jobs(view),
+        executing(nodes, since_ms, one_slot=all(node.slots <= 1 for node in found.nodes)),
+        free_nodes(view, nodes, since_ms),
+        away(nodes, since_ms),
+        failed(view, now),
+        pending(view, now),
+        recent(view, now),
+        Section("Changes", {}, [[_unwrapped(line)] for line in happened]),
     )
-    steadied = [replace(one, room=steady.room(one.title, one.rows, now)) for one in sections]
-    return Group(*head, *fitted(steadied, None if lines is None else lines - len(head)))
+    steadied = [replace(one, room=steady.room(one.title, len(one.rows), now)) for one in sections]
+    return Group(*head, *fitted(steadied, steady, None if lines is None else lines - len(head)))
 
 
-def _happened(lines: Sequence[Text], limit: int | None) -> Group:
-    latest = [line.copy() for line in (lines[-limit:] if limit is not None else lines)]
-    for line in latest:
-        line.no_wrap, line.overflow = True, "ellipsis"
-    return Group(style.heading("Changes"), *latest)
+def _unwrapped(line: Text) -> Text:
+    """Return a line that is cut off if it does not fit."""
+    copy = line.copy()
+    copy.no_wrap, copy.overflow = True, "ellipsis"
+    return copy
 
 
 # --- fitting sections into a terminal --------------------------------------------------------------------------------
@@ -392,60 +360,70 @@ class Section(Record):
     """A part of the page, such as the table *Pending*.
 
     Attributes:
-        rows: how many rows it has.
-        draw: draws it with at most this many rows; None means all.
-        frame: how many lines it has besides its rows.
-        vital: whether to show it even if it has no rows; it is then a single line.
+        columns: as for `style.filled`. Without columns, each row is a line of text, and the last ones are shown.
+        note: returns what stands beside the title if this many rows are shown.
+        if_empty: what stands beside the title if there are no rows. A section with this text is vital: it is always
+            shown.
         room: how many rows it has room for. Blank lines follow the others, so that the sections below do not move.
     """
 
     title: str
-    rows: int
-    draw: Callable[[int | None], RenderableType]
-    frame: int = 3
-    vital: bool = False
+    columns: Mapping[str, str]
+    rows: Sequence[Sequence[RenderableType]]
+    note: Callable[[int], str] = lambda _: ""
+    if_empty: str = ""
     room: int = 0
+
+    @property
+    def frame(self) -> int:
+        """How many lines the section has besides its rows."""
+        return 3 if self.columns else 1
 
     @property
     def least(self) -> int:
         """The smallest number of lines that the section needs, including the blank line above it."""
-        if self.vital:
+        if self.if_empty:
             return 1 + (self.frame if self.room else 1)
         return 1 + self.frame + min(self.room, LEAST_ROWS)
 
-    def drawn(self, limit: int | None) -> list[RenderableType]:
-        """Return the section with at most this many rows, and the blank lines after it."""
-        room = self.room if limit is None else min(limit, self.room)
-        if not self.rows and not self.vital:
-            return [Text()] * (self.frame + room)
-        shown = self.draw(limit)
-        used = self.frame + min(self.rows, room) if self.rows else 1
-        return [shown, *[Text()] * ((self.frame + room if room else 1) - used)]
+    def drawn(self, steady: Steady, room: int) -> list[RenderableType]:
+        """Return the section with room for this many rows. Blank lines stand for the rows that it does not have."""
+        count = min(len(self.rows), room)
+        blank = [Text()] * (room - count)
+        if not self.rows:
+            title = style.heading(self.title, self.if_empty) if self.if_empty else Text()
+            return [title, *[Text()] * (self.frame - 1 if room else 0), *blank]
+        if not self.columns:
+            return [style.heading(self.title), *(line for [line] in self.rows[-count:]), *blank]
+        return [
+            style.filled(self.title, self.columns, self.rows[:count], steady, note=self.note(count)),
+            *blank,
+        ]
 
 
-def fitted(sections: Sequence[Section], lines: int | None) -> list[RenderableType]:
+def fitted(sections: Sequence[Section], steady: Steady, lines: int | None) -> list[RenderableType]:
     """Return the sections that fit into this many lines, with a blank line above each; None means all of them.
 
     The vital sections are always shown, and get their rows first. Any other section is left out if its rows do not fit.
     """
     parts: list[RenderableType] = []
-    there = [section for section in sections if section.vital or section.room]
-    limits: Sequence[int | None] = [None] * len(there) if lines is None else _row_limits(there, lines)
+    there = [section for section in sections if section.if_empty or section.room]
+    limits = [section.room for section in there] if lines is None else _row_limits(there, lines)
     for section, limit in zip(there, limits, strict=True):
-        if limit != 0 or section.vital:
-            parts += [Text(), *section.drawn(limit)]
+        if limit != 0 or section.if_empty:
+            parts += [Text(), *section.drawn(steady, limit)]
     return parts
 
 
 def _row_limits(sections: Sequence[Section], lines: int) -> list[int]:
     """Return how many rows each section gets; 0 for one that is left out."""
     limits = [0] * len(sections)
-    vital = [place for place, section in enumerate(sections) if section.vital]
+    vital = [place for place, section in enumerate(sections) if section.if_empty]
     room = lines - sum(sections[place].least for place in vital)
     room = _share(sections, limits, vital, max(room, len(vital)))
     chosen = []
     for place, section in enumerate(sections):
-        if not section.vital and section.least <= room:
+        if not section.if_empty and section.least <= room:
             limits[place] = min(section.room, LEAST_ROWS)
             room -= section.least
             chosen.append(place)

@@ -10,13 +10,14 @@ from typing import Any
 import pytest
 from msgspec import Struct
 from msgspec.structs import replace
-from rich.console import RenderableType
+from rich.console import Group, RenderableType
 
 from raftctl.client import models as m
 from raftctl.client import nodes as n
 from raftctl.client.models import Explanation, NodeVerdict
 from raftctl.views import raft, status, tasks
 from raftctl.views.places import places
+from raftctl.views.steady import Steady
 from raftctl.views.style import Screen
 from tests.raftctl.test_printable import is_control
 from tests.raftctl.views.samples import NOW, attempt, node_info, task, view
@@ -73,7 +74,9 @@ VIEWS: dict[str, Callable[[], RenderableType]] = {
     "change": lambda: status.line(hostile(CHANGE)),
     "note": lambda: status.note(hostile("gone"), NOW),
     "news": lambda: status.news(hostile("gone"), NOW),
-    "away": lambda: status.away(places(hostile(replace(view(), absent={"n5": "down"})))),
+    "away": lambda: Group(
+        *status.away(places(hostile(replace(view(), absent={"n5": "down"})))).drawn(Steady(), 1)
+    ),
 }
 
 

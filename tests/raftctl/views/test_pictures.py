@@ -12,8 +12,6 @@ from raftctl.client import nodes
 from raftctl.client.errors import NoQuorum
 from raftctl.client.reads.cluster_view import ClusterView
 from raftctl.views import failures, raft, status, tasks
-from raftctl.views.places import places
-from raftctl.views.steady import Steady
 from tests.raftctl.views.samples import NOW, attempt, drawn, node_info, node_row, task, view
 
 ENDED = clock(NOW - 58_000)
@@ -87,7 +85,7 @@ def test_a_delayed_task_starts_and_a_failed_one_is_retried() -> None:
     failed = replace(late, attempts=(attempt(outcome=m.AttemptOutcome.FAILED),))
     seen = view()
     text = drawn(
-        status.pending(replace(seen, status=replace(seen.status, next_pending=(late, failed))), NOW, Steady())
+        status.page(replace(seen, status=replace(seen.status, next_pending=(late, failed))), "default", NOW)
     )
     assert ["starts in 1m00s" in text, "retry in 1m00s" in text] == [True, True]
 
@@ -304,7 +302,7 @@ def test_a_node_that_the_leader_has_never_heard_has_no_last_seen_time() -> None:
     found = view()
     rows = tuple(replace(row, last_seen_ms=None) for row in found.status.free_nodes)
     found = replace(found, status=replace(found.status, free_nodes=rows))
-    text = drawn(status.free_nodes(found, places(found), Steady()))
+    text = drawn(status.page(found, "default", NOW))
     assert [line.split()[-1] for line in text.splitlines() if line.startswith(("n3", "n4"))] == ["-", "-"]
     assert "ago" not in text
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from msgspec.structs import replace
+from rich.console import Group
 
 from raftctl.client.reads.cluster_view import ClusterView
 from raftctl.views import status
@@ -41,10 +42,10 @@ def test_a_column_that_was_needed_once_stays() -> None:
     steady = Steady()
     busy = view()
     [first, second] = busy.status.executing
-    assert "PROGRESS" in drawn(status.executing(places(busy), steady))
+    assert "PROGRESS" in drawn(Group(*status.executing(places(busy)).drawn(steady, 2)))
     unknown = replace(busy, status=replace(busy.status, executing=(replace(first, progress=None), second)))
-    assert "PROGRESS" in drawn(status.executing(places(unknown), steady))
-    assert "PROGRESS" not in drawn(status.executing(places(unknown), Steady()))
+    assert "PROGRESS" in drawn(Group(*status.executing(places(unknown)).drawn(steady, 2)))
+    assert "PROGRESS" not in drawn(Group(*status.executing(places(unknown)).drawn(Steady(), 2)))
 
 
 def test_an_estimate_is_rough() -> None:
