@@ -295,7 +295,6 @@ _SOURCES: dict[str, Source] = {
     "after": _work,
     "task": _tasks,
     "job": _jobs,
-    "job_id": _jobs,
     "job cancel ids": _jobs,
     "kind": _kinds,
     "allow": _fixed(*DEFAULT_ALLOW, ALLOW_NONE),

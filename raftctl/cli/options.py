@@ -57,6 +57,7 @@ class Invocation(Struct):
         format: how the command prints its results.
         has_format: whether an option has set ``format``. If not, the user's configuration decides.
         output_file: the file that ``-o`` named, for commands that write one.
+        given_timeout_s: the value of ``--timeout``. Commands that wait for tasks have no other limit.
         failure_code: the exit code of this command for all errors; None means that each error has its own.
     """
 
@@ -68,13 +69,13 @@ class Invocation(Struct):
     output_file: Path | None = None
     quiet: bool = False
     verbose: bool = False
-    timeout_ms: int | None = None
+    given_timeout_s: float | None = None
     failure_code: ExitCode | None = None
 
     def take(self, name: str, value: Any) -> None:
         """Store the value of the global option with this name, such as ``join_file``. Raises UsageError."""
         if name == "timeout":
-            self.timeout_ms = parse_duration_ms(value)
+            self.given_timeout_s = parse_duration_ms(value) / 1000
         elif name == "output":
             for word in value:
                 if word in set(OutputFormat):
@@ -107,8 +108,8 @@ class Invocation(Struct):
 
     def chosen_timeout_s(self, default_s: float | None = None) -> float | None:
         """Return the same as `timeout_s`, but None instead of 10 s: then the client of the cluster chooses."""
-        if self.timeout_ms is not None:
-            return self.timeout_ms / 1000
+        if self.given_timeout_s is not None:
+            return self.given_timeout_s
         if default_s is not None:
             return default_s
         chosen = defaults.setting("timeout")

@@ -13,7 +13,6 @@ from contextlib import AbstractAsyncContextManager, asynccontextmanager, context
 from typing import Any, TypeVar
 
 from raftctl.cli import interrupts
-from raftctl.cli.options import Invocation
 
 T = TypeVar("T")
 
@@ -126,8 +125,3 @@ def caught_signals() -> Iterator[asyncio.Queue[int]]:
         for number, handler in caught.items():
             loop.remove_signal_handler(number)  # this installs Python's default, and not the earlier handler
             signal.signal(number, handler)
-
-
-def only_timeout_s(asked: Invocation) -> float | None:
-    """Return ``--timeout`` in seconds for commands that wait without a default limit; None waits forever."""
-    return None if asked.timeout_ms is None else asked.timeout_ms / 1000

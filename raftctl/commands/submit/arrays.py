@@ -8,7 +8,6 @@ from collections.abc import Iterable, Sequence
 from raftctl.base.text import count_of
 from raftctl.cli import output
 from raftctl.cli.options import Invocation
-from raftctl.cli.running import only_timeout_s
 from raftctl.client.models import ArrayRange
 from raftctl.client.placeholders import refuse_mistakes, used_in
 from raftctl.commands.submit.option_values import array_range, content
@@ -93,7 +92,7 @@ def _lines(asked: Invocation, options: TaskOptions) -> Sequence[str]:
     path = options.each_line or ""
     if path == "-" == options.stdin:
         raise UsageError("--each-line and --stdin cannot both read standard input", "--each-line FILE")
-    lines, empty_count = split_lines(content(path, only_timeout_s(asked)), null=options.null)
+    lines, empty_count = split_lines(content(path, asked.given_timeout_s), null=options.null)
     if not lines:
         raise UsageError(f"--each-line: {'standard input' if path == '-' else path} has no lines")
     if empty_count:

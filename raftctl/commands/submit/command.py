@@ -12,7 +12,6 @@ from raftctl.cli.commands import Commands
 from raftctl.cli.options import Invocation, invocation
 from raftctl.cli.output import say
 from raftctl.cli.parsing import command_line
-from raftctl.cli.running import only_timeout_s
 from raftctl.cli.suggestions import as_run, options_of, with_separator
 from raftctl.client.async_client import AsyncClient
 from raftctl.client.calls.requests import new_request_id
@@ -152,7 +151,7 @@ async def _submit_file(
     `request_id` is for submissions that contain no request id. If there are several, ``-0``, ``-1``, ... is appended.
     If the user repeats the command with this ``--request-id``, no task is submitted twice.
     """
-    found = await from_file(path, EarlierWork(client), only_timeout_s(asked))
+    found = await from_file(path, EarlierWork(client), asked.given_timeout_s)
     work: Work
     if isinstance(found, Graph):
         work = replace(found, request_id=found.request_id or request_id)

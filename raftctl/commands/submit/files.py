@@ -23,7 +23,6 @@ from raftctl.cli import interrupts, output
 from raftctl.cli.ids import UnknownName
 from raftctl.cli.input_files import FREE_BYTES, MAX_STREAM_BYTES, beginning, pieces
 from raftctl.cli.options import Invocation
-from raftctl.cli.running import only_timeout_s
 from raftctl.client.async_client import AsyncClient
 from raftctl.client.blobs.files import INLINE_BYTES, PROJECT, STDIN, check_pattern, input_names, special_below
 from raftctl.client.models import Submission
@@ -125,7 +124,7 @@ def _standard_input(asked: Invocation, name: str) -> Iterator[bytes | Path]:
             notice.start()
             with interrupts.raising(), naming_file(path):
                 stream = sys.stdin.buffer if name == "-" else cleanup.enter_context(path.open("rb"))
-                source = pieces(stream, only_timeout_s(asked))
+                source = pieces(stream, asked.given_timeout_s)
                 payload, copy = beginning(source, INLINE_BYTES), None
                 if len(payload) > INLINE_BYTES:
                     copy = cleanup.enter_context(tempfile.NamedTemporaryFile(prefix="raftctl-"))

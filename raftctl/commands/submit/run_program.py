@@ -11,7 +11,7 @@ import typer
 from raftctl import views
 from raftctl.cli import output
 from raftctl.cli.options import Invocation
-from raftctl.cli.running import alongside, caught_signals, only_timeout_s, stop_when_stdout_closes, task_group
+from raftctl.cli.running import alongside, caught_signals, stop_when_stdout_closes, task_group
 from raftctl.client import errors
 from raftctl.client.async_client import AsyncClient
 from raftctl.client.models import AttemptOutcome, Submission, Task, TaskState
@@ -49,7 +49,7 @@ class AttachedProgram:
             CliError: the output cannot be printed completely.
         """
         is_terminal = sys.stdout.isatty()  # ask now: a terminal that was closed is none
-        timeout_s = only_timeout_s(self._asked)
+        timeout_s = self._asked.given_timeout_s
         with caught_signals() as signals:
             task_id = await self._submit(for_waiting(self._client, submission, follow=True), signals)
             try:

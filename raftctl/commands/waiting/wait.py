@@ -10,7 +10,7 @@ from raftctl import views
 from raftctl.base.text import count_of
 from raftctl.cli import output
 from raftctl.cli.options import Invocation
-from raftctl.cli.running import only_timeout_s, task_group
+from raftctl.cli.running import task_group
 from raftctl.client.async_client import AsyncClient
 from raftctl.client.models import Job, Submission, Task, TaskState
 from raftctl.commands.waiting.following import follow_task, transcript_of, watching
@@ -55,7 +55,7 @@ async def wait_for(
     def left() -> list[str]:
         return [ident for ident in ids if ident not in ended]
 
-    timeout_s = only_timeout_s(asked)
+    timeout_s = asked.given_timeout_s
     try:
         if not follow or ids[0].startswith("j"):  # `follow_task` says why a single task waits
             await note_problems(asked, client, submitted, waits=True)

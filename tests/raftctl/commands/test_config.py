@@ -32,7 +32,7 @@ def test_an_option_overrides_a_variable_which_overrides_the_file(
     assert shell("task", "info", "t1").out == "t1\n"
     assert shell("task", "info", "t1", "-o", "json").value["task_id"] == "t1"
     assert (Invocation().timeout_s(), Invocation().timeout_s(60.0)) == (30.0, 60.0)
-    assert Invocation(timeout_ms=500).timeout_s() == 0.5
+    assert Invocation(given_timeout_s=0.5).timeout_s() == 0.5
     monkeypatch.delenv("RAFTCTL_JOIN_FILE")
     assert Invocation().cluster_name() == "test"
 
