@@ -265,31 +265,28 @@ _progress_line = _ProgressLine()
 @contextlib.contextmanager
 def progress(asked: Invocation) -> Iterator[Callable[[str], None]]:
     """Yield a function that shows progress: with a spinner on a terminal, as lines with ``-v``, else not at all."""
-    if asked.quiet or not (sys.stderr.isatty() or asked.verbose):
-        yield lambda _: None
-    elif sys.stderr.isatty():
-        from rich.spinner import Spinner
-        from rich.text import Text
+    with live_line(asked) as draw:
+        if draw is not None:
+            from rich.spinner import Spinner
+            from rich.text import Text
 
-        spinner = Spinner("dots")
+            spinner = Spinner("dots")
 
-        def show(text: str) -> None:
-            spinner.update(text=Text(text))
-            _progress_line.show(spinner)
+            def spin(text: str) -> None:
+                spinner.update(text=Text(text))
+                draw(spinner)
 
-        try:
-            yield show
-        finally:
-            _progress_line.remove()
-    else:
-        said: list[str] = []
+            yield spin
+            return
+    last = ""
 
-        def line(text: str) -> None:
-            if text not in said[-1:]:
-                said.append(text)
-                print_error(text)
+    def print_line(text: str) -> None:
+        nonlocal last
+        if asked.verbose and not asked.quiet and text != last:
+            print_error(text)
+        last = text
 
-        yield line
+    yield print_line
 
 
 @contextlib.contextmanager
