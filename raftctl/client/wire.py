@@ -13,7 +13,7 @@ from msgspec.structs import fields, replace
 
 from raftctl.client import models as m
 from raftctl.client import nodes as n
-from raftctl.client.errors import InvalidRequest, from_code
+from raftctl.client.errors import InvalidRequest, RaftdError, from_code
 from raftctl.client.placeholders import refuse_mistakes, used_in
 from raftd.codec.mirror import Mirror
 from raftd.pb import admin_pb2
@@ -176,7 +176,7 @@ def canonical_id(ident: str, letter: str) -> str:
     return f"{letter}{int(digits)}" if digits.isdecimal() and len(digits) <= 18 else ident
 
 
-def refusal(message: pb.Refusal) -> Exception:
+def refusal(message: pb.Refusal) -> RaftdError:
     """Convert the refusal of one item of a batch to an error."""
     return from_code(message.code, message.message, getattr(message, "try"))
 

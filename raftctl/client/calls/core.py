@@ -433,7 +433,7 @@ class CallCore:
         error = wire.refusal(reply.refusal)
         if isinstance(error, errors.Unavailable):
             self._do(Leave(error))
-        elif isinstance(error, errors.RaftdError) and error.retryable:
+        elif error.retryable:
             return call
         else:
             self._fail(call, error)

@@ -9,8 +9,6 @@ from raftctl.cli.options import Invocation
 from raftctl.client.async_client import AsyncClient
 from raftctl.client.models import Affected, Task, TaskState
 from raftctl.client.user import user_name
-from raftctl.errors import CliError
-from raftd.errors import RaftdError
 
 _TOGETHER = 1_000  # how many tasks or jobs one request cancels
 
@@ -65,7 +63,7 @@ def show_affected(
     )
     for reply in replies:
         if reply.error is not None:
-            raise reply.error if isinstance(reply.error, RaftdError) else CliError(str(reply.error))
+            raise reply.error
 
 
 def _cancelled_line(reply: Affected) -> str:

@@ -23,7 +23,6 @@ from raftctl.commands.waiting.messages import submitted_text
 from raftctl.commands.waiting.printing import print_output, print_several
 from raftctl.commands.waiting.wait import emit_tasks, exit_if_failed, wait_for
 from raftctl.errors import CliError, UsageError
-from raftd.errors import RaftdError
 
 app = Commands("List, explain, wait for, retry and cancel tasks.")
 
@@ -235,8 +234,8 @@ async def purge(
         [],
         lambda: f"deleted {count_of(count, 'record')}",
     )
-    for ident, error in purged.refused:
-        raise error if isinstance(error, RaftdError) else CliError(f"{ident}: {error}")
+    for _, error in purged.refused:
+        raise error
 
 
 @app.command()

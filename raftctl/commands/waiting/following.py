@@ -227,7 +227,7 @@ async def _until_begun(asked: Invocation, client: AsyncClient, watch: TaskWatch,
     with contextlib.suppress(errors.Unavailable):  # `watching` reports a lost connection
         explanation = await client.explain(task_id)
         if not begun(explanation.task):
-            output.say(asked, waiting_text(asked, explanation))
+            output.say(asked, waiting_text(explanation))
     return await watch.until(begun)
 
 

@@ -98,13 +98,13 @@ async def note_problems(
         if explanation.task.state is TaskState.CANCELLED and not waits:
             output.say(asked, f"note: {views.tasks.ending(explanation.task)}")
         elif explanation.nodes and not any(one.fits for one in explanation.nodes):
-            output.say(asked, f"note: {waiting_text(asked, explanation)}")
+            output.say(asked, f"note: {waiting_text(explanation)}")
 
 
-def waiting_text(asked: Invocation, found: Explanation) -> str:
+def waiting_text(found: Explanation) -> str:
     """Return why a task waits: ``no node can run t3 now (label gpu=yes is missing), so it waits; for details: ...``."""
     task_id = found.task.task_id
-    explain = asked.for_same_cluster(f"raftctl task explain {task_id}")
+    explain = f"raftctl task explain {task_id}"
     if not found.nodes or any(one.fits for one in found.nodes):
         return f"{found.summary}; for details: {explain}"
     common = [why for why in found.nodes[0].reasons if all(why in one.reasons for one in found.nodes)]
