@@ -131,7 +131,7 @@ class AsyncClient(Caller, FileTransfers):
         found, blobs = requests.messages_of(submissions, self.surroundings)
         messages = [one for one in found if isinstance(one, pb.Submission)]
         async with self._sender.explaining():
-            await self.calls.store(blobs)
+            await self.calls.shared_blobs.store(blobs)
             replies = iter(await self.calls.submit(messages, self._sender.limit_s(timeout_s)))
         answers = [next(replies) if isinstance(one, pb.Submission) else one for one in found]
         if accepted := next((one for one in reversed(answers) if isinstance(one, m.Accepted)), None):
@@ -150,7 +150,7 @@ class AsyncClient(Caller, FileTransfers):
         for error in failed.values():
             raise error
         async with self._sender.explaining():
-            await self.calls.store(blobs)
+            await self.calls.shared_blobs.store(blobs)
         answer = await self._sender.call(
             lambda s: s.scheduler.SubmitGraph, request, timeout_s, lambda request: note_age(request.graph)
         )

@@ -196,7 +196,7 @@ class Feed:
             state = cluster_state(status, jobs, self._reads.absent())
             if state != self._state:
                 self._state = state
-                self._send(self._state_message())
+                self._send({"type": "state", "state": state})
             self._poll_soon.clear()
             try:
                 async with asyncio.timeout(POLL_S):
@@ -236,9 +236,6 @@ class Feed:
             }
         )
 
-    def _state_message(self) -> Data:
-        return {"type": "state", "state": self._state}
-
     def _everything(self) -> bytes:
         """Return the first message for a page. There must be no unsent rows."""
         self._attempts.take_new_texts()
@@ -255,7 +252,7 @@ class Feed:
                 "elections": self._elections,
                 "logs": list(self._logs.values()),
                 "problem": self._problem,
-                **self._state_message(),
+                "state": self._state,
                 "type": "everything",
             }
         )

@@ -6,7 +6,6 @@ import logging
 import socket
 from collections.abc import AsyncGenerator, Awaitable, Callable, Mapping
 from contextlib import aclosing
-from pathlib import Path
 
 import uvicorn
 from starlette.applications import Starlette
@@ -21,9 +20,9 @@ from raftctl.client.errors import InvalidRequest, RaftdError, Unavailable
 from raftctl.client.models import TaskState
 from raftctl.dashboard.access import Access
 from raftctl.dashboard.feed import Feed
+from raftctl.dashboard.one_file import PAGE
 from raftctl.views import data
 
-PAGE = Path(__file__).parent / "page"
 ELIGIBILITIES = ("ready", "cordoned", "draining")
 LONGEST_RESULT_BYTES = 32 * 1024 * 1024
 

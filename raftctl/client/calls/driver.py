@@ -13,7 +13,7 @@ import contextlib
 import random
 import threading
 from collections import deque
-from collections.abc import Awaitable, Callable, Coroutine, Iterable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Coroutine, Iterable, Sequence
 from functools import partial
 from typing import Any, TypeVar
 
@@ -59,8 +59,8 @@ class Calls:
         self._sender = sender
         self._title = title
         self._store = BlobStore(sender, self.heard)
-        self._shared = SharedBlobs(lambda data: self._in_turn(partial(self._store.blob_put, data)))
-        self._core = CallCore(max_in_flight, self._shared.are_stored, lambda: random.uniform(0.5, 1.5))
+        self.shared_blobs = SharedBlobs(lambda data: self._in_turn(partial(self._store.blob_put, data)))
+        self._core = CallCore(max_in_flight, self.shared_blobs.are_stored, lambda: random.uniform(0.5, 1.5))
         self._runs = Runs(sender.router, self)
         self.notice = WaitingNotice(sender.router, self.failed)
         self._unreachable_timeout_s = unreachable_timeout_s
@@ -88,10 +88,6 @@ class Calls:
             call_core.Wake: lambda action: asyncio.get_running_loop().call_at(action.at_s, self.send),
             call_core.Leave: lambda action: self._runs.leave(action.why),
         }
-
-    async def store(self, blobs: Mapping[str, bytes]) -> None:
-        """Store blobs that several tasks read, given by digest, each only once. Raises like `Client.blob_put`."""
-        await self._shared.store(blobs)
 
     @property
     def under_way(self) -> int:
@@ -228,7 +224,7 @@ class Calls:
     # --- sending ------------------------------------------------------------------------------------------------------
 
     def send(self) -> None:
-        """See `runs.Observer`. Also call this after every event that can allow the core to send something."""
+        """See `connection.Observer`. Also call this after every event that can allow the core to send something."""
         while self._runs.has_room and (actions := self._core.send(self._now_s())):
             self._carry_out(actions)
         if self._core.is_idle:
@@ -251,7 +247,7 @@ class Calls:
         first = calls[0]
         blobs = {**first.blobs, **{digest: part.data for digest, part in first.pickled.parts.items()}}
         try:
-            await self._until_answered(partial(self._shared.store, blobs))
+            await self._until_answered(partial(self.shared_blobs.store, blobs))
         except Exception as error:  # of any type: otherwise the future would never end
             for call in calls:
                 self._core.end(call)
@@ -331,16 +327,16 @@ class Calls:
 
     @property
     def is_idle(self) -> bool:
-        """See `runs.Observer`."""
+        """See `connection.Observer`."""
         return self._core.is_idle
 
     def connected(self) -> None:
-        """See `runs.Observer`."""
+        """See `connection.Observer`."""
         self._core.on_connected()
         self.send()
 
     def received(self, response: pb.RunResponse) -> bool:
-        """See `runs.Observer`."""
+        """See `connection.Observer`."""
         actions = self._core.on_response(response, self._now_s())
         is_served = bool(response.ended or response.replies or response.answers) and not any(
             isinstance(action, call_core.Leave) for action in actions
@@ -352,7 +348,7 @@ class Calls:
         return is_served
 
     def disconnected(self) -> None:
-        """See `runs.Observer`."""
+        """See `connection.Observer`."""
         self._core.on_disconnected()
 
     def heard(self) -> None:

@@ -9,7 +9,6 @@ from __future__ import annotations
 
 import asyncio
 import signal
-import sys
 from collections import deque
 from contextlib import ExitStack
 from dataclasses import dataclass, field
@@ -183,23 +182,19 @@ class _Lines(_Display):
 
     def changed(self, lines: list[Text]) -> None:
         for line in lines:
-            self._print(line)
+            self._console.print(line, soft_wrap=True)
 
     def seen(self, lines: list[Text]) -> None:
         if self._watched.view is not None and not self._begun:
             self._begun = True
-            self._print(views.summary(self._watched.view, self._watched.cluster))
+            self.changed([views.summary(self._watched.view, self._watched.cluster)])
             if cut := views.partition(self._watched.view):
-                self._print(views.note(cut, now_ms()))
+                self.changed([views.note(cut, now_ms())])
         if self._watched.problem != self._problem:
             self._problem = self._watched.problem
             if self._problem is not None:
-                self._print(views.note(self._problem, now_ms()))
+                self.changed([views.note(self._problem, now_ms())])
         self.changed(lines)
-
-    def _print(self, line: Text) -> None:
-        self._console.print(line, soft_wrap=True)
-        sys.stdout.flush()
 
 
 class _Documents(_Display):
