@@ -32,3 +32,17 @@ def to_json(value: Any, *, indent: int | None = None, compact: bool = False) -> 
 def count_of(count: int, noun: str) -> str:
     """Return a number with its noun: ``1 node``, ``3 nodes``."""
     return f"{count} {noun}" if count == 1 else f"{count} {noun}s"
+
+
+def size(count: int) -> str:
+    """Return a number of bytes as people read it: ``812 B``, ``4.1 KiB``, ``63 MiB``."""
+    amount, units = float(count), ["B", "KiB", "MiB", "GiB", "TiB"]
+    while amount >= 1024 and len(units) > 1:
+        amount /= 1024
+        units.pop(0)
+    return f"{amount:.1f} {units[0]}" if units[0] != "B" and amount < 10 else f"{amount:.0f} {units[0]}"
+
+
+def natural(name: str) -> tuple[int, str]:
+    """Return the key that sorts the names of nodes: ``n2`` before ``n10``."""
+    return len(name), name

@@ -29,6 +29,7 @@ from rich.console import Group
 from rich.text import Text
 
 import raftctl
+from raftctl.base.text import size
 from raftctl.cli import interrupts, output
 from raftctl.cli.commands import Commands
 from raftctl.cli.options import Invocation
@@ -51,7 +52,6 @@ from raftctl.discovery.cluster_files import (
 from raftctl.discovery.cluster_record import ClusterRecord
 from raftctl.discovery.endpoints import NO_FILES
 from raftctl.discovery.process import ProcessState, started_with
-from raftctl.views.raft import size
 from raftctl.views.status import all_cordoned
 from raftd.errors import ExitCode, RaftdError
 from raftd.tasks.render import INSTALL, PACKAGE

@@ -5,6 +5,7 @@ from typing import Any
 
 from rich.console import Group, RenderableType
 
+from raftctl.base.text import natural
 from raftctl.client.reads.cluster_view import ClusterView
 from raftctl.discovery.cluster_files import ClusterDirectory
 from raftctl.discovery.cluster_record import NodeRecord
@@ -39,7 +40,7 @@ def rows(view: ClusterView | None, directory: ClusterDirectory | None) -> dict[s
             row |= {"process": process.word, "pid": process.pid, "started_at": process.started_at}
             if process.word != "running":
                 row |= {"raft_role": "unknown", "leads": False}
-    return {name: found[name] for name in sorted(found, key=lambda name: (len(name), name))}
+    return {name: found[name] for name in sorted(found, key=natural)}
 
 
 def _known_to_cluster(view: ClusterView) -> dict[str, Data]:

@@ -8,6 +8,7 @@ from rich.console import Group, RenderableType
 from rich.table import Table
 from rich.text import Text
 
+from raftctl.base.text import count_of, natural, size
 from raftctl.client.nodes import Member, Membership, NodeInfo, PeerProgress, SnapshotTaken
 from raftctl.client.reads.cluster_view import with_lost_entries
 from raftctl.client.routing.survey import leading
@@ -27,12 +28,12 @@ def page(infos: Mapping[str, NodeInfo], silent: Iterable[str], cluster: str, *, 
         head.append(f"  transferring to {leader.transfer_target}", style="yellow")
     columns = (*_NODES, *_WIDE) if wide else _NODES
     nodes = style.table("Nodes", *columns)
-    for name in sorted(infos, key=_natural):
+    for name in sorted(infos, key=natural):
         nodes.add_row(*_node_cells(infos[name], wide=wide))
-    for name in sorted(silent, key=_natural):
+    for name in sorted(silent, key=natural):
         nodes.add_row(Text(name, style="bold"), style.state("silent"), *["-"] * (len(columns) - 2))
     parts: list[RenderableType] = [head, Text(), nodes]
-    full = sorted((name for name, info in infos.items() if info.disk_full), key=_natural)
+    full = sorted((name for name, info in infos.items() if info.disk_full), key=natural)
     if full:
         parts += [Text(), Text(f"disk full: {', '.join(full)}; {_without_room(infos, leader)}", style="red")]
     if lost := style.lost_entries(with_lost_entries(infos.values())):
@@ -73,15 +74,6 @@ def snapshot(found: SnapshotTaken) -> str:
         f"{found.node}: snapshot of the entries up to {found.index} (term {found.term}, {size(found.size_bytes)}); "
         f"the log begins at {found.first_index}"
     )
-
-
-def size(count: int) -> str:
-    """Return a number of bytes as people read it: ``812 B``, ``4.1 KiB``, ``63 MiB``."""
-    amount, units = float(count), ["B", "KiB", "MiB", "GiB", "TiB"]
-    while amount >= 1024 and len(units) > 1:
-        amount /= 1024
-        units.pop(0)
-    return f"{amount:.1f} {units[0]}" if units[0] != "B" and amount < 10 else f"{amount:.0f} {units[0]}"
 
 
 def _without_room(infos: Mapping[str, NodeInfo], leader: NodeInfo | None) -> str:
@@ -146,7 +138,7 @@ def _replication(leader: NodeInfo) -> Table:
         "ACTIVE",
         note=f"according to {leader.name}",
     )
-    for peer in sorted(leader.peers, key=lambda peer: _natural(peer.name)):
+    for peer in sorted(leader.peers, key=lambda peer: natural(peer.name)):
         table.add_row(
             Text(peer.name, style="bold").append(" learner" if peer.learner else "", style="not bold yellow"),
             str(peer.match_index),
@@ -175,13 +167,8 @@ def _then(member: Member) -> str:
 
 
 def _count(found: Membership) -> str:
-    voters = len(found.voters)
     learners = sum(member.role == "learner" for member in found.members)
-    return f"{voters} voter{'s' if voters != 1 else ''}" + (f", {learners} learning" if learners else "")
-
-
-def _natural(name: str) -> tuple[int, str]:
-    return len(name), name
+    return count_of(len(found.voters), "voter") + (f", {learners} learning" if learners else "")
 
 
 def _dash(value: int | None) -> str:

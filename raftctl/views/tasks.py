@@ -9,7 +9,7 @@ from rich.table import Table
 from rich.text import Text
 
 from raftctl.base.durations import ago, between, format_duration, iso
-from raftctl.base.text import count_of, printable
+from raftctl.base.text import count_of, printable, size
 from raftctl.client.models import (
     Attempt,
     AttemptOutcome,
@@ -22,7 +22,6 @@ from raftctl.client.models import (
     Task,
 )
 from raftctl.views import data, failures, style
-from raftctl.views.raft import size
 from raftctl.views.reasons import Failures
 
 _COLUMNS = (("ID", 8), ("STATE", 10), ("NODE", 8), ("ATTEMPT", 8), ("TOOK", 8), ("SUBMITTED", 14))

@@ -11,7 +11,7 @@ from collections.abc import Sequence
 from msgspec.structs import replace
 
 from raftctl import views
-from raftctl.base.text import count_of, printable
+from raftctl.base.text import count_of, printable, size
 from raftctl.cli import output
 from raftctl.cli.options import Invocation
 from raftctl.cli.running import task_group
@@ -33,7 +33,7 @@ class LogWriter:
             # Write this to stderr, because a program may read stdout.
             line_end = "\n" if self._in_line else ""
             output.print_error(
-                f"{line_end}... {views.raft.size(chunk.left_out_bytes)} of {chunk.stream} missing here ..."
+                f"{line_end}... {size(chunk.left_out_bytes)} of {chunk.stream} missing here ..."
             )
             self._in_line = False
             return

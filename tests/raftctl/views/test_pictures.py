@@ -7,6 +7,7 @@ from msgspec.structs import replace
 from rich.text import Text
 
 from raftctl.base.durations import clock
+from raftctl.base.text import size
 from raftctl.client import models as m
 from raftctl.client import nodes
 from raftctl.client.errors import NoQuorum
@@ -277,7 +278,7 @@ def test_the_table_of_members() -> None:
 
 def test_sizes_are_shown_with_units() -> None:
     sizes = (0, 812, 1023, 4200, 63 << 20, 5 << 40, 1 << 60)
-    assert [raft.size(count) for count in sizes] == [
+    assert [size(count) for count in sizes] == [
         "0 B", "812 B", "1023 B", "4.1 KiB", "63 MiB", "5.0 TiB", "1048576 TiB",
     ]  # fmt: skip
 
