@@ -13,7 +13,8 @@ import pytest
 from starlette.types import ASGIApp, Message
 
 from raftctl.client.async_client import AsyncClient
-from raftctl.dashboard.server import PAGE, Dashboard
+from raftctl.dashboard.one_file import PAGE
+from raftctl.dashboard.server import Dashboard
 from raftd.pb import scheduler_pb2 as pb
 from tests.raftctl.conftest import with_client
 from tests.raftctl.harness.cluster import Cluster
