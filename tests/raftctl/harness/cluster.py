@@ -14,7 +14,6 @@ from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import Any, Self, TypeVar
 
-import pytest
 from msgspec.structs import replace
 
 from raftctl.discovery.cluster_files import ClusterDirectory
@@ -37,7 +36,7 @@ from raftd.storage.identity import Identity
 from raftd.tasks import surroundings
 from tests.certificates import TOKEN, member_file, signer_of, write_join_file
 from tests.raftctl.harness.faults import EVERYTHING, Failure
-from tests.raftctl.harness.node import ELECTION_TICKS, Node
+from tests.raftctl.harness.node import ELECTION_TICKS, Node, no_waiting
 from tests.support import eventually, free_port
 
 T = TypeVar("T")
@@ -72,12 +71,7 @@ class Cluster:
     def __enter__(self) -> Self:
         with ExitStack() as stack:
             self.path = Path(stack.enter_context(TemporaryDirectory(prefix="nodes-")))
-            patch = stack.enter_context(pytest.MonkeyPatch.context())
-            for name in (
-                "os.fsync",
-                "os.fdatasync",
-            ):  # they are slow, and a leader with a slow disk steps down
-                patch.setattr(name, lambda _: None, raising=False)
+            stack.enter_context(no_waiting())
             closing = asyncio.Event()
             thread = threading.Thread(target=self._serve, args=(closing,), name="cluster")
             thread.start()
@@ -371,7 +365,8 @@ class Cluster:
 
     def forget_changes(self) -> None:
         """Let all members forget the changes so far, as they do when they have too many. Watches then have a gap."""
-        self.call(lambda: [node.member.history.restart(self.index) for node in self._members()])
+        for node in self._members():
+            self.call(partial(node.member.history.restart, self.index))
 
     def propose(self, *wanted: commands.Command) -> None:
         """Append commands to the log, in one entry. They must not be refused."""
@@ -392,7 +387,8 @@ class Cluster:
     def hold(self, *, held: bool = True) -> None:
         """Choose whether pending tasks stay in the queue. If not, the leader gives them to nodes as usual."""
         self.is_held = held
-        self.call(lambda: [node.leadership.hold(held=held) for node in self._members()])
+        for node in self._members():
+            self.call(partial(node.leadership.hold, held=held))
 
     def start(self, task_id: str, on: str = "") -> RunRequest:
         """Start a task, unless it runs. If the task does not exist yet, wait for it. Return what its process would get.

@@ -34,6 +34,18 @@ LONG_MS = LIMITS["lease_ms"].most
 _registry = cache(registry.load)
 
 
+@contextmanager
+def no_waiting() -> Iterator[None]:
+    """Let the nodes of this process wait neither for the disk nor for a leader, until the block ends."""
+    with pytest.MonkeyPatch.context() as patch:
+        # A leader with a slow disk would step down.
+        patch.setattr("os.fsync", lambda _: None)
+        patch.setattr("os.fdatasync", lambda _: None, raising=False)
+        # A node without a leader would answer just before the deadline of a call; on a busy machine, just after it.
+        patch.setattr("raftd.services.forwarding.LEADER_WAIT_S", 0.0)
+        yield
+
+
 class HeldLeadership(Leadership):
     """A leader that gives no task to any node while ``is_held`` is set, so that tasks stay pending."""
 
