@@ -13,6 +13,7 @@ from raftd.security.join_file import WORKER
 
 ANSWER_S = 2.0
 SILENT = "does not answer"
+NOT_STARTED = "is not started yet"
 _PLURALS = {"does": "do", "has": "have", "is": "are", "knows": "know", "follows": "follow"}
 
 

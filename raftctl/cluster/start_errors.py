@@ -8,7 +8,7 @@ import shutil
 from collections.abc import Collection, Mapping, Sequence
 from pathlib import Path
 
-from raftctl.cluster.readiness import SILENT, sentence
+from raftctl.cluster.readiness import NOT_STARTED, SILENT, sentence
 from raftctl.discovery.cluster_files import MOVED, REPLACE, ClusterDirectory
 from raftctl.discovery.cluster_record import ClusterRecord
 from raftctl.discovery.endpoints import NO_FILES, after_lost_majority
@@ -115,7 +115,8 @@ def ended_early(directory: ClusterDirectory, node_name: str, exit_code: int) -> 
 
 def late(directory: ClusterDirectory, node_name: str, lack: str) -> StartFailed:
     """Return the error for a node that runs, but was not ready in time. `lack` says why: ``does not answer``."""
-    try_ = f"raftctl node restart {node_name}" if lack == SILENT else "raftctl cluster wait"
+    advice = {SILENT: f"raftctl node restart {node_name}", NOT_STARTED: "raftctl cluster start"}
+    try_ = advice.get(lack, "raftctl cluster wait")
     message = f"{node_name} is not ready in time: it {lack}"
     return StartFailed(node_name, message, last_lines(directory, node_name, 5), try_)
 

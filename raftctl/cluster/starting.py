@@ -16,7 +16,7 @@ from raftctl.client.polling import Wait
 from raftctl.client.routing.survey import leading
 from raftctl.cluster import join_files, spawn, start_errors
 from raftctl.cluster.ports import is_listening
-from raftctl.cluster.readiness import SILENT, ask_nodes, not_serving, sentence, why_not_ready
+from raftctl.cluster.readiness import NOT_STARTED, SILENT, ask_nodes, not_serving, sentence, why_not_ready
 from raftctl.cluster.start_errors import NotReady, StartFailed
 from raftctl.discovery.cluster_files import ClusterDirectory
 from raftctl.discovery.cluster_record import ClusterRecord, NodeRecord
@@ -115,7 +115,7 @@ class Starting:
             left = [node for node in nodes if node.name not in self._failures]
             self._outcome = Outcome()  # forget the leader and the cuts of the last round
             if waiting or until is Until.LAUNCHED:
-                missing = dict.fromkeys(waiting, "is not started yet")
+                missing = dict.fromkeys(waiting, NOT_STARTED)
             elif until is Until.SERVING or not record.has_quorum_without(self._failures):
                 missing = dict.fromkeys(await not_serving(client, left), SILENT)
             else:

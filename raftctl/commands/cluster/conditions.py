@@ -8,6 +8,7 @@ import typer
 from raftctl.cli.options import Invocation
 from raftctl.cli.output import emit, progress
 from raftctl.client.async_client import AsyncClient
+from raftctl.client.errors import WaitTimedOut
 from raftctl.client.polling import Wait
 from raftctl.client.reads.cluster_view import ClusterView
 from raftctl.commands.cluster.local import Name
@@ -41,8 +42,13 @@ async def wait(
         seen[:] = [await client.cluster_view(timeout_s=ANSWER_S)]
         return CONDITIONS[for_](seen[0])
 
-    with progress(asked) as show:
-        await Wait(asked.timeout_s(TIMEOUT_S), lambda lack: show(f"waiting: {lack}")).until(lacks)
+    timeout_s = asked.timeout_s(TIMEOUT_S)
+    try:
+        with progress(asked) as show:
+            await Wait(timeout_s, lambda lack: show(f"waiting: {lack}")).until(lacks)
+    except WaitTimedOut as late:
+        problem = late.message.replace("timed out", f"timed out after {timeout_s:g} s", 1)
+        raise WaitTimedOut(problem, "raftctl status, or a longer --timeout") from None
     status = seen[0].status
     cluster = asked.cluster_name() if asked.address is None else status.cluster_id
     found = {

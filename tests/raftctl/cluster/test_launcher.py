@@ -15,12 +15,14 @@ import pytest
 
 from raftctl import Client, LocalCluster
 from raftctl.cluster import ports
+from raftctl.cluster.launcher import Launcher
 from raftctl.discovery import cluster_files
 from raftctl.discovery.cluster_files import MARK_VARIABLE, ClusterDirectory
 from raftctl.discovery.cluster_record import HOST
 from raftctl.discovery.process import identify, is_alive, marked_with, send_signal
 from raftd.errors import ExitCode
 from tests.raftctl.cluster.conftest import Raftctl
+from tests.raftctl.terminal import on_terminal
 from tests.support import wait_until
 
 pytestmark = [pytest.mark.e2e, pytest.mark.timeout(400)]
@@ -104,9 +106,14 @@ def test_nodes_get_new_ports_and_run_although_another_one_fails(
 
 
 def test_a_rolling_restart_ends_with_the_leader_and_stops_at_a_failure(
-    raftctl: Raftctl, directory: ClusterDirectory
+    raftctl: Raftctl, directory: ClusterDirectory, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    raftctl("cluster up -n 1 --workers 1")
+    monkeypatch.setenv("NO_COLOR", "1")
+    with on_terminal(monkeypatch) as terminal:
+        raftctl("cluster up -n 1 --workers 1")
+    assert re.fullmatch(r"c: 1 node and 1 worker up in \S+ s, n1 leads", terminal.screen()[0]), (
+        "no progress is left"
+    )
     raftctl("node pause w1")  # if it were only resumed, it would keep its old version and options
     before = directory.processes()
     assert raftctl("cluster restart --rolling -o json").value["started"] == ["w1", "n1"]
@@ -169,3 +176,21 @@ def test_a_start_goes_on_without_nodes_that_are_cut_off_silent_or_removed(
     (directory.data("n2") / "identity.json").write_text("damaged")
     assert "error: no quorum: 1 of 2 members run" in raftctl("cluster start", ExitCode.UNAVAILABLE).err
     assert directory.running("n1") is not None
+
+
+@pytest.mark.nightly  # it needs three nodes
+def test_a_node_of_an_interrupted_addition_is_started_and_named(
+    raftctl: Raftctl, directory: ClusterDirectory
+) -> None:
+    async def interrupted() -> None:
+        async with Launcher(directory).add(old="n1"):
+            raise LookupError
+
+    assert "warning: 2 nodes survive the loss of 0" in raftctl("cluster up -n 2").err
+    with pytest.raises(LookupError):
+        asyncio.run(interrupted())
+    ran = raftctl("cluster restart")
+    assert ran.out.startswith("c: started n1, n2, n3 in ")
+    assert ran.err.startswith("warning: n3 has not joined yet; to continue: raftctl node replace n1 n3; ")
+    raftctl("node replace n1 n3")
+    assert raftctl("cluster start").err == ""
