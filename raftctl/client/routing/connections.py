@@ -277,8 +277,8 @@ class Connections:
         finally:
             call.cancel()
             if reading is not None:
-                with contextlib.suppress(aio.AioRpcError, asyncio.CancelledError):
-                    await reading
+                # Ignore how the read ends. `suppress` would also drop a cancellation of the caller.
+                await asyncio.gather(reading, return_exceptions=True)
 
     async def reach(self, address: str, timeout_s: float, trusted_s: float) -> None:
         """`probe` a node, unless it has answered its last request less than `trusted_s` seconds ago."""

@@ -12,6 +12,7 @@ from raftctl.client.async_client import AsyncClient
 from raftctl.client.calls.waiting_notice import WaitingNotice
 from raftctl.client.models import ArrayRange, Submission
 from raftctl.client.routing import limits
+from raftd.pb.admin_pb2 import WatchMembersRequest
 from tests.raftctl.conftest import with_client
 from tests.raftctl.harness.cluster import Cluster
 from tests.support import eventually
@@ -108,5 +109,21 @@ def test_clients_that_wait_send_nothing(cluster: Cluster, monkeypatch: pytest.Mo
         assert {name: node.calls for name, node in cluster.nodes.items()} == before
         for wait in waits:
             wait.cancel()
+
+    with_client(cluster, scenario)
+
+
+def test_a_cancellation_is_not_lost_while_a_stream_is_closed(cluster: Cluster) -> None:
+    """The search for a new leader would go on, and `close` of the client would wait for it forever."""
+
+    async def scenario(client: AsyncClient) -> None:
+        address = cluster.nodes["n1"].address
+        stream = client._router.stream(address, lambda s: s.admin.WatchMembers, WatchMembersRequest(), 0.0)
+        assert await anext(stream) is None, "a read is under way"
+        closing = asyncio.ensure_future(stream.aclose())
+        await asyncio.sleep(0)
+        assert closing.cancel()
+        await asyncio.wait([closing])
+        assert closing.cancelled()
 
     with_client(cluster, scenario)
