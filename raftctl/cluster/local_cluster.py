@@ -18,7 +18,7 @@ from raftctl.cluster.launcher import TIMEOUT_S, Launcher
 from raftctl.cluster.request import DEFAULT_SIZE, MAX_SIZE, UpRequest, check_kinds
 from raftctl.cluster.start_errors import StartFailed
 from raftctl.discovery.cluster_files import ClusterDirectory
-from raftctl.errors import UsageError
+from raftctl.errors import CliError, UsageError
 
 T = TypeVar("T")
 
@@ -70,11 +70,14 @@ class LocalCluster:
             _run(Launcher(ClusterDirectory(self.name), timeout_s).up(UpRequest(nodes, slots, kinds)))
         except BaseException as failure:
             self.close()
-            if isinstance(failure, StartFailed):
-                failure.try_ = ""  # the suggested command is for this cluster, which was just deleted
-                for one in failure.failures:
-                    failure.add_note("\n  ".join((f"last log lines of {one.node}:", *one.log_lines)))
-            raise
+            if not isinstance(failure, StartFailed):
+                raise
+            # Leave out the advice, which is for the command line and for a cluster that still exists.
+            error = CliError(failure.message, exit_code=failure.exit_code)
+            for one in failure.failures:
+                if one.log_lines:
+                    error.add_note("\n  ".join((f"last log lines of {one.node}:", *one.log_lines)))
+            raise error from None
 
     def __repr__(self) -> str:
         state = count_of(self._size, "node") if self in _open else "deleted"

@@ -20,6 +20,7 @@ from raftctl.discovery import cluster_files
 from raftctl.discovery.cluster_files import MARK_VARIABLE, ClusterDirectory
 from raftctl.discovery.cluster_record import HOST
 from raftctl.discovery.process import identify, is_alive, marked_with, send_signal
+from raftctl.errors import CliError
 from raftd.errors import ExitCode
 from tests.raftctl.cluster.conftest import Raftctl
 from tests.raftctl.terminal import on_terminal
@@ -126,6 +127,8 @@ def test_a_rolling_restart_ends_with_the_leader_and_stops_at_a_failure(
 
 def test_a_local_cluster_works_where_an_event_loop_runs(directory: ClusterDirectory) -> None:
     async def notebook() -> None:
+        with pytest.raises(CliError, match=r"^not ready in time: n1 does not answer$"):
+            LocalCluster(1, timeout_s=0.001)
         with LocalCluster(1) as cluster, cluster.client() as client:
             assert client.status().leader == "n1"
 
