@@ -55,7 +55,12 @@ def emit(
     """
     _progress_line.remove()
     try:
-        _write_answer(asked, value, names, draw, brief)
+        if asked.format is OutputFormat.JSON:
+            write_data(to_json(value, indent=2) + "\n")
+        elif asked.format is OutputFormat.NAME or (asked.quiet and brief is None):
+            write_data("".join(f"{name}\n" for name in names))
+        else:
+            _show_drawn(brief() if asked.quiet and brief is not None else draw())
         sys.stdout.flush()
     except OSError as error:
         said = draw()
@@ -71,24 +76,11 @@ def one_or_all(values: list[Any]) -> Any:
     return values[0] if len(values) == 1 else values
 
 
-def _write_answer(
-    asked: Invocation,
-    value: Any,
-    names: Iterable[str],
-    draw: Callable[[], RenderableType | str],
-    brief: Callable[[], RenderableType | str] | None,
-) -> None:
-    if asked.format is OutputFormat.JSON:
-        json_document(value)
-    elif asked.format is OutputFormat.NAME or (asked.quiet and brief is None):
-        write_data("".join(f"{name}\n" for name in names))
-    else:
-        drawn = brief() if asked.quiet and brief is not None else draw()
-        if isinstance(drawn, str):
-            if drawn:
-                show(drawn)
-        else:
-            console().print(drawn)
+def _show_drawn(drawn: RenderableType | str) -> None:
+    if not isinstance(drawn, str):
+        console().print(drawn)
+    elif drawn:
+        show(drawn)
 
 
 def check_lines(asked: Invocation) -> None:
@@ -97,11 +89,6 @@ def check_lines(asked: Invocation) -> None:
         raise UsageError(
             f"-o {asked.format} cannot be used with a command that prints continuously", "-o json"
         )
-
-
-def json_document(value: Any) -> None:
-    """Print one value as indented JSON."""
-    write_data(to_json(value, indent=2) + "\n")
 
 
 def json_line(value: Any) -> None:
@@ -278,31 +265,28 @@ _progress_line = _ProgressLine()
 @contextlib.contextmanager
 def progress(asked: Invocation) -> Iterator[Callable[[str], None]]:
     """Yield a function that shows progress: with a spinner on a terminal, as lines with ``-v``, else not at all."""
-    if asked.quiet or not (sys.stderr.isatty() or asked.verbose):
-        yield lambda _: None
-    elif sys.stderr.isatty():
-        from rich.spinner import Spinner
-        from rich.text import Text
+    with live_line(asked) as draw:
+        if draw is not None:
+            from rich.spinner import Spinner
+            from rich.text import Text
 
-        spinner = Spinner("dots")
+            spinner = Spinner("dots")
 
-        def show(text: str) -> None:
-            spinner.update(text=Text(text))
-            _progress_line.show(spinner)
+            def spin(text: str) -> None:
+                spinner.update(text=Text(text))
+                draw(spinner)
 
-        try:
-            yield show
-        finally:
-            _progress_line.remove()
-    else:
-        said: list[str] = []
+            yield spin
+            return
+    last = ""
 
-        def line(text: str) -> None:
-            if text not in said[-1:]:
-                said.append(text)
-                print_error(text)
+    def print_line(text: str) -> None:
+        nonlocal last
+        if asked.verbose and not asked.quiet and text != last:
+            print_error(text)
+        last = text
 
-        yield line
+    yield print_line
 
 
 @contextlib.contextmanager

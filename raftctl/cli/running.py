@@ -9,11 +9,10 @@ import select
 import signal
 import sys
 from collections.abc import AsyncIterator, Coroutine, Iterator
-from contextlib import asynccontextmanager, contextmanager
+from contextlib import AbstractAsyncContextManager, asynccontextmanager, contextmanager
 from typing import Any, TypeVar
 
 from raftctl.cli import interrupts
-from raftctl.cli.options import Invocation
 
 T = TypeVar("T")
 
@@ -80,16 +79,21 @@ async def task_group() -> AsyncIterator[asyncio.TaskGroup]:
 
 
 @asynccontextmanager
-async def stop_when_stdout_closes() -> AsyncIterator[None]:
+async def alongside(coroutine: Coroutine[Any, Any, None]) -> AsyncIterator[None]:
+    """Run a coroutine until the block ends. If it fails, interrupt the block and raise its error."""
+    async with task_group() as group:
+        task = group.create_task(coroutine)
+        yield
+        task.cancel()
+
+
+def stop_when_stdout_closes() -> AbstractAsyncContextManager[None]:
     """Run the block, but raise BrokenPipeError as soon as the program that reads stdout has ended.
 
     ``raftctl logs -f t1 | head -1`` needs this, because ``head`` ends after one line. Without the check, the command
     would notice that only when the task prints its next line.
     """
-    async with task_group() as group:
-        checking = group.create_task(_wait_until_stdout_closes())
-        yield
-        checking.cancel()
+    return alongside(_wait_until_stdout_closes())
 
 
 async def _wait_until_stdout_closes() -> None:
@@ -121,8 +125,3 @@ def caught_signals() -> Iterator[asyncio.Queue[int]]:
         for number, handler in caught.items():
             loop.remove_signal_handler(number)  # this installs Python's default, and not the earlier handler
             signal.signal(number, handler)
-
-
-def only_timeout_s(asked: Invocation) -> float | None:
-    """Return ``--timeout`` in seconds for commands that wait without a default limit; None waits forever."""
-    return None if asked.timeout_ms is None else asked.timeout_ms / 1000

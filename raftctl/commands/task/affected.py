@@ -8,8 +8,7 @@ from raftctl.cli import output
 from raftctl.cli.options import Invocation
 from raftctl.client.async_client import AsyncClient
 from raftctl.client.models import Affected, TaskState
-from raftctl.errors import CliError
-from raftd.errors import RaftdError, Refused
+from raftd.errors import Refused
 
 _TOGETHER = 1_000  # how many tasks or jobs one request cancels
 
@@ -64,7 +63,7 @@ def show_affected(
     )
     for reply in replies:
         if reply.error is not None:
-            raise reply.error if isinstance(reply.error, RaftdError) else CliError(str(reply.error))
+            raise reply.error
 
 
 def _cancelled_line(reply: Affected) -> str:
