@@ -339,7 +339,7 @@ class Administration:
             certificates: empty to begin. Then those of the last answer, after the caller's join file has got them.
         """
         request = admin.RenewKeyRequest(certificates=certificates)
-        answer = await self._sender.call(lambda s: s.admin.RenewKey, request, timeout_s)
+        answer = await self._sender.call_once(lambda s: s.admin.RenewKey, request, timeout_s)
         return n.KeyRenewal(answer.certificates, dict(answer.missing), answer.ended)
 
     async def invitations(self, *, timeout_s: float | None = None) -> tuple[n.Invitation, ...]:

@@ -104,6 +104,9 @@ async def _findings(asked: Invocation, client: AsyncClient) -> list[Finding]:
         view = await client.cluster_view(recent_count=0)
         if view.stale:
             view = structs.replace(view, problem=await client.admin.why_no_leader())
+        elif (await client.admin.members()).certificates.count("BEGIN") > 1:
+            unfinished = "the old signing key is still accepted, because its renewal has not ended"
+            found.append(Finding(WARNING, unfinished, "raftctl cluster renew-key"))
     except RaftdError as error:
         return [*found, _finding_of(error)]
     return [*found, *check_nodes(view)]

@@ -89,7 +89,8 @@ class WorkerServer:
     def _join_file(self) -> JoinFile:
         """Read the join file again. If all members get new addresses at once, only a new file can tell this worker."""
         with suppress(RaftdError):  # a worker that runs does not need its file any more
-            self._joined = read(self._config.join_file)
+            if (found := read(self._config.join_file)).cluster_id == self._joined.cluster_id:
+                self._joined = found
         return self._joined
 
     def _addresses(self) -> Sequence[str]:

@@ -1,6 +1,6 @@
 """Replaces the signing key and the cluster's token while the cluster runs. ``raftd.scheduler.keys`` has the steps.
 
-Each call of ``RenewKey`` asks all nodes, and takes at most one step. The leader keeps nothing between two calls, so
+Each call of ``RenewKey`` asks the nodes, and takes at most one step. The log has all that the next call needs, so
 another leader or another command can continue at any time.
 
 The leader sends the new key to the addresses of the members. No call returns it: a removed member could make that call.
@@ -26,7 +26,9 @@ from raftd.transport.channels import RemoteNode
 log = logging.getLogger(__name__)
 
 UPDATE_KEYS = "/raftd.v1.Admin/UpdateKeys"
-ANSWER_S = 2.0
+ANSWER_S = 5.0
+AT_ONCE = 32
+"""How many nodes the leader asks at the same time. A thousand new connections at once would delay its heartbeats."""
 
 _FOR_MEMBER = "start it, or: raftctl node remove {}"
 _FOR_WORKER = "stop it, or: raftctl node remove {} --force"
@@ -77,9 +79,8 @@ class KeyCalls(MemberService):
         request = pb.UpdateKeysRequest(
             certificates=used.certificate, keys=b"" if keys.trusted[0] == keys.new else used.key
         )
-        others = [one for one in member.members.remotes() if one.store_id != member.local.store_id]
         # Members come first, because a worker gets its certificate from any of them.
-        if missing := await self._ask(others, request, _FOR_MEMBER):
+        if missing := await self._ask(member.members.remotes(), request, _FOR_MEMBER):
             return missing
         workers = [
             RemoteNode(one.name, one.store_id, one.address)
@@ -92,17 +93,21 @@ class KeyCalls(MemberService):
     async def _ask(
         self, nodes: Sequence[RemoteNode], request: pb.UpdateKeysRequest, advice: str
     ) -> dict[str, str]:
-        async def problem(node: RemoteNode) -> str:
-            try:
-                await self._member.caller.unary_on_new_connection(
-                    node, UPDATE_KEYS, request.SerializeToString(), ANSWER_S
-                )
-            except RaftdError as error:
-                return f"{error.message} (try: {error.try_ or advice.format(node.name)})"
-            return ""
+        informed, missing = self._member.signing_keys.informed, {}
+        waiting = (node for node in nodes if node.store_id not in informed)
 
-        problems = await asyncio.gather(*map(problem, nodes))
-        return {node.name: text for node, text in zip(nodes, problems, strict=True) if text}
+        async def ask_some() -> None:
+            for node in waiting:
+                try:
+                    await self._member.caller.unary_on_new_connection(
+                        node, UPDATE_KEYS, request.SerializeToString(), ANSWER_S
+                    )
+                    informed.add(node.store_id)
+                except RaftdError as error:
+                    missing[node.name] = f"{error.message} (try: {error.try_ or advice.format(node.name)})"
+
+        await asyncio.gather(*(ask_some() for _ in range(AT_ONCE)))
+        return missing
 
     @served
     async def UpdateKeys(self, request: pb.UpdateKeysRequest, context: Context) -> pb.UpdateKeysResponse:

@@ -57,6 +57,7 @@ class SigningKeys:
 
     Attributes:
         used: the keys that this member uses now.
+        informed: the stores that are known to use these keys, too. A node never goes back to an earlier step.
     """
 
     def __init__(self, member: Member, joined: join_file.JoinFile) -> None:
@@ -64,7 +65,7 @@ class SigningKeys:
         self._joined = joined
         self._owner = Owner(member.local.store_id, member.local.cluster_id)
         self._followed = Keys()
-        self.used = joined.signer
+        self.used, self.informed = joined.signer, {member.local.store_id}
         member.applier.on_effects(self._follow_log)
         member.applier.on_restored(self._follow_log)
 
@@ -104,7 +105,7 @@ class SigningKeys:
         local.encryption.renew(sign_own(config, keys, self._owner), keys.certificate)
         for key in keys.keys.values():
             local.tokens.setdefault(key_id(key.certificate), key.token)
-        self.used = keys
+        self.used, self.informed = keys, {local.store_id}
 
     def _store(self, keys: Signer) -> None:
         own, path = self._joined, self._member.config.join_file

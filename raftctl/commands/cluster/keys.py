@@ -20,6 +20,8 @@ from raftd.security import join_file
 
 TIMEOUT_S = 30.0
 PAUSE_S = 0.2
+STEP_S = 8.0
+"""The timeout of one request. The leader waits up to 5 s for a node that hangs, and only then names it."""
 
 
 async def renew_key(asked: Invocation, client: AsyncClient) -> None:
@@ -37,7 +39,7 @@ async def renew_key(asked: Invocation, client: AsyncClient) -> None:
 
     async def lacks() -> str:
         nonlocal stored
-        step = await client.admin.renew_key(stored)
+        step = await client.admin.renew_key(stored, timeout_s=STEP_S)
         stored = _store(asked, client, step.certificates)
         if step.ended:
             return ""

@@ -195,10 +195,7 @@ async def remove(
     output.emit(asked, value, [name], lambda: f"removed {name}{by_hand}; {_voters_text(members)}")
     _note_kept_files(asked, name, kept)
     _note_even_voters(asked, members)
-    if not is_worker and not asked.machine:
-        output.say(
-            asked, f"{name} still knows the cluster's secrets; try: {_command(asked, 'cluster renew-key')}"
-        )
+    _note_old_secrets(asked, "" if is_worker else name)
 
 
 # --- new nodes -------------------------------------------------------------------------------------------------------
@@ -263,6 +260,7 @@ async def _add_member(
     text = f"added {name}{instead} as a {role} in {took_s:.1f} s; {_voters_text(added.members)}"
     output.emit(asked, value, [name], lambda: text)
     _note_kept_files(asked, old, kept)
+    _note_old_secrets(asked, old)
     if not learner:
         _note_even_voters(asked, added.members)
 
@@ -397,6 +395,12 @@ def _voters(members: Membership) -> list[str]:
 
 def _voters_text(members: Membership) -> str:
     return f"{'voter' if len(members.voters) == 1 else 'voters'}: {', '.join(_voters(members))}"
+
+
+def _note_old_secrets(asked: Invocation, removed: str) -> None:
+    if removed and not asked.machine:
+        renew = _command(asked, "cluster renew-key")
+        output.say(asked, f"note: {removed} still knows the secrets of the cluster; to replace them: {renew}")
 
 
 def _note_even_voters(asked: Invocation, members: Membership) -> None:

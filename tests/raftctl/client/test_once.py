@@ -27,6 +27,7 @@ SENT_ONCE: dict[str, Callable[[AsyncClient], Awaitable[object]]] = {
     "ForgetNode": lambda client: client.admin.forget_node("w1"),
     "Invite": lambda client: client.admin.invite("anna", "viewer"),
     "Uninvite": lambda client: client.admin.uninvite("anna"),
+    "RenewKey": lambda client: client.admin.renew_key(),
     "SetSettings": lambda client: client.admin.set_settings({"max_queue": 7}),
     "SetPriority": lambda client: client.set_priority("t1", priority=5),
     "Signal": lambda client: client.signal("t1", "INT"),
@@ -50,7 +51,7 @@ REPEATED = {
         "it reports a fact: that a program runs, where data is stored, or what a client has",
     ),
     "Join": "a worker that joins again gets the same answer",
-    **dict.fromkeys(("RenewKey", "UpdateKeys"), "the request names its step, which is taken only once"),
+    "UpdateKeys": "a node never goes back to an earlier step",
 }
 """Requests that change something and can be repeated, with the reason."""
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable
 from pathlib import Path
+from typing import cast
 
 import grpc
 import pytest
@@ -18,21 +19,24 @@ from raftd.errors import ExitCode, PeerUnreachable
 from raftd.pb import admin_pb2, scheduler_pb2
 from raftd.pb.consensus_pb2_grpc import ConsensusStub
 from raftd.pb.scheduler_pb2_grpc import SchedulerStub
+from raftd.scheduler.attach import AttachUp
 from raftd.security import join_file
 from raftd.security.certificates import create_key, create_signer, public_key, store_id_of
 from raftd.security.encryption import Encryption, Owner, open_channel
 from raftd.services.key_calls import UPDATE_KEYS
 from raftd.services.proved_caller import ProvedCaller
 from raftd.services.rights import Role
+from raftd.transport.attach_client import AttachTransport
 from raftd.transport.caller import Caller, CallFailed
 from raftd.transport.channels import LocalNode, RemoteNode
 from raftd.transport.cuts import FaultTable
-from raftd.transport.member_calls import JOIN, NODE_INFO, member_reports
+from raftd.transport.member_calls import JOIN, NODE_INFO
+from raftd.transport.raft_sender import RaftSender
 from raftd.transport.stream import Stream
 from tests.certificates import TOKEN, certified, signer_of
 from tests.raftctl.commands.conftest import Ran
 from tests.raftctl.harness.cluster import CERTIFICATES, CLUSTER_ID, Cluster
-from tests.support import wait_until
+from tests.support import eventually, wait_until
 
 OLD = signer_of(CLUSTER_ID)
 
@@ -71,7 +75,7 @@ def renew(raftctl: Raftctl, name: str = "n1") -> Ran:
     return ran
 
 
-def impostor(cluster: Cluster, owner: Owner) -> Caller:
+def impostor(owner: Owner) -> Caller:
     """Return a caller with a certificate that the old key has signed. It accepts all certificates of the cluster."""
     own = certified(owner, OLD).own
     encryption = Encryption(OLD.certificate + file_of("n1").signer.certificate, own)
@@ -113,7 +117,7 @@ def test_a_key_that_the_log_does_not_name_is_refused(cluster: Cluster, raftctl: 
     request = admin_pb2.UpdateKeysRequest(keys=planted.key, certificates=planted.certificate)
 
     async def plant() -> None:
-        caller = impostor(cluster, Owner(99, CLUSTER_ID))
+        caller = impostor(Owner(99, CLUSTER_ID))
         with pytest.raises(CallFailed, match="the log does not name"):
             await caller.unary(remote(cluster), UPDATE_KEYS, request.SerializeToString(), 20)
         await caller.close()
@@ -128,7 +132,7 @@ def test_old_and_new_connections_of_the_old_key_and_the_old_token_are_dead(
     cluster: Cluster, raftctl: Raftctl
 ) -> None:
     begin()
-    n1, caller = remote(cluster), impostor(cluster, Owner(99, CLUSTER_ID))
+    n1, caller = remote(cluster), impostor(Owner(99, CLUSTER_ID))
 
     async def attack() -> None:
         token = (("authorization", f"Bearer {TOKEN}"),)
@@ -161,21 +165,39 @@ async def _read_all(call: grpc.aio.UnaryStreamCall[scheduler_pb2.WatchRequest, o
         pass
 
 
-@pytest.mark.cluster(3)
 def test_connections_to_the_removed_machine_are_not_used_any_more(cluster: Cluster, raftctl: Raftctl) -> None:
-    cluster.remove("n3")
-    cluster.stop("n3")
-    n1 = cluster.nodes["n1"].serving
-    # The removed machine answers as another store, and accepts each certificate that it has seen.
-    evil = cluster.start_node("n4")
-    cluster.run(n1.caller.unary(remote(cluster, "n4"), NODE_INFO, b"", 20))
-    reports = member_reports(n1.caller, remote(cluster, "n4"))
-    cluster.run(anext(reports))
+    # The removed machine can answer as any store. This node is not a member, so it keeps the old key.
+    n1, evil = cluster.nodes["n1"].serving, cluster.start_node("n2")
+
+    async def scenario() -> None:
+        to_evil, ended = remote(cluster, "n2"), asyncio.Event()
+        await n1.caller.unary(to_evil, NODE_INFO, b"", 20)
+        attach = await AttachTransport(n1.caller).connect("n2", evil.address)
+        sender = RaftSender(n1.local, lambda: 1, to_evil, n1.faults, lambda _: ended.set(), lambda *_: None)
+        sender.probe()
+        await eventually(lambda: sender.connected, 30, "the stream of Raft is open")
+        await asyncio.to_thread(renew, raftctl)
+
+        sender.probe()
+        await ended.wait()
+        with pytest.raises(PeerUnreachable, match="older than the present signing key"):
+            await attach.send(cast("AttachUp", None))
+        with pytest.raises(PeerUnreachable, match="signing key of the cluster was replaced"):
+            await n1.caller.unary(to_evil, NODE_INFO, b"", 20)
+        await asyncio.gather(sender.close(), attach.close())
+
+    cluster.run(scenario())
+
+
+def test_the_old_token_is_refused_even_if_it_stays_in_a_members_file(
+    cluster: Cluster, raftctl: Raftctl
+) -> None:
     renew(raftctl)
-    with pytest.raises(PeerUnreachable, match="signing key of the cluster was replaced"):
-        cluster.run(n1.caller.unary(remote(cluster, "n4"), NODE_INFO, b"", 20))
-    assert evil.is_running
-    cluster.run(reports.aclose())
+    cluster.stop("n1")
+    join_file.write(Path("n1.join"), replace(file_of("n1"), token=TOKEN), replace=True)
+    cluster.start_node("n1")
+    cluster.lead("n1")
+    assert "a wrong token" in raftctl("n1", "status").err
 
 
 @pytest.mark.parametrize("passed_on", [None, Role.NEW_WORKER, Role.WORKER])
@@ -194,7 +216,7 @@ def test_the_old_key_gets_no_certificate_of_the_new_one(
         store_id=store_id_of(public),
         key=worker.encryption.keys[0],
     )
-    caller = impostor(cluster, Owner(store_id_of(public), CLUSTER_ID if passed_on else None))
+    caller = impostor(Owner(store_id_of(public), CLUSTER_ID if passed_on else None))
     request = admin_pb2.JoinRequest(public_key=public, token=TOKEN).SerializeToString()
     with pytest.raises(CallFailed, match="needs the token of its invitation"):
         cluster.run(caller.unary(remote(cluster), JOIN, request, 20, caller=claimed.to_header()))
@@ -211,6 +233,7 @@ def test_a_worker_whose_invitation_has_ended_gets_the_new_key(cluster: Cluster, 
 
 @pytest.mark.cluster(3)
 @pytest.mark.parametrize("steps", [0, 1, 2])
+@pytest.mark.nightly  # tests/e2e/test_join_files.py also has a member that is down
 def test_a_renewal_waits_for_a_leader_that_has_stopped(
     cluster: Cluster, raftctl: Raftctl, steps: int
 ) -> None:
@@ -253,6 +276,7 @@ def test_a_copy_of_a_members_file_is_not_cut_off_by_its_own_command(
     ran = raftctl("copy", "cluster", "renew-key")
     assert ran.code == ExitCode.ERROR
     assert "is a copy of a member's file" in ran.err
+    assert "its renewal has not ended" in raftctl("copy", "doctor").out
     assert raftctl("copy", "cluster", "invite", "me", "--role", "operator").code == ExitCode.OK
     assert file_of("me").signing_certificates == file_of("n1").signing_certificates != CERTIFICATES
     renew(raftctl, "me")
@@ -287,6 +311,7 @@ def test_running_programs_and_workers_read_their_files_again(cluster: Cluster, r
     assert raftctl("n1", "cluster", "update-file", "n1.join").code == ExitCode.USAGE
 
 
+@pytest.mark.nightly  # tests/security/test_certificates.py has the rule
 @pytest.mark.parametrize("from_snapshot", [False, True])
 def test_a_member_that_is_added_later_keeps_its_key_while_it_applies_old_entries(
     cluster: Cluster, raftctl: Raftctl, from_snapshot: bool
