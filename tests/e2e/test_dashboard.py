@@ -229,6 +229,31 @@ def test_only_tasks_that_have_ended_are_listed_for_a_retry(three: Cluster, page:
     page.wait("document.querySelector('#act-on-all').textContent === 'Retry these 2'", TIMEOUT_S)
 
 
+@pytest.mark.nightly  # it starts another browser and server
+@pytest.mark.parametrize(("role", "expected"), [("submitter", ["Cancel own"]), ("viewer", [])])
+def test_buttons_that_would_be_refused_are_not_shown(three: Cluster, role: str, expected: list[str]) -> None:
+    program, path = find_chromium(), f"{role}.join"
+    assert program is not None
+    three.run("cluster", "invite", role, "--role", role)
+    waiting = ("submit", "noop", "--array", "1-2", "--require", "never=yes", "--name")
+    three.run(*waiting, f"not-for-{role}")
+    if expected:
+        three.run("--join-file", path, *waiting, "own")
+    with (
+        three.start("--join-file", path, "dashboard", "--port", "0") as server,
+        killed_at_the_end(server),
+        browser(program) as opened,
+    ):
+        assert server.stdout is not None
+        opened.open(server.stdout.readline().strip())
+        opened.wait(f"document.querySelector('#job-rows')?.textContent.includes('not-for-{role}')", TIMEOUT_S)
+        buttons = "document.querySelectorAll('#job-rows button:not([hidden])')"
+        labels = opened.run(f"[...{buttons}].map(one => one.ariaLabel)")
+        assert [label.rpartition(" ")[0] for label in labels] == expected
+        assert opened.errors == []
+    three.run("cancel", "--all-owners")
+
+
 def loaded_files(page: Page) -> list[int]:
     """Return the sizes of all files that belong to the page. Messages and details of tasks do not count."""
     found = page.run(

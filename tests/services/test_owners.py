@@ -209,7 +209,10 @@ async def test_each_owner_has_its_own_request_ids_and_programs(cluster: Cluster,
     same = {"request_id": "x" * 128, "client": "one", "program": "one.1"}
     streams = [await open_run(connect(name), **same) for name in ("anna", "bob")]
     assert cluster.start("t1").program != cluster.start("t2").program
-    assert cluster.spec("t1").client != cluster.spec("t2").client
+    renewed: list[str] = []
+    vars(cluster.nodes["n1"].leadership)["renew_client"] = renewed.append
+    await connect("bob").KeepAlive(pb.KeepAliveRequest(client="one"))
+    assert renewed == [cluster.spec("t2").client] != [cluster.spec("t1").client]
     for name, stream in zip(("t1", "t2"), streams, strict=True):
         cluster.end(name, inline=name.encode())
         end = await end_on(stream)
@@ -270,7 +273,7 @@ async def test_others_are_listed_without_their_data(cluster: Cluster, connect: C
     assert [one.task_id for one in (await connect("bob").List(pb.ListRequest(owner="bob"))).tasks] == ["t5"]
 
 
-CHECKED_FIELDS = {
+CHECKED_FIELDS: dict[Any, int] = {
     pb.Job: 19,
     pb.JobRow: 10,
     pb.ExecutingRow: 11,

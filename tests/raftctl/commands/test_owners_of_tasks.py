@@ -2,35 +2,21 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
 from pathlib import Path
 
 import pytest
-from msgspec.structs import replace
 
+from raftctl import Client
+from raftd.errors import Refused
 from raftd.pb import scheduler_pb2 as pb
 from raftd.scheduler.model import ArraySpec
-from raftd.security import join_file
 from tests.raftctl.commands.conftest import Shell
+from tests.raftctl.commands.test_invited import become
 from tests.raftctl.harness.cluster import Cluster
 
 
-@pytest.fixture
-def become(cluster: Cluster, monkeypatch: pytest.MonkeyPatch, joined: str) -> Callable[[str, str], None]:
-    """Return a function that lets `shell` use the join file of a new invitation."""
-
-    def use(name: str, role: str) -> None:
-        path, token = Path(joined).with_name(f"{name}.join"), cluster.invite(name, role).token
-        join_file.write(path, replace(join_file.read(Path(joined)), role=role, token=token, signing_key=""))
-        monkeypatch.setenv("RAFTCTL_JOIN_FILE", str(path))
-
-    return use
-
-
-def test_lists_show_owners_and_words_mean_ones_own(
-    shell: Shell, cluster: Cluster, become: Callable[[str, str], None]
-) -> None:
-    become("bob", "submitter")
+def test_lists_show_owners_and_words_mean_ones_own(shell: Shell, cluster: Cluster, joined: str) -> None:
+    become(cluster, joined, "bob", "submitter")
     cluster.submit(array=ArraySpec(0, 1), owner="bob", name="map")
     lists = (("task", "list"), ("job", "list"), ("status",))
     assert not any("OWNER" in shell(*words).out for words in lists)
@@ -47,15 +33,15 @@ def test_lists_show_owners_and_words_mean_ones_own(
 
     assert "needs the role operator" in shell("cancel", "--all-owners").err
     assert shell("cancel", "all").out == "j1: 2 tasks cancelled\n"
-    become("olga", "operator")
+    become(cluster, joined, "olga", "operator")
     assert shell("cancel", "all").err == "there was nothing to cancel for the owner olga\n"
     assert sorted(shell("cancel", "all", "--all-owners", "-q").out.split()) == ["j2", "t4"]
 
 
 def test_what_others_produce_is_refused_and_never_empty(
-    shell: Shell, cluster: Cluster, become: Callable[[str, str], None], tmp_path: Path
+    shell: Shell, cluster: Cluster, joined: str, tmp_path: Path
 ) -> None:
-    become("bob", "submitter")
+    become(cluster, joined, "bob", "submitter")
     cluster.submit(array=ArraySpec(0, 2), owner="anna")
     cluster.end("t1", inline=b"secret", files={"file": b"secret"})
     cluster.end("t2", pb.TASK_STATE_FAILED, reason="secret")
@@ -67,3 +53,20 @@ def test_what_others_produce_is_refused_and_never_empty(
         assert (ran.code, ran.out.strip()) == (1, ""), words
         assert "belongs to anna" in ran.err
     assert [shell("wait", name).code for name in ("t1", "t2")] == [0, 5]
+
+
+def test_the_sdk_refuses_results_and_files_of_others(cluster: Cluster, tmp_path: Path) -> None:
+    cluster.submit(owner="anna")
+    cluster.end("t1", inline=b"secret", files={"file": b"secret"})
+    with Client(cluster.invite("bob", "submitter")) as client:
+        with pytest.raises(Refused, match="belongs to anna"):
+            client.result("t1")
+        with pytest.raises(Refused, match="belongs to anna"):
+            client.download_files(client.task("t1"), tmp_path)
+
+
+@pytest.mark.cluster(3)
+def test_names_are_found_without_a_leader(shell: Shell, cluster: Cluster) -> None:
+    cluster.submit(name="map")
+    cluster.no_leader()
+    assert shell("task", "info", "map", "--stale", "-q").out == "t1\n"
