@@ -33,7 +33,7 @@ def test_nothing_is_lost_if_the_leader_is_killed_at_each_step(cluster: ClusterFa
     program = farm.start("run", "--require", "place=worker", sys.executable, "-c", ASKS_THE_CLUSTER)
     wait_until(farm.tasks, 60, "the program is submitted")
     farm.wait_running("t1")
-    jobs = []
+    jobs: list[str] = []
 
     with Client(address=f"@{farm.join_file}", timeout_s=120) as client:
 

@@ -38,6 +38,7 @@ def test_with_the_token_of_the_cluster_the_client_says_its_name(tmp_path: Path) 
         metadata = ((USER_KEY, quote("ä" * 1000)), (CALLER_KEY, ProvedCaller(Role.MEMBER).to_header()))
         async with serving(host), channel_to(host.address) as channel:
             await AdminStub(channel).NodeInfo(pb.NodeInfoRequest(), metadata=metadata)
+        assert admin.caller is not None
         assert replace(admin.caller, key="") == ProvedCaller(Role.OPERATOR, "ä" * MAX_USER_CHARS)
 
     run(scenario())
@@ -59,6 +60,7 @@ def test_only_a_member_can_pass_a_caller_on(tmp_path: Path) -> None:
                 async with channel_of(node, host.address) as channel:
                     metadata = (*call_metadata(node, host.remote), *said)
                     await AdminStub(channel).NodeInfo(pb.NodeInfoRequest(), metadata=metadata)
+                assert admin.caller is not None
                 assert replace(admin.caller, key="") == expected
 
     run(scenario())

@@ -64,10 +64,9 @@ async def renew_key(asked: Invocation, client: AsyncClient) -> None:
     )
     emit(asked, {"members": members, "invitations": invited}, members, lambda: "\n".join(lines))
     if not asked.machine:
-        say(
-            asked, "other join files have only the old key; copy those of members again. Running workers stay"
-        )
-        say(asked, "try: for the files of persons and workers: raftctl cluster update-file FILE...")
+        say(asked, "copies of members' files do not work any more: copy them again")
+        say(asked, "files of persons and workers have only the old key, but connected workers stay")
+        say(asked, "try: raftctl cluster update-file FILE...")
 
 
 def _store(asked: Invocation, client: AsyncClient, certificates: str) -> str:

@@ -160,7 +160,9 @@ def test_old_and_new_connections_of_the_old_key_and_the_old_token_are_dead(
     cluster.run(attack())
 
 
-async def _read_all(call: grpc.aio.UnaryStreamCall[scheduler_pb2.WatchRequest, object]) -> None:
+async def _read_all(
+    call: grpc.aio.UnaryStreamCall[scheduler_pb2.WatchRequest, scheduler_pb2.WatchResponse],
+) -> None:
     while await call.read() is not grpc.aio.EOF:
         pass
 
@@ -304,7 +306,7 @@ def test_running_programs_and_workers_read_their_files_again(cluster: Cluster, r
         of_member.admin.set_settings({"max_queue": 7})
         with pytest.raises(errors.Unavailable, match="signing key of the cluster was replaced"):
             of_anna.admin.settings(timeout_s=0.3)
-        cluster.run(worker.start(pytest.fail, lambda _: True))
+        cluster.run(worker.start(lambda error: pytest.fail(str(error)), lambda _: True))
         assert raftctl("n1", "cluster", "update-file", "anna.join", "w1.join").code == ExitCode.OK
         of_anna.status()
     wait_until(lambda: worker.serving.executor.attach.attached_to, 60, "the worker is back")
