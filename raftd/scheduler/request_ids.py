@@ -114,7 +114,8 @@ def _digest(*parts: object) -> bytes:
 def answer_known(ctx: ApplyContext, command: Submit | SubmitGraph | Retry) -> Accepted | Refused | None:
     """Return the answer to a request whose id is known, too old or malformed; None if the request is new."""
     settings = ctx.state.settings
-    known, chosen = ctx.state.requests.get(command.request_id), as_chosen(command.request_id)
+    chosen = as_chosen(command.request_id)
+    known = ctx.state.requests.get(command.request_id)
     if known is not None:
         if known.digest != command.digest:
             return Refused(
