@@ -180,7 +180,7 @@ class Blobs:
         """Take the three steps."""
         try:
             await self._enter(blob.ref, (), task_id)
-            await self._enter(blob.ref, await self.replicate([blob]), 0)
+            await self._enter(blob.ref, await self.replicate([blob]), task_id)
         finally:
             if self._is_worker:
                 await self.local.unpin(blob)

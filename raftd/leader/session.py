@@ -8,11 +8,12 @@ from collections.abc import Collection, Iterable, Iterator, Sequence
 
 from msgspec.structs import replace
 
-from raftd.errors import InvalidRequest, RaftdError, Unavailable
+from raftd.base.config import check_name, split_reachable_address
+from raftd.errors import ConfigError, InvalidArguments, InvalidRequest, RaftdError, Unavailable
 from raftd.scheduler.attach import Assignment, AttachDown, AttemptEnded, AttemptProgress, Hello
+from raftd.scheduler.attempts import outputs_error, result_error
 from raftd.scheduler.commands import RegisterNode, Vacate
 from raftd.scheduler.model import (
-    MAX_KIND_CHARS,
     MAX_LABELS,
     MAX_REASON_CHARS,
     MAX_SLOTS,
@@ -20,11 +21,14 @@ from raftd.scheduler.model import (
     BlobRef,
     FencingToken,
     NodeRole,
+    Settings,
     Task,
 )
-from raftd.scheduler.nodes import MAX_KINDS, MAX_NAME_CHARS, MAX_TEXT_CHARS
+from raftd.scheduler.nodes import MAX_KINDS, MAX_NAME_CHARS, refuse_values
 from raftd.scheduler.queries import assignment
+from raftd.scheduler.state import State
 from raftd.security.attempt_tokens import SECRET_BYTES, token_of
+from raftd.tasks.files import check_name as check_file_name
 
 MAX_PER_MESSAGE = 256
 MESSAGE_BYTES = 1024 * 1024
@@ -202,41 +206,39 @@ def _fraction(said: float) -> float:
     return said if said >= 0 else -1.0
 
 
-MAX_HOLDERS = 64
-MAX_DIGEST_CHARS = 80
+# --- what an executor says is checked here, before it reaches the log -------------------------------------------------
 
 _ROLES = {role.name.lower(): role for role in NodeRole}
 
 
 def check_hello(hello: Hello) -> None:
-    """Refuse values that the state machine would refuse, before they are written to the log of every node.
+    """Refuse values that the state machine would refuse, or that other nodes and clients could not use.
 
     Raises:
-        InvalidRequest: a value is empty, unknown or over its limit.
+        InvalidRequest: a value is empty, unknown, malformed or over its limit.
     """
-    texts = (hello.address, *hello.labels.keys(), *hello.labels.values())
+    source = f"the Hello of executor {hello.name[:MAX_NAME_CHARS]!r}"
+    try:
+        check_name("the name", hello.name)
+        split_reachable_address("the address", hello.address)
+    except ConfigError as error:
+        raise InvalidRequest(f"{source} is refused: {error.message}", try_=error.try_) from None
+    texts = (hello.address, hello.version, *hello.kinds, *hello.labels.keys(), *hello.labels.values())
     if (
-        not 0 < len(hello.name) <= MAX_NAME_CHARS
-        or hello.role not in _ROLES
-        or not hello.store_id
+        hello.role not in _ROLES
+        or refuse_values(registration(hello)) is not None
         or len(hello.secret) > SECRET_BYTES
-        or not hello.incarnation
-        or hello.slots > MAX_SLOTS
-        or len(hello.kinds) > MAX_KINDS
-        or not all(0 < len(kind) <= MAX_KIND_CHARS for kind in hello.kinds)
-        or len(hello.labels) > MAX_LABELS
-        or max(map(len, texts)) > MAX_TEXT_CHARS
+        or len(hello.version) > MAX_NAME_CHARS
+        or not all(text.isprintable() for text in texts)
     ):
         raise InvalidRequest(
-            f"the Hello of executor {hello.name[:MAX_NAME_CHARS]!r} contains a value that is empty, unknown or too "
-            "long",
-            try_=f"use a name of 1 to {MAX_NAME_CHARS} characters, the role {' or '.join(_ROLES)}, and at most "
-            f"{MAX_SLOTS} slots, {MAX_KINDS} kinds and {MAX_LABELS} labels",
+            f"{source} contains a value that is empty, unknown, too long or not printable",
+            try_=f"use at most {MAX_SLOTS} slots, {MAX_KINDS} kinds and {MAX_LABELS} labels, with printable names",
         )
 
 
 def registration(hello: Hello) -> RegisterNode:
-    """Return the command that registers an executor. ``check_hello`` must have accepted its first message."""
+    """Return the command that registers an executor."""
     return RegisterNode(
         name=hello.name,
         store_id=hello.store_id,
@@ -264,28 +266,52 @@ def in_cluster_time(end: AttemptEnded, clock_ms: int, now_ms: int) -> AttemptEnd
     return replace(end, started_at_ms=converted(end.started_at_ms), ended_at_ms=converted(end.ended_at_ms))
 
 
-def vacate(end: AttemptEnded, max_inline_bytes: int) -> Vacate:
+def checked_end(end: AttemptEnded, state: State) -> AttemptEnded:
+    """Return the end of an attempt with only results and files that exist. If one does not, the attempt has failed."""
+    end = replace(end, blob_holders=())  # the log has the holders of all that an executor has stored
+    if not end.output_files and not isinstance(end.result, BlobRef):
+        return end
+    # Only these blobs are certain to exist until the end is applied.
+    stored = set(state.tasks[end.task_id].stored)
+
+    def known(ref: BlobRef) -> BlobRef:
+        record = state.blob(ref.digest) if ref.digest in stored else None
+        if record is None:
+            raise InvalidArguments(f"it has returned blob {ref.digest[:12]!r}, which it has not stored")
+        return record.ref  # with the real size
+
+    if reason := outputs_error(end.output_files):
+        return _without_result(end, reason)
+    try:
+        files = tuple([(check_file_name(name), known(ref)) for name, ref in end.output_files])
+        result = known(end.result) if isinstance(end.result, BlobRef) else end.result
+    except InvalidArguments as error:
+        return _without_result(end, error.message)
+    return replace(end, result=result, output_files=files)
+
+
+def _without_result(end: AttemptEnded, reason: str) -> AttemptEnded:
+    if end.outcome is AttemptOutcome.SUCCEEDED:
+        end = replace(end, outcome=AttemptOutcome.FAILED, reason=reason)
+    return replace(end, result=None, output_files=())
+
+
+def vacate(end: AttemptEnded, settings: Settings) -> Vacate:
     """Return the command that records the end of an attempt.
 
     If the result is too large for the log, the attempt counts as failed. The state machine has the same rule, but it
     sees a result only after the result is in the log.
     """
-    outcome, reason, result = end.outcome, end.reason[:MAX_REASON_CHARS], end.result
-    if isinstance(result, bytes) and len(result) > max_inline_bytes:
-        if outcome is AttemptOutcome.SUCCEEDED:
-            outcome = AttemptOutcome.FAILED
-            reason = f"its inline result has {len(result)} bytes, the limit is {max_inline_bytes}"
-        result = None
-    elif isinstance(result, BlobRef):
-        result = replace(result, digest=result.digest[:MAX_DIGEST_CHARS])
+    if reason := result_error(end.result, settings):
+        end = _without_result(end, reason)
     return Vacate(
         task_id=end.task_id,
         attempt=end.attempt,
         token=end.token,
-        outcome=outcome,
-        reason=reason,
-        result=result,
-        blob_holders=tuple(name[:MAX_NAME_CHARS] for name in end.blob_holders[:MAX_HOLDERS]),
+        outcome=end.outcome,
+        reason=end.reason[:MAX_REASON_CHARS],
+        result=end.result,
+        blob_holders=end.blob_holders,
         started_at_ms=end.started_at_ms,
         ended_at_ms=end.ended_at_ms,
         output_files=end.output_files,

@@ -41,6 +41,7 @@ from raftd.leader.session import (
     Session,
     assignment_bytes,
     check_hello,
+    checked_end,
     in_cluster_time,
     registration,
     split_vacates,
@@ -399,7 +400,7 @@ class Sessions:
         for end in message.ended:
             task = self._member.state.tasks.get(end.task_id)
             if task is not None and any(one.token == end.token and one.node == name for one in task.attempts):
-                own.append(end)
+                own.append(checked_end(end, self._member.state))
             else:
                 others.append(end.token)
         if others:
@@ -481,10 +482,9 @@ class Sessions:
         The state machine refuses the end of an attempt that was replaced by a later one. The executor does not report
         such an end again.
         """
-        limit = self._member.state.settings.max_inline_result_bytes
-        for part, size in split_vacates(
-            [vacate(end, limit) for end in await self._store_results(ended, limit)]
-        ):
+        settings = self._member.state.settings
+        ended = await self._store_results(ended, settings.max_inline_result_bytes)
+        for part, size in split_vacates([vacate(end, settings) for end in ended]):
             replies = await self._member.node.propose(
                 part,
                 timeout=COMMIT_TIMEOUT_S,
@@ -537,7 +537,7 @@ class Sessions:
 
     async def _set_waiting(self, session: Session, waiting: Waiting, ended: Sequence[AttemptEnded]) -> None:
         """Record the ends of attempts. Then record which attempts wait for other tasks, if this has changed."""
-        session.waiting = waiting.attempts
+        session.waiting = tuple(sorted(self._running(session.hello.name).intersection(waiting.attempts)))
         await self._record(session, ended)
         # ``SetWaiting`` records in the state which attempts wait. Until the previous one is applied, the state has an
         # old list, so the comparison below would be wrong.

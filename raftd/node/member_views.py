@@ -29,6 +29,7 @@ class MemberView:
     """Store id of the member that is removed when this learner becomes a voter; 0 for none."""
     by: str = ""
     """Who has added it."""
+    is_worker: bool = False
 
     @property
     def remote(self) -> RemoteNode:
@@ -99,7 +100,7 @@ class Members:
         return (
             *members,
             *(
-                MemberView(node.name, node.store_id, node.address, voter=False)
+                MemberView(node.name, node.store_id, node.address, voter=False, is_worker=True)
                 for node in self._machine.state.nodes.values()
                 if node.name not in names and node.address
             ),

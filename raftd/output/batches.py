@@ -15,7 +15,7 @@ from contextlib import suppress
 from dataclasses import dataclass, field
 from functools import partial
 from pathlib import Path
-from typing import NamedTuple
+from typing import Annotated, NamedTuple
 
 import msgspec
 
@@ -25,6 +25,8 @@ from raftd.output.streams import KEPT_BYTES, KEPT_COUNT, AttemptLogs, Key, Outpu
 PIECE_BYTES = 256 * 1024
 BATCH_BYTES = 1024 * 1024
 BATCH_PIECES = 1024
+
+Natural = Annotated[int, msgspec.Meta(ge=0, le=1 << 60)]
 
 
 class Piece(NamedTuple):
@@ -38,15 +40,15 @@ class Piece(NamedTuple):
         piece_count: how many pieces the whole output of this attempt has.
     """
 
-    task_id: int
-    attempt: int
-    stream: str
-    start: int
-    size: int
-    piece_count: int
+    task_id: Natural
+    attempt: Annotated[int, msgspec.Meta(ge=1)]
+    stream: Annotated[str, msgspec.Meta(pattern=r"^std(out|err)\Z")]
+    start: Natural
+    size: Natural
+    piece_count: Natural
 
 
-_PIECES = msgspec.json.Decoder(list[Piece])
+_PIECES = msgspec.json.Decoder(Annotated[list[Piece], msgspec.Meta(max_length=BATCH_PIECES)])
 
 
 @dataclass(slots=True)

@@ -25,7 +25,7 @@ _sym_db = _symbol_database.Default()
 from raftd.pb import scheduler_pb2 as raftd_dot_pb_dot_scheduler__pb2
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x14raftd/pb/blobs.proto\x12\x08raftd.v1\x1a\x18raftd/pb/scheduler.proto\"G\n\tPutHeader\x12\x0e\n\x06\x64igest\x18\x01 \x01(\t\x12\x12\n\nsize_bytes\x18\x02 \x01(\x04\x12\x10\n\x08replicas\x18\x03 \x01(\rJ\x04\x08\x04\x10\x05\"?\n\nPutRequest\x12#\n\x06header\x18\x01 \x01(\x0b\x32\x13.raftd.v1.PutHeader\x12\x0c\n\x04\x64\x61ta\x18\x02 \x01(\x0c\"?\n\x0bPutResponse\x12\x1f\n\x04\x62lob\x18\x01 \x01(\x0b\x32\x11.raftd.v1.BlobRef\x12\x0f\n\x07holders\x18\x02 \x03(\t\"&\n\x0eGetBlobRequest\x12\x0e\n\x06\x64igest\x18\x01 \x01(\tJ\x04\x08\x02\x10\x03\"3\n\x0fGetBlobResponse\x12\x12\n\nsize_bytes\x18\x01 \x01(\x04\x12\x0c\n\x04\x64\x61ta\x18\x02 \x01(\x0c\"/\n\x0fStatBlobRequest\x12\x0e\n\x06\x64igest\x18\x01 \x01(\t\x12\x0c\n\x04name\x18\x02 \x01(\t\"v\n\x10StatBlobResponse\x12\x1f\n\x04\x62lob\x18\x01 \x01(\x0b\x32\x11.raftd.v1.BlobRef\x12\x0f\n\x07holders\x18\x02 \x03(\t\x12\r\n\x05local\x18\x03 \x01(\x08\x12\r\n\x05names\x18\x04 \x03(\t\x12\x12\n\nuser_count\x18\x05 \x01(\r\"^\n\x10ListBlobsRequest\x12\x0e\n\x06unused\x18\x01 \x01(\x08\x12\x13\n\x0bname_prefix\x18\x02 \x01(\t\x12\x11\n\tpage_size\x18\x03 \x01(\r\x12\x12\n\npage_token\x18\x04 \x01(\t\"W\n\x11ListBlobsResponse\x12)\n\x05\x62lobs\x18\x01 \x03(\x0b\x32\x1a.raftd.v1.StatBlobResponse\x12\x17\n\x0fnext_page_token\x18\x02 \x01(\t\"/\n\x0fNameBlobRequest\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\x0e\n\x06\x64igest\x18\x02 \x01(\t\"3\n\x10NameBlobResponse\x12\x1f\n\x04\x62lob\x18\x01 \x01(\x0b\x32\x11.raftd.v1.BlobRef\"4\n\x12RemoveBlobsRequest\x12\r\n\x05names\x18\x01 \x03(\t\x12\x0f\n\x07\x64igests\x18\x02 \x03(\t\",\n\x13RemoveBlobsResponse\x12\x15\n\rremoved_count\x18\x01 \x01(\r\"#\n\x11VerifyBlobRequest\x12\x0e\n\x06\x64igest\x18\x01 \x01(\t\"(\n\x12VerifyBlobResponse\x12\x12\n\nwas_intact\x18\x01 \x01(\x08\"V\n\x11RecordBlobRequest\x12\x1f\n\x04\x62lob\x18\x01 \x01(\x0b\x32\x11.raftd.v1.BlobRef\x12\x0f\n\x07holders\x18\x02 \x03(\t\x12\x0f\n\x07task_id\x18\x03 \x01(\x04\"%\n\x12RecordBlobResponse\x12\x0f\n\x07holders\x18\x01 \x03(\t\"(\n\x06\x43opies\x12\x1e\n\x06\x63opies\x18\x01 \x03(\x0b\x32\x0e.raftd.v1.Copy\"5\n\x04\x43opy\x12\x1f\n\x04\x62lob\x18\x01 \x01(\x0b\x32\x11.raftd.v1.BlobRef\x12\x0c\n\x04\x64\x61ta\x18\x02 \x01(\x0c\"\x13\n\x11PutCopiesResponse\"#\n\x10GetCopiesRequest\x12\x0f\n\x07\x64igests\x18\x01 \x03(\t2\x86\x05\n\x05\x42lobs\x12\x34\n\x03Put\x12\x14.raftd.v1.PutRequest\x1a\x15.raftd.v1.PutResponse(\x01\x12<\n\x03Get\x12\x18.raftd.v1.GetBlobRequest\x1a\x19.raftd.v1.GetBlobResponse0\x01\x12=\n\x04Stat\x12\x19.raftd.v1.StatBlobRequest\x1a\x1a.raftd.v1.StatBlobResponse\x12?\n\x04List\x12\x1a.raftd.v1.ListBlobsRequest\x1a\x1b.raftd.v1.ListBlobsResponse\x12=\n\x04Name\x12\x19.raftd.v1.NameBlobRequest\x1a\x1a.raftd.v1.NameBlobResponse\x12\x45\n\x06Remove\x12\x1c.raftd.v1.RemoveBlobsRequest\x1a\x1d.raftd.v1.RemoveBlobsResponse\x12\x43\n\x06Verify\x12\x1b.raftd.v1.VerifyBlobRequest\x1a\x1c.raftd.v1.VerifyBlobResponse\x12\x43\n\x06Record\x12\x1b.raftd.v1.RecordBlobRequest\x1a\x1c.raftd.v1.RecordBlobResponse\x12<\n\tPutCopies\x12\x10.raftd.v1.Copies\x1a\x1b.raftd.v1.PutCopiesResponse(\x01\x12;\n\tGetCopies\x12\x1a.raftd.v1.GetCopiesRequest\x1a\x10.raftd.v1.Copies0\x01\x62\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x14raftd/pb/blobs.proto\x12\x08raftd.v1\x1a\x18raftd/pb/scheduler.proto\"G\n\tPutHeader\x12\x0e\n\x06\x64igest\x18\x01 \x01(\t\x12\x12\n\nsize_bytes\x18\x02 \x01(\x04\x12\x10\n\x08replicas\x18\x03 \x01(\rJ\x04\x08\x04\x10\x05\"?\n\nPutRequest\x12#\n\x06header\x18\x01 \x01(\x0b\x32\x13.raftd.v1.PutHeader\x12\x0c\n\x04\x64\x61ta\x18\x02 \x01(\x0c\"?\n\x0bPutResponse\x12\x1f\n\x04\x62lob\x18\x01 \x01(\x0b\x32\x11.raftd.v1.BlobRef\x12\x0f\n\x07holders\x18\x02 \x03(\t\"&\n\x0eGetBlobRequest\x12\x0e\n\x06\x64igest\x18\x01 \x01(\tJ\x04\x08\x02\x10\x03\"3\n\x0fGetBlobResponse\x12\x12\n\nsize_bytes\x18\x01 \x01(\x04\x12\x0c\n\x04\x64\x61ta\x18\x02 \x01(\x0c\"?\n\x0fStatBlobRequest\x12\x0e\n\x06\x64igest\x18\x01 \x01(\t\x12\x0c\n\x04name\x18\x02 \x01(\t\x12\x0e\n\x06pinned\x18\x03 \x01(\x08\"v\n\x10StatBlobResponse\x12\x1f\n\x04\x62lob\x18\x01 \x01(\x0b\x32\x11.raftd.v1.BlobRef\x12\x0f\n\x07holders\x18\x02 \x03(\t\x12\r\n\x05local\x18\x03 \x01(\x08\x12\r\n\x05names\x18\x04 \x03(\t\x12\x12\n\nuser_count\x18\x05 \x01(\r\"^\n\x10ListBlobsRequest\x12\x0e\n\x06unused\x18\x01 \x01(\x08\x12\x13\n\x0bname_prefix\x18\x02 \x01(\t\x12\x11\n\tpage_size\x18\x03 \x01(\r\x12\x12\n\npage_token\x18\x04 \x01(\t\"W\n\x11ListBlobsResponse\x12)\n\x05\x62lobs\x18\x01 \x03(\x0b\x32\x1a.raftd.v1.StatBlobResponse\x12\x17\n\x0fnext_page_token\x18\x02 \x01(\t\"/\n\x0fNameBlobRequest\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\x0e\n\x06\x64igest\x18\x02 \x01(\t\"3\n\x10NameBlobResponse\x12\x1f\n\x04\x62lob\x18\x01 \x01(\x0b\x32\x11.raftd.v1.BlobRef\"4\n\x12RemoveBlobsRequest\x12\r\n\x05names\x18\x01 \x03(\t\x12\x0f\n\x07\x64igests\x18\x02 \x03(\t\",\n\x13RemoveBlobsResponse\x12\x15\n\rremoved_count\x18\x01 \x01(\r\"#\n\x11VerifyBlobRequest\x12\x0e\n\x06\x64igest\x18\x01 \x01(\t\"(\n\x12VerifyBlobResponse\x12\x12\n\nwas_intact\x18\x01 \x01(\x08\"V\n\x11RecordBlobRequest\x12\x1f\n\x04\x62lob\x18\x01 \x01(\x0b\x32\x11.raftd.v1.BlobRef\x12\x0f\n\x07holders\x18\x02 \x03(\t\x12\x0f\n\x07task_id\x18\x03 \x01(\x04\"%\n\x12RecordBlobResponse\x12\x0f\n\x07holders\x18\x01 \x03(\t\"(\n\x06\x43opies\x12\x1e\n\x06\x63opies\x18\x01 \x03(\x0b\x32\x0e.raftd.v1.Copy\"5\n\x04\x43opy\x12\x1f\n\x04\x62lob\x18\x01 \x01(\x0b\x32\x11.raftd.v1.BlobRef\x12\x0c\n\x04\x64\x61ta\x18\x02 \x01(\x0c\"\x13\n\x11PutCopiesResponse\"#\n\x10GetCopiesRequest\x12\x0f\n\x07\x64igests\x18\x01 \x03(\t2\x86\x05\n\x05\x42lobs\x12\x34\n\x03Put\x12\x14.raftd.v1.PutRequest\x1a\x15.raftd.v1.PutResponse(\x01\x12<\n\x03Get\x12\x18.raftd.v1.GetBlobRequest\x1a\x19.raftd.v1.GetBlobResponse0\x01\x12=\n\x04Stat\x12\x19.raftd.v1.StatBlobRequest\x1a\x1a.raftd.v1.StatBlobResponse\x12?\n\x04List\x12\x1a.raftd.v1.ListBlobsRequest\x1a\x1b.raftd.v1.ListBlobsResponse\x12=\n\x04Name\x12\x19.raftd.v1.NameBlobRequest\x1a\x1a.raftd.v1.NameBlobResponse\x12\x45\n\x06Remove\x12\x1c.raftd.v1.RemoveBlobsRequest\x1a\x1d.raftd.v1.RemoveBlobsResponse\x12\x43\n\x06Verify\x12\x1b.raftd.v1.VerifyBlobRequest\x1a\x1c.raftd.v1.VerifyBlobResponse\x12\x43\n\x06Record\x12\x1b.raftd.v1.RecordBlobRequest\x1a\x1c.raftd.v1.RecordBlobResponse\x12<\n\tPutCopies\x12\x10.raftd.v1.Copies\x1a\x1b.raftd.v1.PutCopiesResponse(\x01\x12;\n\tGetCopies\x12\x1a.raftd.v1.GetCopiesRequest\x1a\x10.raftd.v1.Copies0\x01\x62\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
@@ -43,37 +43,37 @@ if not _descriptor._USE_C_DESCRIPTORS:
   _globals['_GETBLOBRESPONSE']._serialized_start=303
   _globals['_GETBLOBRESPONSE']._serialized_end=354
   _globals['_STATBLOBREQUEST']._serialized_start=356
-  _globals['_STATBLOBREQUEST']._serialized_end=403
-  _globals['_STATBLOBRESPONSE']._serialized_start=405
-  _globals['_STATBLOBRESPONSE']._serialized_end=523
-  _globals['_LISTBLOBSREQUEST']._serialized_start=525
-  _globals['_LISTBLOBSREQUEST']._serialized_end=619
-  _globals['_LISTBLOBSRESPONSE']._serialized_start=621
-  _globals['_LISTBLOBSRESPONSE']._serialized_end=708
-  _globals['_NAMEBLOBREQUEST']._serialized_start=710
-  _globals['_NAMEBLOBREQUEST']._serialized_end=757
-  _globals['_NAMEBLOBRESPONSE']._serialized_start=759
-  _globals['_NAMEBLOBRESPONSE']._serialized_end=810
-  _globals['_REMOVEBLOBSREQUEST']._serialized_start=812
-  _globals['_REMOVEBLOBSREQUEST']._serialized_end=864
-  _globals['_REMOVEBLOBSRESPONSE']._serialized_start=866
-  _globals['_REMOVEBLOBSRESPONSE']._serialized_end=910
-  _globals['_VERIFYBLOBREQUEST']._serialized_start=912
-  _globals['_VERIFYBLOBREQUEST']._serialized_end=947
-  _globals['_VERIFYBLOBRESPONSE']._serialized_start=949
-  _globals['_VERIFYBLOBRESPONSE']._serialized_end=989
-  _globals['_RECORDBLOBREQUEST']._serialized_start=991
-  _globals['_RECORDBLOBREQUEST']._serialized_end=1077
-  _globals['_RECORDBLOBRESPONSE']._serialized_start=1079
-  _globals['_RECORDBLOBRESPONSE']._serialized_end=1116
-  _globals['_COPIES']._serialized_start=1118
-  _globals['_COPIES']._serialized_end=1158
-  _globals['_COPY']._serialized_start=1160
-  _globals['_COPY']._serialized_end=1213
-  _globals['_PUTCOPIESRESPONSE']._serialized_start=1215
-  _globals['_PUTCOPIESRESPONSE']._serialized_end=1234
-  _globals['_GETCOPIESREQUEST']._serialized_start=1236
-  _globals['_GETCOPIESREQUEST']._serialized_end=1271
-  _globals['_BLOBS']._serialized_start=1274
-  _globals['_BLOBS']._serialized_end=1920
+  _globals['_STATBLOBREQUEST']._serialized_end=419
+  _globals['_STATBLOBRESPONSE']._serialized_start=421
+  _globals['_STATBLOBRESPONSE']._serialized_end=539
+  _globals['_LISTBLOBSREQUEST']._serialized_start=541
+  _globals['_LISTBLOBSREQUEST']._serialized_end=635
+  _globals['_LISTBLOBSRESPONSE']._serialized_start=637
+  _globals['_LISTBLOBSRESPONSE']._serialized_end=724
+  _globals['_NAMEBLOBREQUEST']._serialized_start=726
+  _globals['_NAMEBLOBREQUEST']._serialized_end=773
+  _globals['_NAMEBLOBRESPONSE']._serialized_start=775
+  _globals['_NAMEBLOBRESPONSE']._serialized_end=826
+  _globals['_REMOVEBLOBSREQUEST']._serialized_start=828
+  _globals['_REMOVEBLOBSREQUEST']._serialized_end=880
+  _globals['_REMOVEBLOBSRESPONSE']._serialized_start=882
+  _globals['_REMOVEBLOBSRESPONSE']._serialized_end=926
+  _globals['_VERIFYBLOBREQUEST']._serialized_start=928
+  _globals['_VERIFYBLOBREQUEST']._serialized_end=963
+  _globals['_VERIFYBLOBRESPONSE']._serialized_start=965
+  _globals['_VERIFYBLOBRESPONSE']._serialized_end=1005
+  _globals['_RECORDBLOBREQUEST']._serialized_start=1007
+  _globals['_RECORDBLOBREQUEST']._serialized_end=1093
+  _globals['_RECORDBLOBRESPONSE']._serialized_start=1095
+  _globals['_RECORDBLOBRESPONSE']._serialized_end=1132
+  _globals['_COPIES']._serialized_start=1134
+  _globals['_COPIES']._serialized_end=1174
+  _globals['_COPY']._serialized_start=1176
+  _globals['_COPY']._serialized_end=1229
+  _globals['_PUTCOPIESRESPONSE']._serialized_start=1231
+  _globals['_PUTCOPIESRESPONSE']._serialized_end=1250
+  _globals['_GETCOPIESREQUEST']._serialized_start=1252
+  _globals['_GETCOPIESREQUEST']._serialized_end=1287
+  _globals['_BLOBS']._serialized_start=1290
+  _globals['_BLOBS']._serialized_end=1936
 # @@protoc_insertion_point(module_scope)

@@ -146,18 +146,22 @@ class StatBlobRequest(_message.Message):
 
     DIGEST_FIELD_NUMBER: _builtins.int
     NAME_FIELD_NUMBER: _builtins.int
+    PINNED_FIELD_NUMBER: _builtins.int
     digest: _builtins.str
     name: _builtins.str
-    """instead of the digest"""
+    """instead of the digest; not for workers"""
+    pinned: _builtins.bool
+    """ask only for the replica on this node, even if it is not recorded yet; no blob if there is none"""
     def __init__(
         self,
         *,
         digest: _builtins.str = ...,
         name: _builtins.str = ...,
+        pinned: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["digest", b"digest", "name", b"name"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["digest", b"digest", "name", b"name", "pinned", b"pinned"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -391,7 +395,7 @@ class RecordBlobRequest(_message.Message):
     HOLDERS_FIELD_NUMBER: _builtins.int
     TASK_ID_FIELD_NUMBER: _builtins.int
     task_id: _builtins.int
-    """without holders: the running attempt of this task will store the blob, and needs it until it ends"""
+    """the running attempt of this task needs the blob until it ends; a worker must name one of its own"""
     @_builtins.property
     def blob(self) -> _scheduler_pb2.BlobRef: ...
     @_builtins.property

@@ -325,7 +325,7 @@ def vacate(ctx: ApplyContext, command: Vacate) -> Reply:
         )
     outcome, reason, result = command.outcome, command.reason, command.result
     output_files = command.output_files
-    unusable = _result_error(result, state.settings) or _outputs_error(output_files)
+    unusable = result_error(result, state.settings) or outputs_error(output_files)
     if unusable:
         # The result or the output files are not valid. Do not refuse this command: the slot would then stay occupied
         # for ever. End the attempt without a result.
@@ -504,7 +504,8 @@ def _refuse_for_now(message: str) -> Refused:
     return Refused("rejected", message, retryable=True)
 
 
-def _result_error(result: bytes | BlobRef | None, settings: Settings) -> str:
+def result_error(result: bytes | BlobRef | None, settings: Settings) -> str:
+    """Return why a result is not valid; empty if it is."""
     if isinstance(result, BlobRef):
         return "" if is_valid_ref(result) else "its result is not a valid reference to a blob"
     if result is not None and len(result) > settings.max_inline_result_bytes:
@@ -512,7 +513,8 @@ def _result_error(result: bytes | BlobRef | None, settings: Settings) -> str:
     return ""
 
 
-def _outputs_error(files: tuple[tuple[str, BlobRef], ...]) -> str:
+def outputs_error(files: tuple[tuple[str, BlobRef], ...]) -> str:
+    """Return why output files are not valid; empty if they are."""
     if len(files) > MAX_FILES:
         return f"it has returned {len(files)} files, the limit is {MAX_FILES}"
     if all(0 < len(name) <= MAX_FILE_NAME_CHARS and is_valid_ref(ref) for name, ref in files):

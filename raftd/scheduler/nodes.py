@@ -52,6 +52,8 @@ covers the lease, and the period in which such a machine is busy reading its pro
 
 MAX_NAME_CHARS = 64
 MAX_KINDS = 256
+MAX_KNOWN_KINDS = 1_024
+"""With more kinds, the state forgets those that no node offers. A worker could offer new ones at each start."""
 MAX_TEXT_CHARS = 256
 MAX_U64 = (1 << 64) - 1
 
@@ -59,13 +61,15 @@ MAX_U64 = (1 << 64) - 1
 def register_node(ctx: ApplyContext, command: RegisterNode) -> Reply:
     """Register an executor. If the node has an earlier incarnation, that one ends with all of its attempts."""
     state = ctx.state
-    refusal = _refuse_values(command) or _refuse_identity(state, command)
+    refusal = refuse_values(command) or _refuse_identity(state, command)
     if refusal is not None:
         return refusal
     for other in _conflicting_nodes(state, command):
         drop_node(ctx, other)
     kinds = tuple(sorted(set(command.kinds)))
     labels = tuple(sorted(dict(command.labels).items()))
+    if len(state.kinds) > MAX_KNOWN_KINDS:
+        state.kinds = dict.fromkeys(sorted({kind for node in state.nodes.values() for kind in node.kinds}))
     for kind in kinds:
         state.kinds.setdefault(kind)
     if command.out_of_memory:
@@ -296,7 +300,8 @@ def _end_attempts(
     return len(task_ids)
 
 
-def _refuse_values(command: RegisterNode) -> Refused | None:
+def refuse_values(command: RegisterNode) -> Refused | None:
+    """Return why the values of a registration are refused, or None."""
     texts = (command.address, *(text for label in command.labels for text in label))
     well_formed = (
         0 < len(command.name) <= MAX_NAME_CHARS

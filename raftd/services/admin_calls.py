@@ -34,6 +34,7 @@ from raftd.services.key_calls import KeyCalls
 from raftd.services.proved_caller import proved_caller
 from raftd.services.raft_calls import RaftCalls
 from raftd.services.serving_member import on_leader
+from raftd.services.worker_answers import asking, checked_info
 from raftd.transport.caller import CallFailed
 from raftd.transport.channels import NODE_KEY, hex_id
 from raftd.transport.member_calls import NODE_INFO
@@ -89,8 +90,10 @@ class AdminService(InvitationCalls, KeyCalls, RaftCalls, AdminServicer):
         node = self._member.members.node(name)
         if node is None:
             raise NodeNotFound(f"there is no node {name!r}", try_="raftctl node list")
-        answer = await self._member.caller.unary(node.remote, NODE_INFO, b"", remaining_s(context))
-        return pb.NodeInfoResponse.FromString(answer)
+        with asking(node, about_attempt=False):
+            answer = await self._member.caller.unary(node.remote, NODE_INFO, b"", remaining_s(context))
+            info = pb.NodeInfoResponse.FromString(answer)
+        return checked_info(node, self._member.local.cluster_id, info) if node.is_worker else info
 
     def _membership(self) -> str:
         members, store_id = self._member.members, self._member.local.store_id

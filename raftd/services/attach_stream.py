@@ -5,11 +5,12 @@ from __future__ import annotations
 from collections.abc import AsyncIterator
 
 from raftd.codec.attach_messages import DOWN, decode_up
-from raftd.errors import PeerUnreachable
+from raftd.errors import InvalidRequest, PeerUnreachable
 from raftd.pb import scheduler_pb2 as pb
 from raftd.scheduler.attach import AttachDown, AttachUp
 from raftd.services.grpc_status import Context
 from raftd.services.proved_caller import proved_caller
+from raftd.services.rights import Role
 from raftd.services.serving_member import ServingMember
 from raftd.transport.stream import respond
 
@@ -28,6 +29,10 @@ async def serve_executor(
         async for request in requests:
             if member.faults.drops_from(caller.node):
                 raise PeerUnreachable(cut)
+            if caller.role is Role.WORKER and request.HasField("hello") and request.hello.role != "worker":
+                raise InvalidRequest(
+                    f"{caller.node} has the certificate of a worker, but claims another role"
+                )
             yield decode_up(request, caller.node, caller.store_id)
 
     async def write(message: AttachDown) -> None:

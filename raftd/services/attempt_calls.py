@@ -13,6 +13,7 @@ from raftd.services.forwarding import was_forwarded
 from raftd.services.grpc_status import Context, remaining_s, served
 from raftd.services.own_attempts import OwnAttemptCalls
 from raftd.services.serving_member import MemberService, ServingMember
+from raftd.services.worker_answers import asking
 from raftd.transport.caller import Purpose
 
 SERVICE = "/raftd.v1.Scheduler/"
@@ -33,7 +34,8 @@ class AttemptCalls(OwnAttemptCalls, MemberService):
             task_id = parse_id(request.task_id, "t")
             await self._member.forwarder.until_current(context)
             if (node := self._running_on(task_id)) != self._member.local.name:
-                return pb.SignalResponse.FromString(await self._ask(node, "Signal", request, context))
+                await self._ask(node, "Signal", request, context)
+                return pb.SignalResponse()
         return await super().Signal(request, context)
 
     def _running_on(self, task_id: int) -> str:
@@ -51,9 +53,8 @@ class AttemptCalls(OwnAttemptCalls, MemberService):
         """Record how much of its complete output a client has, or that it needs no more."""
         await owners.check(self._member, request.task_id, context)
         if not was_forwarded(context) and (node := self._output_on(request)) != self._member.local.name:
-            return pb.ConfirmOutputResponse.FromString(
-                await self._ask(node, "ConfirmOutput", request, context)
-            )
+            await self._ask(node, "ConfirmOutput", request, context)
+            return pb.ConfirmOutputResponse()
         return await super().ConfirmOutput(request, context)
 
     def _output_on(self, request: pb.ConfirmOutputRequest) -> str:
@@ -63,10 +64,11 @@ class AttemptCalls(OwnAttemptCalls, MemberService):
                 return attempt.node
         raise LogsGone(f"this node does not know attempt {request.attempt} of {request.task_id}")
 
-    async def _ask(self, name: str, method: str, request: Message, context: Context) -> bytes:
+    async def _ask(self, name: str, method: str, request: Message, context: Context) -> None:
         node = self._member.members.node(name)
         if node is None:
             raise PeerUnreachable(f"{name}, which has run the attempt, has left the cluster")
-        return await self._member.caller.unary(
-            node.remote, SERVICE + method, request.SerializeToString(), remaining_s(context), Purpose.LOGS
-        )
+        with asking(node):
+            await self._member.caller.unary(
+                node.remote, SERVICE + method, request.SerializeToString(), remaining_s(context), Purpose.LOGS
+            )

@@ -12,7 +12,7 @@ import logging
 from collections.abc import AsyncGenerator, AsyncIterator, Sequence
 from contextlib import aclosing
 
-from raftd.blobs.local import Piece
+from raftd.blobs.local import GROUP_COUNT, Piece
 from raftd.blobs.ref import FRAME_BYTES, check_blob_name, check_digest
 from raftd.errors import (
     BlobNotFound,
@@ -35,10 +35,11 @@ from raftd.scheduler.replies import Affected, Named, Recorded, Refused, Reply
 from raftd.services.forwarding import was_forwarded
 from raftd.services.grpc_status import DEFAULT_DEADLINE_S, Context, own_call, remaining_s, served
 from raftd.services.proved_caller import proved_caller
+from raftd.services.rights import Role
 from raftd.services.serving_member import MemberService, on_leader
 from raftd.transport.caller import Purpose
 from raftd.transport.channels import ACCEPTED_KEY
-from raftd.transport.peer_blobs import decode_piece, encode_piece, encode_ref, is_whole
+from raftd.transport.peer_blobs import STAT, decode_piece, encode_piece, encode_ref, is_whole
 
 log = logging.getLogger(__name__)
 
@@ -105,11 +106,35 @@ class BlobsService(MemberService, BlobsServicer):
     @on_leader(repeatable=True)  # it only adds holders
     async def _record(self, request: pb.RecordBlobRequest, context: Context) -> pb.RecordBlobResponse:
         ref = BlobRef(check_digest(request.blob.digest), request.blob.size_bytes)
+        if proved_caller().role is Role.WORKER:
+            await self._check_worker(request, context)
         reply = await self._execute(RecordBlob(ref, tuple(request.holders), request.task_id), context)
         assert isinstance(reply, Recorded), f"unexpected reply to RecordBlob: {reply!r}"
         if request.holders and not reply.holders:
             raise Unavailable(f"the nodes that have stored blob {ref.digest[:12]} have left the cluster")
         return pb.RecordBlobResponse(holders=reply.holders)
+
+    async def _check_worker(self, request: pb.RecordBlobRequest, context: Context) -> None:
+        """Refuse a record unless it is for an attempt of the calling worker, and each holder confirms its replica."""
+        member, digest = self._member, request.blob.digest
+        task = member.state.tasks.get(request.task_id)
+        attempt = None if task is None else task.current
+        if attempt is None or member.state.nodes[attempt.node].store_id != proved_caller().store_id:
+            raise Rejected(f"this worker does not run t{request.task_id}, so it cannot store blobs for it")
+        question = pb.StatBlobRequest(digest=digest, pinned=True)
+        for name in dict.fromkeys(request.holders):
+            answer = self._replica(digest) if name == member.local.name else pb.StatBlobResponse()
+            if (remote := member.members.remote_named(name)) is not None:
+                data = await member.caller.unary(
+                    remote, STAT, question.SerializeToString(), remaining_s(context)
+                )
+                answer.ParseFromString(data)
+            if answer.blob != request.blob:
+                raise Unavailable(f"{name[:80]} does not have blob {digest[:12]}")
+
+    def _replica(self, digest: str) -> pb.StatBlobResponse:
+        found = self._member.blobs.local.stat(digest)
+        return pb.StatBlobResponse(blob=encode_ref(found.ref) if found is not None and found.pinned else None)
 
     async def enter(self, ref: BlobRef, holders: Sequence[str], task_id: int) -> None:
         """See ``raftd.blobs.cluster.Enter``."""
@@ -121,6 +146,8 @@ class BlobsService(MemberService, BlobsServicer):
     @served
     async def GetCopies(self, request: pb.GetCopiesRequest, context: Context) -> AsyncIterator[pb.Copies]:
         """Yield this node's copies of a group of blobs to another node; see blobs.proto."""
+        if len(request.digests) > GROUP_COUNT:
+            raise InvalidRequest(f"a group has at most {GROUP_COUNT} blobs, not {len(request.digests)}")
         local = self._member.blobs.local
         async with aclosing(local.send(await local.load(request.digests))) as pieces:
             async for piece in pieces:
@@ -181,8 +208,12 @@ class BlobsService(MemberService, BlobsServicer):
     @served
     async def Stat(self, request: pb.StatBlobRequest, context: Context) -> pb.StatBlobResponse:
         """Return the size and the holders of a blob; see blobs.proto."""
+        if request.pinned:
+            return self._replica(request.digest)
         if not request.name:
             check_digest(request.digest)
+        elif proved_caller().role is Role.WORKER:
+            raise InvalidRequest("a worker reads blobs only by their digests")
         # Another node looks for a copy, and can use an answer that is a little old. Clients get an up-to-date answer,
         # so that they do not see a blob that they have just removed.
         if proved_caller().node and (known := self._find(request)) is not None:
@@ -218,7 +249,7 @@ class BlobsService(MemberService, BlobsServicer):
             blob=encode_ref(record.ref),
             holders=record.holders,
             local=self._is_here(record.ref.digest),
-            names=row.names,
+            names=() if proved_caller().role is Role.WORKER else row.names,
             user_count=row.user_count,
         )
 

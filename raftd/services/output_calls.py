@@ -12,6 +12,7 @@ from collections.abc import AsyncGenerator, AsyncIterator, Sequence
 from contextlib import aclosing, suppress
 
 import grpc
+from google.protobuf.message import DecodeError
 
 from raftd.base.pauses import GrowingPause
 from raftd.codec.api import task_name
@@ -36,6 +37,7 @@ from raftd.services.grpc_status import Context, remaining_s
 from raftd.services.own_attempts import answer
 from raftd.services.proved_caller import proved_caller
 from raftd.services.serving_member import MemberService
+from raftd.services.worker_answers import asking
 from raftd.transport.caller import CallFailed, Purpose
 from raftd.transport.channels import hex_id
 
@@ -208,13 +210,13 @@ class OutputCalls(MemberService):
             context.time_remaining(),
         )
         try:
-            async with aclosing(answers):
-                async with asyncio.timeout(limit_s):
-                    first = await anext(answers, None)
-                if first is not None:
-                    yield pb.LogsResponse.FromString(first)
-                    async for data in answers:
-                        yield pb.LogsResponse.FromString(data)
+            with asking(node):
+                async with aclosing(answers):
+                    async with asyncio.timeout(limit_s):
+                        data = await anext(answers, None)
+                    while data is not None:
+                        yield _piece(data, asked.attempt)
+                        data = await anext(answers, None)
         except TimeoutError:
             raise PeerUnreachable(f"{node.name} does not answer") from None
         except CallFailed as failed:
@@ -246,6 +248,15 @@ class OutputCalls(MemberService):
             return None
         wanted = [attempt for attempt in task.attempts if number in (0, attempt.number)]
         return wanted[-1] if wanted else None
+
+
+def _piece(data: bytes, attempt: int) -> pb.LogsResponse:
+    """Return a piece of output that another node has sent. Raises ``DecodeError``."""
+    piece = pb.LogsResponse.FromString(data)
+    if piece.stream not in (pb.LOG_STREAM_STDOUT, pb.LOG_STREAM_STDERR):
+        raise DecodeError
+    piece.attempt = attempt
+    return piece
 
 
 def _not_found(task_id: int, attempt: Attempt, silent: Sequence[str]) -> RaftdError:

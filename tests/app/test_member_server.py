@@ -163,7 +163,9 @@ def test_a_node_stops_while_streams_are_open(tmp_path: Path) -> None:
             assert await watch.read()
             metadata = call_metadata(worker, RemoteNode("", 0, config.listen))
             attach, runs = SchedulerStub(of_worker).Attach(metadata=metadata), stub.Run()
-            await attach.write(pb.AttachUp(hello=pb.Hello(incarnation=1, role="worker", format=FORMAT)))
+            await attach.write(
+                pb.AttachUp(hello=pb.Hello(incarnation=1, role="worker", address="w9:1", format=FORMAT))
+            )
             await attach.read()
             await runs.initial_metadata()
             await asyncio.wait_for(server.stop(), 30)

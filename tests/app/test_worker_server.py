@@ -174,13 +174,16 @@ def test_a_cut_separates_a_worker_from_the_leader(tmp_path: Path) -> None:
 def test_a_worker_reads_blobs_from_members_and_stores_results_there(tmp_path: Path) -> None:
     async def scenario() -> None:
         member = founded(tmp_path, 1, slots=1)
-        config = worker_config(tmp_path, member.listen)
+        config = worker_config(tmp_path, member.listen, labels={"is": "worker"})
         async with (
-            running(member) as (server, _),
+            running(member) as (server, stub),
             working(config) as worker,
             channel_to(member.listen) as channel,
         ):
             await eventually(lambda: worker.node.slots_ready, 30, "its slot")
+            held = pb.Submission(kind="sleep", args=["60"], require=config.labels)
+            await stub.Submit(pb.SubmitRequest(submissions=[held]), timeout=20)
+            await eventually(worker.executor.slots.tokens, 30, "t1, for which the worker stores blobs")
             content = b"scene" * 10_000
             header = blobs_pb2.PutHeader(size_bytes=len(content))
 

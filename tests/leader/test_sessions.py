@@ -44,7 +44,15 @@ from raftd.scheduler.attach import (
     Stop,
     Welcome,
 )
-from raftd.scheduler.model import AttemptOutcome, BlobRef, FencingToken, NodeRole, StopReason, TaskState
+from raftd.scheduler.model import (
+    AttemptOutcome,
+    BlobRef,
+    FencingToken,
+    NodeRole,
+    Settings,
+    StopReason,
+    TaskState,
+)
 from raftd.scheduler.replies import Accepted
 from tests.node.cluster import Cluster, Member
 from tests.node.executors import FakeExecutor
@@ -128,7 +136,7 @@ def test_the_state_machine_accepts_every_checked_hello() -> None:
                 slots=1024,
                 labels={f"l{number}": "x" * 256 for number in range(64)},
                 kinds=tuple(f"{number:064}" for number in range(256)),
-                address="h" * 256,
+                address="h" * 254 + ":1",
             )
             assert await refusal(leader, widest) is None
 
@@ -331,7 +339,7 @@ def an_end(
 def test_an_exit_status_that_no_program_can_have_does_not_get_into_the_log() -> None:
     for found, kept in ((0, 0), (255, 255), (None, None), (256, None), (-5, None), (1 << 40, None)):
         end = replace(an_end(FencingToken(1, 1)), exit_status=found)
-        assert vacate(end, 100).exit_status == kept
+        assert vacate(end, Settings()).exit_status == kept
 
 
 def test_the_number_of_unanswered_messages_of_an_executor_is_limited() -> None:

@@ -26,7 +26,7 @@ from tests.support import eventually
 Code = grpc.StatusCode
 
 
-HELLO = pb.AttachUp(hello=pb.Hello(incarnation=1, role="worker", slots=1, format=FORMAT))
+HELLO = pb.AttachUp(hello=pb.Hello(incarnation=1, role="worker", address="w9:1", slots=1, format=FORMAT))
 
 
 @pytest.mark.parametrize(

@@ -131,12 +131,9 @@ async def view_cluster(
     router.nodes.learn_from(chosen)
     await answers.ask_new()
     # Ask the workers, too. They are not in the address book: they would get requests that only members can answer.
-    workers = {
-        row.address: row.name
-        for row in chosen.nodes
-        if row.role == "worker" and row.health == "up" and row.address
-    }
-    await answers.ask(workers, names=workers)
+    await answers.ask_workers(
+        [row.name for row in chosen.nodes if row.role == "worker" and row.health == "up"]
+    )
     absent = {name: why for name, why in answers.absent.items() if name not in answers.infos}
     silent = answers.silent_names()
     if answers.status is not None:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import time
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Mapping, Sequence
 
 from raftctl.client import errors, wire
 from raftctl.client.models import Status
@@ -47,15 +47,9 @@ class Survey:
         addresses: Iterable[str],
         request: pb.StatusRequest | None = None,
         timeout_s: float = 0.0,
-        names: Mapping[str, str] | None = None,
     ) -> None:
-        """Ask nodes for their `NodeInfo` and, with a `request`, the leader for the status of the cluster.
-
-        Args:
-            names: the names of workers by address, because the router does not know workers.
-        """
+        """Ask nodes for their `NodeInfo` and, with a `request`, the leader for the status of the cluster."""
         known = frozenset(self._nodes.addresses)
-        self._worker_names |= names or {}
         self.absent = self._router.endpoints.absent()  # read this again: a paused node may have been resumed
 
         async def one(address: str) -> None:
@@ -77,6 +71,11 @@ class Survey:
                     self.problem = error
 
         await asyncio.gather(*map(one, addresses))
+
+    async def ask_workers(self, names: Sequence[str]) -> None:
+        """`ask` workers. Their names take the place of their addresses: a worker can claim that of another node."""
+        self._worker_names |= {name: name for name in names}
+        await self.ask(names)
 
     async def ask_new(self, request: pb.StatusRequest | None = None, timeout_s: float = 0.0) -> None:
         """`ask` the known nodes that were not asked yet. With ``--address``, the client knows only some at first."""

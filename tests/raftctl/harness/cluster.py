@@ -456,7 +456,8 @@ class Cluster:
             assert state == pb.TASK_STATE_FAILED, "to cancel a task, use a client"
             report.outcome = "failed"
             add_failure_result(report, blob or inline or b"", request, self.path)
-        report.output_files = {name: (self.put_blob(data), len(data)) for name, data in files.items()}
+        for name, data in files.items():
+            report.output_files[name] = self.run(node.blobs.put(data, request.task_id)).digest, len(data)
         self.run(self._end(node, request.task_id, report))
 
     async def _end(self, node: Node, number: int, report: EndReport) -> None:

@@ -18,6 +18,7 @@ from raftd.app.member_server import MemberServer
 from raftd.app.parts import Fatal
 from raftd.app.worker_server import WorkerServer
 from raftd.base.config import Config
+from raftd.blobs.cluster import Blobs
 from raftd.leader.leadership import Leadership
 from raftd.raft.types import NO_NODE, Event
 from raftd.scheduler.settings import LIMITS
@@ -89,6 +90,11 @@ class Node(Faults):
     def serving(self) -> ServingNode:
         """The parts that members and workers both have."""
         return self._server.node if isinstance(self._server, WorkerServer) else self.member
+
+    @property
+    def blobs(self) -> Blobs:
+        """The blobs of the cluster, as this node stores and reads them."""
+        return self._server.blobs if isinstance(self._server, WorkerServer) else self.member.blobs
 
     @property
     def slots(self) -> PlayedSlots:
