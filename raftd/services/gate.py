@@ -17,6 +17,7 @@ from raftd.services.grpc_status import Context
 from raftd.services.handlers import MethodHandler, behaviour_of, write_answers
 from raftd.services.proved_caller import ProvedCaller, set_proved_caller
 from raftd.services.tokens import AttemptId, InvitationToken
+from raftd.transport.stream import respond
 
 CHECK_S = 0.5
 """How often the gate asks about the caller of an open stream."""
@@ -93,7 +94,7 @@ class Gate:
         async def write(message: Any) -> None:
             self._check()
             on_message()
-            await context.write(message)
+            await respond(context, message)
 
         async with self._while_allowed():
             answers = behaviour_of(handler)(read() if handler.request_streaming else request, context)
@@ -103,6 +104,7 @@ class Gate:
     async def _while_allowed(self) -> AsyncIterator[None]:
         """Cancel the block when the caller is not allowed any more, and raise the reason."""
         loop, refusal = asyncio.get_running_loop(), None
+        timer: asyncio.TimerHandle
 
         def ask() -> None:
             nonlocal timer, refusal

@@ -56,7 +56,7 @@ def test_nothing_is_submitted_over_an_open_stream_after_uninvite(tmp_path: Path)
                 await stream.write(pb.RunRequest(number=1, submit=submission("a")))
                 await stream.read()
                 await uninvite(leader)
-                with pytest.raises(grpc.aio.AioRpcError):  # noqa: PT012  # the stream may have ended already
+                with pytest.raises(grpc.aio.AioRpcError):  # noqa:PT012  # the stream may have ended already
                     await stream.write(pb.RunRequest(number=2, submit=submission("b")))
                     await stream.read()
             assert len(leader.member.state.tasks) == 1

@@ -51,6 +51,7 @@ REPEATED = {
         "it reports a fact: that a program runs, where data is stored, or what a client has",
     ),
     "Join": "a worker that joins again gets the same answer",
+    "RecordBackup": "a repetition only shows the event twice",
     "UpdateKeys": "a node never goes back to an earlier step",
 }
 """Requests that change something and can be repeated, with the reason."""
