@@ -14,6 +14,7 @@ from typing import cast
 
 from msgspec.structs import replace
 
+from raftd.scheduler.commands import Invite
 from raftd.security.certificates import Signer, create_key, create_signer, issue, public_key
 from raftd.security.encryption import Encryption, Owner
 from raftd.security.join_file import MEMBER, JoinFile, write
@@ -49,10 +50,14 @@ def member_node(cluster_id: int, store_id: int, name: str) -> LocalNode:
     return LocalNode(cluster_id, store_id, name, encryption, {encryption.keys[0]: TOKEN})
 
 
+INVITE_WORKERS = Invite("workers", "worker", bytes(32))
+"""The command after which a member accepts ``worker_node``."""
+
+
 @cache
 def worker_node(cluster_id: int, store_id: int, name: str) -> LocalNode:
     """Return a worker with its certificate."""
-    encryption = certified(Owner(store_id), signer_of(cluster_id))
+    encryption = certified(Owner(store_id, invitation="0" * 32), signer_of(cluster_id))
     return LocalNode(cluster_id, store_id, name, encryption)
 
 

@@ -278,15 +278,18 @@ class Administration:
             lambda s: s.admin.DeclareDead, admin.DeclareDeadRequest(node=node), timeout_s
         )
 
-    async def forget_node(self, node: str, *, timeout_s: float | None = None) -> None:
+    async def forget_node(self, node: str, *, force: bool = False, timeout_s: float | None = None) -> None:
         """Delete the record of a node that is lost and is not a member.
+
+        Args:
+            force: lock out the worker at once and for good, even if it is up. Its record stays until its lease ends.
 
         Raises:
             NodeNotFound: no node has this name.
             Rejected: the node is up, or is a member.
         """
         await self._sender.call_once(
-            lambda s: s.admin.ForgetNode, admin.ForgetNodeRequest(node=node), timeout_s
+            lambda s: s.admin.ForgetNode, admin.ForgetNodeRequest(node=node, force=force), timeout_s
         )
 
     async def settings(self, *, timeout_s: float | None = None) -> tuple[n.Setting, ...]:
@@ -324,13 +327,23 @@ class Administration:
         request = admin.InviteRequest(name=name, role=role, duration_ms=duration_ms)
         return (await self._sender.call_once(lambda s: s.admin.Invite, request, timeout_s)).token
 
-    async def uninvite(self, name: str, *, timeout_s: float | None = None) -> None:
-        """Withdraw an invitation: its token is not accepted any more. Workers that have joined with it stay.
+    async def uninvite(
+        self, name: str, *, now: bool = False, timeout_s: float | None = None
+    ) -> dict[str, int]:
+        """Withdraw an invitation: its token is not accepted any more, and its workers leave after their running tasks.
+
+        Args:
+            now: lock out its workers at once. Their tasks start elsewhere when their leases have ended.
+
+        Returns:
+            The names of its workers, and how many tasks run on each.
 
         Raises:
             NotFound: there is no invitation with this name.
         """
-        await self._sender.call_once(lambda s: s.admin.Uninvite, admin.UninviteRequest(name=name), timeout_s)
+        request = admin.UninviteRequest(name=name, now=now)
+        answer = await self._sender.call_once(lambda s: s.admin.Uninvite, request, timeout_s)
+        return dict(sorted(answer.workers.items()))
 
     async def renew_key(self, certificates: str = "", *, timeout_s: float | None = None) -> n.KeyRenewal:
         """Take one step in replacing the signing key and the cluster's token, as ``cluster renew-key`` does.
@@ -343,11 +356,14 @@ class Administration:
         return n.KeyRenewal(answer.certificates, dict(answer.missing), answer.ended)
 
     async def invitations(self, *, timeout_s: float | None = None) -> tuple[n.Invitation, ...]:
-        """Return the invitations that are valid now, oldest first."""
+        """Return the invitations that are valid or still have workers, oldest first."""
         answer = await self._sender.call_once(
             lambda s: s.admin.GetInvitations, admin.GetInvitationsRequest(), timeout_s
         )
-        return tuple(n.Invitation(one.name, one.role, one.left_ms or None) for one in answer.invitations)
+        return tuple(
+            n.Invitation(one.name, one.role, one.left_ms or None, one.state, tuple(one.workers))
+            for one in answer.invitations
+        )
 
     # --- how nodes are asked ------------------------------------------------------------------------------------------
 

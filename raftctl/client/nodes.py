@@ -233,12 +233,16 @@ class Invitation(Record):
     """A token for a person or for workers.
 
     Attributes:
-        left_ms: how long it is still valid; None if it does not end by itself.
+        left_ms: how long it is still valid; None if it does not end by itself, or has expired.
+        state: ``valid``; or ``expired`` or ``withdrawn``, if it still has workers.
+        workers: the names of the workers that have joined with it.
     """
 
     name: str
     role: str
     left_ms: int | None
+    state: str
+    workers: tuple[str, ...]
 
 
 class KeyRenewal(Record):

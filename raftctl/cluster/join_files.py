@@ -10,8 +10,8 @@ it, and workers read it again when no member answers. So this module keeps its a
 from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
-from contextlib import suppress
 from dataclasses import dataclass
+from itertools import chain, count
 from pathlib import Path
 
 from msgspec.structs import replace
@@ -21,7 +21,6 @@ from raftctl.client.models import now_ms
 from raftctl.discovery.cluster_files import ClusterDirectory
 from raftctl.discovery.cluster_record import ClusterRecord, NodeRecord
 from raftctl.errors import CliError, naming_file
-from raftd.errors import NotFound
 from raftd.security import join_file
 from raftd.security.join_file import JoinFile
 
@@ -85,13 +84,26 @@ def write_new_member(directory: ClusterDirectory, record: ClusterRecord, node: N
 
 
 async def invite_workers(directory: ClusterDirectory, record: ClusterRecord, client: AsyncClient) -> None:
-    """Replace the invitation of the workers, and write their file. Workers that have joined stay."""
-    with suppress(NotFound):
-        await client.admin.uninvite(INVITATION)
-    token = await client.admin.invite(INVITATION, join_file.WORKER)
+    """Make an invitation for the workers and write their file, unless they have a valid one."""
+    path = directory.invitation_file
+    valid = {one.name for one in await client.admin.invitations() if one.state == "valid"}
+    if path.exists() and join_file.read(path).name in valid:
+        return
+    path.unlink(missing_ok=True)  # otherwise an interruption could leave the old token under a valid name
+    # If the file was lost, its invitation may still have workers. So do not withdraw it, and use another name.
+    names = chain([INVITATION], (f"{INVITATION}-{number}" for number in count(2)))
+    name = next(name for name in names if name not in valid)
+    token = await client.admin.invite(name, join_file.WORKER)
     own = join_file.read(directory.newest_join_file(record))
-    content = own.for_invitation(INVITATION, join_file.WORKER, token, _members(record))
+    content = own.for_invitation(name, join_file.WORKER, token, _members(record))
     _write(directory.invitation_file, content)
+
+
+def forget_invitation(directory: ClusterDirectory, name: str) -> None:
+    """Delete the file of the workers if it has this withdrawn invitation. The next start makes a new one."""
+    path = directory.invitation_file
+    if path.exists() and join_file.read(path).name == name:
+        path.unlink(missing_ok=True)
 
 
 def refresh_invitation(directory: ClusterDirectory, record: ClusterRecord) -> None:

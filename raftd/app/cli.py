@@ -33,6 +33,7 @@ from raftd.errors import (
     RaftdError,
     StorageError,
     StoreRemoved,
+    Unauthenticated,
     UnknownFormat,
     WrongIdentity,
 )
@@ -71,7 +72,9 @@ def exit_code(error: RaftdError) -> int:
     """Return the exit code for an error."""
     if isinstance(error, ConfigError):
         return 2
-    if isinstance(error, StorageError | WrongIdentity | StoreRemoved | NameTaken | UnknownFormat):
+    if isinstance(
+        error, StorageError | WrongIdentity | StoreRemoved | Unauthenticated | NameTaken | UnknownFormat
+    ):
         return 3
     return 1
 

@@ -19,6 +19,7 @@ from raftd.scheduler.members import Member
 from raftd.security.certificates import (
     is_later,
     is_usable,
+    owner_in,
     private_key,
     public_key,
     validity_of,
@@ -26,6 +27,7 @@ from raftd.security.certificates import (
 from raftd.security.encryption import Encryption, Owner, key_id
 from raftd.security.join_file import JoinFile, read
 from raftd.services.signing_keys import sign_own
+from raftd.services.tokens import InvitationToken
 from raftd.storage.identity import Identity
 from raftd.storage.key_files import (
     TRUSTED_FILE,
@@ -99,10 +101,9 @@ def client_variables(config: Config, local: LocalNode) -> dict[str, str]:
 
 
 async def accept_invitation(data_dir: str, invitation: JoinFile) -> None:
-    """Exchange the token of an invitation for a certificate, unless this worker has a valid one.
+    """Exchange the token of an invitation for a certificate, unless this worker has a valid one of that invitation.
 
-    So the worker can start again after the invitation has ended. If its certificate has ended while it was off, or
-    the signing key was replaced, it needs a valid invitation again, and keeps its store.
+    The worker keeps its store. If the cluster knows this store, the invitation may have expired.
 
     Raises:
         Unavailable: no member has answered for ``JOIN_S`` seconds.
@@ -112,7 +113,8 @@ async def accept_invitation(data_dir: str, invitation: JoinFile) -> None:
     # Never go back to the keys of an old file: a removed member may have them.
     if b"BEGIN CERTIFICATE" in own and not is_later(trusted, read_trusted(data_dir)):
         trusted = read_trusted(data_dir)
-    if is_usable(own, trusted, datetime.now(UTC)):
+    token = InvitationToken.read(invitation.token.encode())
+    if is_usable(own, trusted, datetime.now(UTC)) and token and owner_in(own).invitation == token.invitation:
         write_trusted(RealFileSystem(), data_dir, trusted)
     else:
         await _join(data_dir, own, invitation, Encryption(trusted))

@@ -149,6 +149,11 @@ class NodeLeases:
         Returns:
             The attempts whose own lease is longer than that of the node; None if the lease has already ended.
         """
+        node = self._member.state.nodes.get(name)
+        if node is not None and node.dismissal and not node.task_ids:
+            # Let the lease run out: until then, the worker can copy its last output to the members. It needs no lease
+            # any more, because it never gets another task. But without an answer, it would connect again and again.
+            return ()
         attempts = self._attempt_leases(name)
         if self._book is None or not self._book.renew((name, incarnation), received_ms, attempts):
             return None
@@ -162,6 +167,8 @@ class NodeLeases:
         node = self._member.state.nodes.get(name)
         if self._book is None or node is None or node.role is not NodeRole.WORKER or node.task_ids:
             return
+        if node.dismissal:
+            return  # it copies its last output after this stream has ended, and needs its record for that
         self._book.expire((name, incarnation), self._member.clock.monotonic_ms())
 
     def _attempt_leases(self, name: str) -> tuple[AttemptLease, ...]:

@@ -55,6 +55,7 @@ class Session:
 
     Attributes:
         hello: the executor's first message.
+        invitation: the id of the invitation in its certificate; empty for a member.
         registered: whether the node has registered in the replicated state with the incarnation (start number) in
             ``hello``. Before that, it receives no tasks.
         confirmed: whether the executor has answered the leader's first message (the Welcome), so both directions work.
@@ -72,6 +73,7 @@ class Session:
 
     def __init__(self, hello: Hello) -> None:
         self.hello = hello
+        self.invitation = ""
         self.registered = False
         self.confirmed = False
         self.leaving = False

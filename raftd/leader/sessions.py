@@ -141,13 +141,17 @@ class Sessions:
         return min((session.hello.format for session in self._sessions.values()), default=0)
 
     async def serve(
-        self, incoming: AsyncIterator[AttachUp], write: Callable[[AttachDown], Awaitable[None]]
+        self,
+        incoming: AsyncIterator[AttachUp],
+        write: Callable[[AttachDown], Awaitable[None]],
+        invitation: str = "",
     ) -> None:
         """Serve one stream until it ends.
 
         Args:
             incoming: the executor's messages.
             write: sends a message to the executor.
+            invitation: the id of the invitation in its certificate; empty for a member.
 
         Raises:
             NoLeader: this node does not lead, or has lost the leadership.
@@ -162,6 +166,7 @@ class Sessions:
             InvalidRequest: the stream does not begin with a valid Hello.
         """
         session = await self._open(incoming)
+        session.invitation = invitation
         name = session.hello.name
         reader = asyncio.create_task(self._read(session, incoming), name=f"attach {name}")
         writer = asyncio.create_task(self._write(session, write), name=f"attach {name}")
@@ -460,7 +465,12 @@ class Sessions:
             heard_ms = self._member.cluster_clock.now_ms() - (
                 self._member.clock.monotonic_ms() - session.earlier_heard_ms
             )
-        command = replace(registration(session.hello), out_of_memory=out_of_memory, heard_ms=heard_ms)
+        command = replace(
+            registration(session.hello),
+            out_of_memory=out_of_memory,
+            heard_ms=heard_ms,
+            invitation=session.invitation,
+        )
         commands: tuple[Command, ...] = (command,)
         before = self._member.state.nodes.get(session.hello.name)
         if before is not None and before.store_id != session.hello.store_id:

@@ -94,7 +94,7 @@ class Members:
         return next((member for member in self.all() if member.name == name), None)
 
     def all_nodes(self) -> tuple[MemberView, ...]:
-        """Return every member, followed by the workers: every other node that has registered."""
+        """Return every member, followed by the workers: all other registered nodes that are not locked out."""
         members = self.all()
         names = {member.name for member in members}
         return (
@@ -102,7 +102,7 @@ class Members:
             *(
                 MemberView(node.name, node.store_id, node.address, voter=False, is_worker=True)
                 for node in self._machine.state.nodes.values()
-                if node.name not in names and node.address
+                if node.name not in names and node.address and not node.is_locked_out
             ),
         )
 

@@ -59,6 +59,7 @@ class RegisterNode(Record, tag=1):
         out_of_memory: whether the node's machine has just run out of memory.
         heard_ms: when the leader last heard the earlier incarnation, whose attempts end at that time; 0 if it does not
             know.
+        invitation: see ``Node``.
     """
 
     name: str
@@ -71,6 +72,7 @@ class RegisterNode(Record, tag=1):
     address: str
     out_of_memory: bool = False
     heard_ms: int = 0
+    invitation: str = ""
 
 
 class Submit(Record, tag=2):
@@ -237,10 +239,15 @@ class SetSettings(Record, tag=16):
 
 
 class ForgetNode(Record, tag=17):
-    """Delete the record of a lost worker that will not come back."""
+    """Delete the record of a lost worker that will not come back.
+
+    Attributes:
+        force: lock out its store for good, even if the worker is up. The record then stays until its lease ends.
+    """
 
     name: str
     by: str = ""
+    force: bool = False
 
 
 class Vacate(Record, tag=4):
@@ -374,10 +381,15 @@ class Invite(Record, tag=24):
 
 
 class Uninvite(Record, tag=25):
-    """Withdraw an invitation: its token is not accepted any more."""
+    """Withdraw an invitation: its token is not accepted any more, and its workers leave after their running tasks.
+
+    Attributes:
+        now: lock out its workers at once.
+    """
 
     name: str
     by: str = ""
+    now: bool = False
 
 
 class UseFormat(Record, tag=26):

@@ -2,9 +2,12 @@
 
 from __future__ import annotations
 
+from msgspec.structs import replace
+
 from raftd.scheduler.commands import Invite, Uninvite
-from raftd.scheduler.model import MAX_DURATION_MS, Invitation
-from raftd.scheduler.replies import Affected, ClusterChange, Refused, Reply
+from raftd.scheduler.model import MAX_DURATION_MS, Dismissal, Invitation
+from raftd.scheduler.nodes import dismiss
+from raftd.scheduler.replies import Affected, ClusterChange, NodeSet, Refused, Reply, Uninvited
 from raftd.scheduler.state import ApplyContext, State
 
 MAX_INVITATIONS = 1_000
@@ -12,16 +15,17 @@ MAX_NAME_CHARS = 64
 
 
 def current_invitations(state: State, now_ms: int) -> tuple[Invitation, ...]:
-    """Return the invitations that have not ended, in the order in which they were made."""
-    return tuple(one for one in state.invitations if not one.ends_ms or now_ms < one.ends_ms)
+    """Return the invitations that are valid or still have workers, in the order in which they were made."""
+    used = {node.invitation for node in state.nodes.values() if not node.is_locked_out}
+    return tuple(one for one in state.invitations if one.is_valid(now_ms) or one.id in used)
 
 
 def invite(ctx: ApplyContext, command: Invite) -> Reply:
-    """Add an invitation, and delete those that have ended."""
+    """Add an invitation, and delete those that are not current."""
     current = current_invitations(ctx.state, ctx.now_ms)
     if not 0 < len(command.name) <= MAX_NAME_CHARS or command.duration_ms > MAX_DURATION_MS:
         return Refused("invalid_request", "the name or the duration of the invitation is too long")
-    if any(one.name == command.name for one in current):
+    if any(one.name == command.name and one.is_valid(ctx.now_ms) for one in current):
         return Refused(
             "name_taken",
             f"there is an invitation {command.name!r} already",
@@ -41,15 +45,21 @@ def invite(ctx: ApplyContext, command: Invite) -> Reply:
 
 
 def uninvite(ctx: ApplyContext, command: Uninvite) -> Reply:
-    """Withdraw an invitation."""
-    current = current_invitations(ctx.state, ctx.now_ms)
-    kept = tuple(one for one in current if one.name != command.name)
-    if len(kept) == len(current):
+    """Withdraw all invitations with a name, and dismiss their workers. At most one of them is still valid."""
+    state = ctx.state
+    ids = {one.id for one in current_invitations(state, ctx.now_ms) if one.name == command.name}
+    if not ids:
         return Refused(
             "not_found",
             f"there is no invitation {command.name[:MAX_NAME_CHARS]!r}",
             "raftctl cluster invitations",
         )
-    ctx.state.invitations = kept
     ctx.cluster_changed(ClusterChange.UNINVITED, command.name)
-    return Affected(1, None)
+    workers = [node for node in state.nodes.values() if node.invitation in ids and not node.is_locked_out]
+    for node in workers:
+        dismiss(ctx, node, Dismissal.AT_ONCE if command.now else Dismissal.AFTER_TASKS)
+    state.invitations = tuple(
+        replace(one, withdrawn=True) if one.name == command.name else one for one in state.invitations
+    )
+    state.invitations = current_invitations(state, ctx.now_ms)
+    return Uninvited(tuple(NodeSet(node.name, len(node.occupants)) for node in workers))

@@ -167,6 +167,14 @@ class Eligibility(IntEnum):
     DRAINING = 3
 
 
+class Dismissal(IntEnum):
+    """Whether a worker must leave the cluster. If so, its record is deleted when its lease ends."""
+
+    NONE = 0
+    AFTER_TASKS = 1  # its lease is renewed only while it has tasks
+    AT_ONCE = 2  # it is locked out: all of its calls are refused
+
+
 class NodeRole(IntEnum):
     """The role of a node in consensus. A worker only executes tasks."""
 
@@ -575,6 +583,7 @@ class Node(Record):
         waiting: ids of the tasks here that wait for other tasks. Further tasks can run in their place.
         added_slots: how many slots at the end of ``executing`` were added for these further tasks.
         ended_at_ms: for each slot, when its last attempt ended; attempts that never started do not count.
+        invitation: the id of the invitation in the certificate of a worker; empty for a member.
     """
 
     name: str
@@ -595,6 +604,13 @@ class Node(Record):
     waiting: tuple[int, ...] = ()
     added_slots: int = 0
     ended_at_ms: tuple[int, ...] = ()
+    invitation: str = ""
+    dismissal: Dismissal = Dismissal.NONE
+
+    @property
+    def is_locked_out(self) -> bool:
+        """Whether this is a worker whose calls are refused. It may still run its attempts until their leases end."""
+        return self.dismissal is Dismissal.AT_ONCE
 
     @property
     def slots(self) -> int:
@@ -693,12 +709,18 @@ class Invitation(Record):
         role: one of ``raftd.security.join_file.INVITED_ROLES``.
         token_digest: SHA-256 of the token. The token itself is not stored.
         ends_ms: the cluster time at which the token ends; 0 for never.
+        withdrawn: the token is not valid, but some of its workers still finish their tasks.
     """
 
     name: str
     role: str
     token_digest: bytes
     ends_ms: int = 0
+    withdrawn: bool = False
+
+    def is_valid(self, now_ms: int) -> bool:
+        """Return whether it has neither expired nor been withdrawn."""
+        return not self.withdrawn and not 0 < self.ends_ms <= now_ms
 
     @property
     def id(self) -> str:

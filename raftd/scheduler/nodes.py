@@ -29,6 +29,7 @@ from raftd.scheduler.model import (
     MAX_SLOTS,
     MAX_TIME_MS,
     AttemptOutcome,
+    Dismissal,
     Eligibility,
     Health,
     Node,
@@ -61,7 +62,7 @@ MAX_U64 = (1 << 64) - 1
 def register_node(ctx: ApplyContext, command: RegisterNode) -> Reply:
     """Register an executor. If the node has an earlier incarnation, that one ends with all of its attempts."""
     state = ctx.state
-    refusal = refuse_values(command) or _refuse_identity(state, command)
+    refusal = refuse_values(command) or _refuse_identity(state, command) or _refuse_worker(ctx, command)
     if refusal is not None:
         return refusal
     for other in _conflicting_nodes(state, command):
@@ -96,6 +97,7 @@ def register_node(ctx: ApplyContext, command: RegisterNode) -> Reply:
         operator_labels=() if old is None else old.operator_labels,
         drain_deadline_ms=0 if old is None else old.drain_deadline_ms,
         ended_at_ms=(ctx.now_ms,) * command.slots,
+        invitation=command.invitation,
     )
     ctx.change_node(NodeChange.UP, node)
     if old is not None:
@@ -119,8 +121,10 @@ def node_lost(ctx: ApplyContext, command: NodeLost) -> Reply:
     left = slots.to_record(ctx.index)
     ctx.change_node(NodeChange.UNREACHABLE if kept else NodeChange.LOST, left)
     ended = _end_attempts(ctx, node, f"node {node.name} was lost", command.heard_ms, kept)
-    if not kept and node.store_id in state.removed_stores:
+    if not kept and (node.dismissal or node.store_id in state.removed_stores):
         drop_node(ctx, left)
+        if node.dismissal is Dismissal.AFTER_TASKS:
+            ctx.node_changed(NodeChange.REMOVED, left)
     return Lost(node.name, ended)
 
 
@@ -147,16 +151,28 @@ def drop_node(ctx: ApplyContext, node: Node) -> None:
     forget_holder(ctx.state, node.name)
 
 
+def dismiss(ctx: ApplyContext, node: Node, dismissal: Dismissal) -> None:
+    """Give a worker no more tasks, and let it leave. End none of its attempts: it may still run them."""
+    if node.health is Health.LOST:
+        drop_node(ctx, node)
+        ctx.node_changed(NodeChange.REMOVED, node)
+    elif dismissal > node.dismissal:
+        change = NodeChange.REMOVED if dismissal is Dismissal.AT_ONCE else NodeChange.UPDATED
+        ctx.change_node(change, replace(node, eligibility=Eligibility.DRAINING, dismissal=dismissal))
+
+
 def set_eligibility(ctx: ApplyContext, command: SetEligibility) -> Reply:
     """Set whether a node accepts new attempts. Idempotent."""
     node = ctx.state.nodes.get(command.name)
     if node is None:
         return _unknown(ctx.state, command.name)
-    if node.store_id in ctx.state.removed_stores:
+    if ctx.state.is_removed(node):
         return Refused(
             "store_removed",
             f"node {node.name} was removed from the cluster; its record is deleted when its lease ends",
         )
+    if node.dismissal and command.eligibility is not Eligibility.DRAINING:
+        return invitation_ended(node.name)
     deadline_ms = 0
     if command.eligibility is Eligibility.DRAINING:
         deadline_ms = min(command.deadline_ms, MAX_TIME_MS)
@@ -202,7 +218,7 @@ def set_waiting(ctx: ApplyContext, command: SetWaiting) -> Reply:
 
 
 def forget_node(ctx: ApplyContext, command: ForgetNode) -> Reply:
-    """Delete the record of a lost worker. If it comes back, it registers as a new node."""
+    """Delete the record of a lost worker. If it comes back, it registers as a new node, unless ``force`` is set."""
     node = ctx.state.nodes.get(command.name)
     if node is None:
         return _unknown(ctx.state, command.name)
@@ -212,7 +228,9 @@ def forget_node(ctx: ApplyContext, command: ForgetNode) -> Reply:
             f"node {node.name} is a member of the cluster",
             f"raftctl node remove {node.name}",
         )
-    if node.health is not Health.LOST:
+    if command.force:
+        ctx.state.removed_stores |= {node.store_id}
+    elif node.health is not Health.LOST:
         return Refused(
             "rejected",
             f"node {node.name} is {node.health.name.lower()}",
@@ -221,8 +239,7 @@ def forget_node(ctx: ApplyContext, command: ForgetNode) -> Reply:
             else "stop it, and wait until its lease has expired",
             retryable=True,
         )
-    drop_node(ctx, node)
-    ctx.node_changed(NodeChange.REMOVED, node)
+    dismiss(ctx, node, Dismissal.AT_ONCE)
     return NodeForgotten(node.name)
 
 
@@ -352,6 +369,38 @@ def _refuse_identity(state: State, command: RegisterNode) -> Refused | None:
             "register again with a higher incarnation",
         )
     return None
+
+
+def _refuse_worker(ctx: ApplyContext, command: RegisterNode) -> Refused | None:
+    """Return why a worker cannot register with its invitation, or None if it can."""
+    old = ctx.state.node_of(command.store_id)
+    if command.invitation and not ctx.state.admits(command.invitation, old, ctx.now_ms):
+        return invitation_ended(command.name)
+    if old is None or not old.dismissal:
+        return None
+    if command.invitation != old.invitation:
+        return still_leaving(old)
+    # A new incarnation would end the attempts of the old one before their leases have ended.
+    is_finishing = command.incarnation == old.incarnation and not old.is_locked_out
+    return None if is_finishing else invitation_ended(old.name)
+
+
+def invitation_ended(name: str) -> Refused:
+    """Return the refusal for a worker that its invitation does not admit."""
+    return Refused(
+        "store_removed",
+        f"the worker {name} must leave the cluster: its invitation has ended or was withdrawn",
+        "start it with a new join file. An operator makes one with: raftctl cluster invite NAME --role worker",
+    )
+
+
+def still_leaving(node: Node) -> Refused:
+    """Return the refusal for a dismissed worker that comes back with another invitation."""
+    return Refused(
+        "unavailable",
+        f"{node.name} can use its new invitation when its old leases have ended",
+        retryable=True,
+    )
 
 
 def _conflicting_nodes(state: State, command: RegisterNode) -> tuple[Node, ...]:

@@ -169,6 +169,12 @@ class NodeForgotten(Struct, frozen=True, gc=False):
     name: str
 
 
+class Uninvited(Struct, frozen=True, gc=False):
+    """The reply to Uninvite: the workers of the invitation, each with the number of tasks that run on it."""
+
+    workers: tuple[NodeSet, ...]
+
+
 class SettingsSet(Struct, frozen=True, gc=False):
     """The reply to SetSettings: the settings are changed."""
 
@@ -194,6 +200,7 @@ Reply: TypeAlias = (
     | Purged
     | NodeSet
     | NodeForgotten
+    | Uninvited
     | SettingsSet
     | ComparisonDue
 )
@@ -233,7 +240,7 @@ class NodeChange(StrEnum):
     UNREACHABLE = "node_unreachable"
     """The lease of the node has expired, but some of its attempts go on, because their own leases have not."""
     REMOVED = "node_removed"
-    """The node is not a member any more, or the record of a worker was deleted."""
+    """The node is not a member any more, a worker was locked out, or the record of a worker was deleted."""
 
 
 class JobChange(StrEnum):

@@ -112,7 +112,7 @@ class State:
         members: the stores that take part in consensus, in the order in which they were added.
         removed_stores: ids of stores that were removed. They can never be members or executors again.
         nodes: nodes by name, in the order of their registration.
-        invitations: the tokens of persons and workers, oldest first. Some may have ended.
+        invitations: the tokens of persons and workers, oldest first. Some may have expired or been withdrawn.
         keys: the keys that sign certificates.
         blob_names: names of blobs, oldest first. Removed names stay here, so that they never refer to other bytes.
         arrays: the large arrays by job id, oldest first.
@@ -294,6 +294,23 @@ class State:
     def node_of(self, store_id: int) -> Node | None:
         """Return the node with this store, or None."""
         return next((node for node in self.nodes.values() if node.store_id == store_id), None)
+
+    def is_removed(self, node: Node) -> bool:
+        """Return whether a node is a removed member or a worker that is locked out. Its record ends with its lease."""
+        return node.is_locked_out or node.store_id in self.removed_stores
+
+    def admits(self, invitation: str, node: Node | None, now_ms: int) -> bool:
+        """Return whether a worker may use the invitation with this id. ``node`` is the record of its store, if any.
+
+        A valid invitation admits any store. All others admit only the stores that have registered with them.
+        """
+        if node is not None and node.invitation == invitation:
+            return not node.is_locked_out
+        found = next((one for one in self.invitations if one.id == invitation), None)
+        if found is None or found.withdrawn:
+            return False
+        # A record without an invitation is older than the certificates that name one. Its worker is not new.
+        return found.is_valid(now_ms) or (node is not None and not node.invitation)
 
     def forget_node(self, node: Node) -> None:
         """Delete the record of a node, which must not have any tasks."""

@@ -23,7 +23,7 @@ from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
 from raftd.errors import InvalidRequest
-from raftd.security.encryption import Owner, key_id, pem_parts, signer_name, store_name
+from raftd.security.encryption import Owner, key_id, owner_of, pem_parts, signer_name, store_name
 
 MEMBER_LIFETIME = timedelta(days=365)
 WORKER_LIFETIME = timedelta(days=1)
@@ -244,6 +244,13 @@ def is_usable(own: bytes, trusted: bytes, now: datetime) -> bool:
     if b"BEGIN CERTIFICATE" not in own:
         return False
     return bool(signing_key_of(own, trusted)) and not validity_of(own).has_ended(now)
+
+
+def owner_in(certificate: bytes) -> Owner:
+    """Return the node that a certificate was issued to."""
+    extensions = x509.load_pem_x509_certificate(certificate).extensions
+    names = extensions.get_extension_for_class(x509.SubjectAlternativeName).value
+    return owner_of(name.encode() for name in names.get_values_for_type(x509.DNSName))
 
 
 def validity_of(certificate: bytes) -> Validity:

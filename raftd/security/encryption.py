@@ -7,6 +7,7 @@ contains names instead of addresses, so that a node keeps its certificate if it 
   call.
 - ``<cluster id>.cluster.raftd``: only for members. Clients check it, because they know only addresses. So a client
   never sends its token to a worker.
+- ``<id>.<index>.invitation.raftd``: only for workers. Members check that this invitation still admits the worker.
 
 A node has two ports: PORT for clients, which have tokens and no certificates, and PORT+1 for other nodes, which must
 have a certificate.
@@ -35,6 +36,7 @@ Options = Sequence[tuple[str, int | str]]
 
 _STORE_NAME = r"([0-9a-f]{16})\.raftd"
 _CLUSTER_NAME = r"([0-9a-f]{16})\.cluster\.raftd"
+_INVITATION_NAME = r"([0-9a-f]{32})\.([0-9]{1,18})\.invitation\.raftd"
 _SIGNER_NAME = r"raftd cluster ([0-9a-f]{16})"
 
 
@@ -69,10 +71,14 @@ class Owner(Struct, frozen=True):
     Attributes:
         store_id: the store of the node.
         cluster_id: the cluster of which the node is a member; None for a worker.
+        invitation: the id of the invitation of a worker.
+        invited_index: a node that has applied the log up to this index has seen that invitation.
     """
 
     store_id: int
     cluster_id: int | None = None
+    invitation: str = ""
+    invited_index: int = 0
 
     @property
     def is_member(self) -> bool:
@@ -83,7 +89,8 @@ class Owner(Struct, frozen=True):
     def names(self) -> tuple[str, ...]:
         """The names in the certificate."""
         of_cluster = () if self.cluster_id is None else (cluster_name(self.cluster_id),)
-        return (store_name(self.store_id), *of_cluster)
+        invited = (f"{self.invitation}.{self.invited_index}.invitation.raftd",) if self.invitation else ()
+        return (store_name(self.store_id), *of_cluster, *invited)
 
 
 def owner_of(names: Iterable[bytes]) -> Owner:
@@ -95,10 +102,13 @@ def owner_of(names: Iterable[bytes]) -> Owner:
     texts = [name.decode("ascii", "replace") for name in names]
     stores = [int(found[1], 16) for text in texts if (found := re.fullmatch(_STORE_NAME, text))]
     clusters = [int(found[1], 16) for text in texts if (found := re.fullmatch(_CLUSTER_NAME, text))]
-    if len(stores) != 1 or len(clusters) > 1 or len(texts) != len(stores) + len(clusters):
+    invited = [(found[1], int(found[2])) for text in texts if (found := re.fullmatch(_INVITATION_NAME, text))]
+    if len(stores) != 1 or len(texts) > 2 or len(texts) != len(stores) + len(clusters) + len(invited):
         raise WrongIdentity(
             f"the certificate does not belong to a node: its names are {', '.join(texts) or 'missing'}"
         )
+    if invited:
+        return Owner(stores[0], None, *invited[0])
     return Owner(stores[0], clusters[0] if clusters else None)
 
 

@@ -258,7 +258,7 @@ class AdminService(InvitationCalls, KeyCalls, RaftCalls, AdminServicer):
     @on_leader()
     async def ForgetNode(self, request: pb.ForgetNodeRequest, context: Context) -> pb.ForgetNodeResponse:
         """Delete the record of a worker that will not come back; see admin.proto."""
-        await self._execute(ForgetNode(request.node, proved_caller().user), context)
+        await self._execute(ForgetNode(request.node, proved_caller().user, request.force), context)
         return pb.ForgetNodeResponse(index=self._member.state.applied_index)
 
     @served

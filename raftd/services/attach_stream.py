@@ -41,4 +41,4 @@ async def serve_executor(
         await respond(context, DOWN.to_message(message))
 
     await context.send_initial_metadata(())
-    await member.leadership.sessions.serve(incoming(), write)
+    await member.leadership.sessions.serve(incoming(), write, caller.invitation)

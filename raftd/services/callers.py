@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
-from raftd.errors import NoLeader, Unauthenticated
+from raftd.errors import NoLeader, StoreRemoved, Unauthenticated, from_code
 from raftd.scheduler.model import FencingToken, Invitation, Task
+from raftd.scheduler.nodes import invitation_ended, still_leaving
 from raftd.security import attempt_tokens
 from raftd.security.join_file import WORKER
 from raftd.services.gate import Callers, attempt_ended
@@ -24,7 +25,7 @@ class MemberCallers(Callers):
 
     def of_invitation(self, token: InvitationToken) -> ProvedCaller:
         """See ``Callers``."""
-        found = self._invitation(Invitation.id_of(token.digest), token.name, token.index)
+        found = self._invitation(token.invitation, token.name, token.index)
         if found.token_digest != token.digest:
             raise _withdrawn(token.name)
         role = Role.NEW_WORKER if found.role == WORKER else Role(found.role)
@@ -45,8 +46,34 @@ class MemberCallers(Callers):
         """See ``Callers``."""
         if caller.attempt is not None:
             self._task_of(caller.attempt)
+        elif caller.role is Role.WORKER:
+            self._check_worker(caller)
         elif caller.invitation:
             self._invitation(caller.invitation, caller.user, caller.invited_index)
+
+    def _check_worker(self, worker: ProvedCaller) -> None:
+        """Refuse a worker that is locked out. ``StoreRemoved`` ends its process, so an old state must not cause it."""
+        state = self._member.state
+        if not worker.invitation:
+            raise Unauthenticated(
+                f"the certificate of {worker.node} names no invitation",
+                try_="start it again with its join file",
+            )
+        if worker.store_id in state.removed_stores:
+            raise StoreRemoved(f"{worker.node} was removed from the cluster")
+        node = state.nodes.get(worker.node)
+        if node is not None and node.store_id != worker.store_id:
+            node = None
+        # Use the time of the state, not the clock: the worker may have registered in an entry that is not applied yet.
+        if state.admits(worker.invitation, node, state.cluster_time_ms):
+            if node is None or not node.is_locked_out:
+                return
+            refusal = still_leaving(node)
+        elif state.applied_index < worker.invited_index:
+            raise NoLeader(f"{self._member.local.name} does not know the invitation of {worker.node} yet")
+        else:
+            refusal = invitation_ended(worker.node)
+        raise from_code(refusal.code, refusal.message, refusal.try_)
 
     def _invitation(self, id_: str, name: str, index: int) -> Invitation:
         """Return an invitation that has not ended. It was made at this index of the log, or earlier."""
@@ -57,14 +84,21 @@ class MemberCallers(Callers):
         if found is None and state.applied_index < index:
             # Do not wait for the log here: a stranger can make up a token with any index.
             self._unless_leader(f"the invitation {name}")
-        if found is None or 0 < found.ends_ms <= self._member.cluster_clock.now_ms():
+        if found is None or found.withdrawn:
+            raise _withdrawn(name)
+        # A token for workers allows only ``Join``, which accepts an expired one for the workers that it has admitted.
+        if found.role != WORKER and not found.is_valid(self._member.cluster_clock.now_ms()):
             raise _withdrawn(name)
         return found
 
     def _task_of(self, attempt: AttemptId) -> Task:
-        """Return the task of an attempt that has not ended."""
-        task = self._member.state.tasks.get(attempt.task_id)
+        """Return the task of an attempt that has not ended, on a node that is not locked out."""
+        state = self._member.state
+        task = state.tasks.get(attempt.task_id)
         if task is not None and task.current is not None and task.current.token == attempt.token:
+            # The attempt goes on until its lease ends, which can take minutes. Its node has the token.
+            if state.is_removed(state.nodes[task.current.node]):
+                raise attempt_ended(attempt)
             return task
         if not self._has_applied(attempt):
             self._unless_leader(f"this attempt of t{attempt.task_id}")

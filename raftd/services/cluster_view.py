@@ -190,9 +190,7 @@ class ClusterView(MemberService):
             row.address = member.address
             row.role = "voter" if member.voter else "learner"
         if node is not None:
-            row.role = (
-                REMOVED if node.store_id in self._member.state.removed_stores else node.role.name.lower()
-            )
+            row.role = REMOVED if self._member.state.is_removed(node) else node.role.name.lower()
             row.health = node.health.name.lower()
             row.eligibility = node.eligibility.name.lower()
             row.address = node.address

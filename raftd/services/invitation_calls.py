@@ -5,12 +5,13 @@ from __future__ import annotations
 import hashlib
 
 from raftd.base.config import check_name
-from raftd.errors import InvalidRequest, NameTaken, StoreRemoved, Unauthenticated
+from raftd.errors import InvalidRequest, NameTaken, Refused, StoreRemoved, Unauthenticated
 from raftd.pb import admin_pb2 as pb
 from raftd.scheduler.commands import Invite, Uninvite
 from raftd.scheduler.invitations import current_invitations
+from raftd.scheduler.replies import Uninvited
 from raftd.security.certificates import store_id_of
-from raftd.security.join_file import INVITED_ROLES, WORKER
+from raftd.security.join_file import INVITED_ROLES
 from raftd.services.grpc_status import Context, served
 from raftd.services.proved_caller import ProvedCaller, proved_caller
 from raftd.services.serving_member import MemberService, on_leader
@@ -37,22 +38,30 @@ class InvitationCalls(MemberService):
     @on_leader()
     async def Uninvite(self, request: pb.UninviteRequest, context: Context) -> pb.UninviteResponse:
         """Withdraw such a token; see admin.proto."""
-        await self._execute(Uninvite(request.name, by=proved_caller().user), context)
-        return pb.UninviteResponse()
+        reply = await self._execute(Uninvite(request.name, proved_caller().user, request.now), context)
+        assert isinstance(reply, Uninvited)
+        return pb.UninviteResponse(workers={one.name: one.running for one in reply.workers})
 
     @served
     async def GetInvitations(
         self, request: pb.GetInvitationsRequest, context: Context
     ) -> pb.GetInvitationsResponse:
-        """Return the invitations that have not ended."""
+        """Return the invitations that are valid or still have workers."""
         await self._member.forwarder.until_current(context)
-        now_ms = self._member.cluster_clock.now_ms()
-        return pb.GetInvitationsResponse(
-            invitations=[
-                pb.Invitation(name=one.name, role=one.role, left_ms=one.ends_ms and one.ends_ms - now_ms)
-                for one in current_invitations(self._member.state, now_ms)
-            ]
-        )
+        state, now_ms = self._member.state, self._member.cluster_clock.now_ms()
+        found = {
+            one.id: pb.Invitation(
+                name=one.name,
+                role=one.role,
+                left_ms=max(0, one.ends_ms - now_ms),
+                state="valid" if one.is_valid(now_ms) else "withdrawn" if one.withdrawn else "expired",
+            )
+            for one in current_invitations(state, now_ms)
+        }
+        for node in state.nodes.values():
+            if node.invitation and not node.is_locked_out:
+                found[node.invitation].workers.append(node.name)
+        return pb.GetInvitationsResponse(invitations=found.values())
 
     @served
     async def Join(self, request: pb.JoinRequest, context: Context) -> pb.JoinResponse:
@@ -72,18 +81,34 @@ class InvitationCalls(MemberService):
                 f"store {hex_id(store_id)} was removed from the cluster", try_="use a new data directory"
             )
         caller = proved_caller()
+        if caller.store_id not in (0, store_id):
+            raise Refused(
+                f"{caller.node} can renew only the certificate of its own store",
+                try_="start a further worker with a join file: raftd run --join-file FILE",
+            )
         # A removed member can make any certificate with the old key. It does not have the token of the invitation.
         if caller.key and caller.key != self._member.local.encryption.keys[0]:
             self._check_token(caller, request.token)
+        if not self._admits(caller, store_id):
+            await self._member.forwarder.until_current(context)  # this node may lack the record of the worker
+            if not self._admits(caller, store_id):
+                raise Unauthenticated(
+                    "the invitation has ended, and admits no new workers",
+                    try_="ask an operator for a new one: raftctl cluster invite NAME --role worker",
+                )
         return pb.JoinResponse(
-            certificate=self._member.signing_keys.sign_worker(request.public_key),
+            certificate=self._member.signing_keys.sign_worker(request.public_key, caller.invitation),
             trusted=self._member.local.encryption.trusted,
         )
 
+    def _admits(self, caller: ProvedCaller, store_id: int) -> bool:
+        state = self._member.state
+        return state.admits(caller.invitation, state.node_of(store_id), self._member.cluster_clock.now_ms())
+
     def _check_token(self, worker: ProvedCaller, text: str) -> None:
-        """Refuse a worker unless this is the token of an invitation for workers, which may have ended."""
+        """Refuse a worker unless this is the token of its invitation, which may have ended."""
         token = InvitationToken.read(text.encode())
-        digests = (one.token_digest for one in self._member.state.invitations if one.role == WORKER)
+        digests = (one.token_digest for one in self._member.state.invitations if one.id == worker.invitation)
         if token is None or token.digest not in digests:
             raise Unauthenticated(
                 f"{worker.node} needs the token of its invitation to get a certificate of the new signing key",

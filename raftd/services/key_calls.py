@@ -86,7 +86,7 @@ class KeyCalls(MemberService):
             RemoteNode(one.name, one.store_id, one.address)
             for one in member.state.nodes.values()
             if one.health is not Health.LOST
-            and not (member.members.name_of(one.store_id) or member.members.is_removed(one.store_id))
+            and not (member.members.name_of(one.store_id) or member.state.is_removed(one))
         ]
         return await self._ask(workers, pb.UpdateKeysRequest(certificates=used.certificate), _FOR_WORKER)
 

@@ -117,5 +117,10 @@ def _prove(context: Context, sender: CallerIdentity, local: LocalNode) -> Proved
     (certificate,) = shown["x509_pem_cert"]
     key = signing_key_of(certificate, local.encryption.trusted)
     return ProvedCaller(
-        Role.MEMBER if owner.is_member else Role.WORKER, node=sender.name, store_id=owner.store_id, key=key
+        Role.MEMBER if owner.is_member else Role.WORKER,
+        node=sender.name,
+        store_id=owner.store_id,
+        key=key,
+        invitation=owner.invitation,
+        invited_index=owner.invited_index,
     )

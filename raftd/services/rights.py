@@ -83,7 +83,7 @@ RIGHTS: dict[str, tuple[Role, ...]] = {
     "Admin/RenewKey": _OPERATORS,
     "Admin/UpdateKeys": _MEMBERS,
     # Run tasks.
-    "Admin/Join": (Role.NEW_WORKER, *_NODES),
+    "Admin/Join": (Role.NEW_WORKER, Role.WORKER),
     "Scheduler/Attach": _NODES,
     "Scheduler/StoreLogs": _NODES,
     "Blobs/PutCopies": _NODES,

@@ -69,9 +69,10 @@ class SigningKeys:
         member.applier.on_effects(self._follow_log)
         member.applier.on_restored(self._follow_log)
 
-    def sign_worker(self, public: bytes) -> bytes:
-        """Return a certificate for the worker that has this public key."""
-        return _issue(self._member.config, self.used, public, Owner(store_id_of(public)))
+    def sign_worker(self, public: bytes, invitation: str) -> bytes:
+        """Return a certificate for the worker that has this public key, and the invitation with this id."""
+        owner = Owner(store_id_of(public), None, invitation, self._member.state.applied_index)
+        return _issue(self._member.config, self.used, public, owner)
 
     async def renew_own(self) -> None:
         """Give this member a new certificate."""

@@ -7,7 +7,7 @@ import re
 import secrets
 from dataclasses import dataclass
 
-from raftd.scheduler.model import FencingToken
+from raftd.scheduler.model import FencingToken, Invitation
 
 _INVITATION = re.compile(
     rb"(invited-[a-z]+-([A-Za-z0-9._-]{1,64})-[0-9a-f]{32}(?:-[0-9a-f]{64})?)(?:@([0-9]{1,18}))?"
@@ -30,6 +30,11 @@ class InvitationToken:
     name: str
     digest: bytes
     index: int
+
+    @property
+    def invitation(self) -> str:
+        """The id of its invitation."""
+        return Invitation.id_of(self.digest)
 
     @staticmethod
     def make_secret(role: str, name: str) -> str:

@@ -19,7 +19,7 @@ from collections.abc import AsyncGenerator, Callable, Iterable, Sequence
 from contextlib import aclosing
 
 from raftd.base.pauses import GrowingPause
-from raftd.errors import RaftdError
+from raftd.errors import RaftdError, StoreRemoved
 from raftd.scheduler.members import Member
 from raftd.transport.channels import RemoteNode
 from raftd.transport.member_calls import MemberReport
@@ -141,7 +141,7 @@ class Discovery:
     # --- the search ---------------------------------------------------------------------------------------------
 
     async def run(self) -> None:
-        """Listen to one member after another, until cancelled."""
+        """Listen to one member after another, until cancelled. Raises ``StoreRemoved`` if this worker must leave."""
         pause = GrowingPause(FIRST_PAUSE_S, MAX_PAUSE_S)
         while True:
             for one in self._to_ask():
@@ -192,6 +192,8 @@ class Discovery:
             reader.cancel()
             await asyncio.gather(reader, return_exceptions=True)
             self._mark_uncertain()
+        if not reader.cancelled():
+            reader.result()
         return was_certain
 
     async def _read(self, remote: RemoteNode) -> None:
@@ -200,6 +202,8 @@ class Discovery:
             async with aclosing(self._reports(remote)) as reports:
                 async for report in reports:
                     await self._handle(report)
+        except StoreRemoved:
+            raise
         except RaftdError as error:
             log.debug("%s did not name the leader: %s", asked, error.message)
         except Exception:

@@ -42,7 +42,7 @@ from raftd.storage.identity import Identity
 from raftd.storage.refusals import Condemned, CopiedDirectory, StorageFailed
 from raftd.tasks import registry
 from raftd.transport.channels import RemoteNode, call_metadata
-from tests.certificates import worker_node, write_join_file
+from tests.certificates import INVITE_WORKERS, worker_node, write_join_file
 from tests.services.hosts import CLUSTER, channel_of, channel_to, failure_of, run
 from tests.sim.disk import SimulatedDisk
 from tests.support import eventually, free_ports, put_back
@@ -159,6 +159,7 @@ def test_a_node_stops_while_streams_are_open(tmp_path: Path) -> None:
         config, worker = founded(tmp_path, 1), worker_node(CLUSTER, 9, "w9")
         async with running(config) as (server, stub), channel_of(worker, config.listen) as of_worker:
             await eventually(lambda: server.member.slots_ready, 30, "its slot")
+            await server.member.node.propose((INVITE_WORKERS,), timeout=30)
             watch = stub.Watch(pb.WatchRequest())
             assert await watch.read()
             metadata = call_metadata(worker, RemoteNode("", 0, config.listen))

@@ -248,7 +248,7 @@ def test_a_second_worker_with_the_same_name_ends(tmp_path: Path) -> None:
     run(scenario())
 
 
-def test_a_worker_needs_its_invitation_only_until_it_has_a_certificate(
+def test_a_worker_that_has_a_certificate_starts_without_a_member(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async def scenario() -> None:
@@ -263,7 +263,7 @@ def test_a_worker_needs_its_invitation_only_until_it_has_a_certificate(
             with pytest.raises(Unauthenticated):
                 await accept_invitation(path, replace(invitation, token="wrong"))
             await accept_invitation(path, await invited(config))
-        await accept_invitation(path, replace(invitation, token="wrong"))
+        await accept_invitation(path, read(config.join_file))
         assert not any(TOKEN.encode() in file.read_bytes() for file in config.data_dir.iterdir())
 
     run(scenario())

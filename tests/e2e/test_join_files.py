@@ -127,26 +127,23 @@ def test_workers_and_persons_join_by_invitation(farm: Cluster, start: Start) -> 
     # This also asks the worker. Members pass the question on, because persons send their tokens only to members.
     wait_until_ready(farm, "anna.join")
 
-    # Without the invitations, the person is refused, but the worker can start again.
-    for name in ("anna", "gpu"):
-        farm.run(*member, "uninvite", name)
+    farm.run(*member, "uninvite", "anna")
     assert "has ended or was withdrawn" in farm.run(*person, "status", code=1).stderr
-    worker.terminate()
-    worker.wait(COMMAND_TIMEOUT_S)
-    worker, said = start("gpu", *options)
-    says(said, "incarnation 2) serves on")
-    wait_until_ready(farm, "n1.join")
-    other, said = start("gpu", "--name", "w2", "--listen", f"127.0.0.1:{free_port()}")
-    assert other.wait(COMMAND_TIMEOUT_S) == 1
-    assert "the invitation gpu has ended or was withdrawn" in said.read_text()
 
-    # Without a valid certificate, the worker needs an invitation again, and keeps its store.
-    worker.terminate()
-    worker.wait(COMMAND_TIMEOUT_S)
-    (own,) = farm.home.glob("raftd/farm-*/w1/certificate.pem")
-    own.write_text(own.read_text().partition("-----BEGIN CERTIFICATE")[0])
-    refused, _ = start("gpu", *options)
-    assert refused.wait(COMMAND_TIMEOUT_S) == 1
+    # The worker finishes its task. Then it ends with a code at which systemd does not restart it.
+    farm.run(*member[:2], "node", "cordon", "n1")
+    farm.run(*member[:2], "submit", "sleep", "3s")
+    wait_until(lambda: farm.json(*member[:2], "task", "info", "t1")["state"] == "running", 60, "t1 runs")
+    farm.run(*member, "uninvite", "gpu")
+    farm.run(*member[:2], "wait", "t1")
+    assert worker.wait(COMMAND_TIMEOUT_S) == 3
+    for words in (options, ("--name", "w2", "--listen", f"127.0.0.1:{free_port()}")):
+        refused, said = start("gpu", *words)
+        assert refused.wait(COMMAND_TIMEOUT_S) == 3
+        assert "has ended or was withdrawn" in said.read_text()
+
+    # With a new invitation, it keeps its store.
     farm.run(*member, "invite", "gpu", "--role", "worker", "--force")
     _, said = start("gpu", *options)
-    says(said, "incarnation 4) serves on")
+    says(said, "serves on")
+    wait_until(lambda: "w1" in farm.run(*member[:2], "node", "list", "-o", "name").stdout, 60, "w1 is back")

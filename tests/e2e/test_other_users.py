@@ -108,7 +108,6 @@ def test_a_worker_outlives_the_ports_of_all_members_its_invitation_and_any_date(
     made = cluster(1, "--workers", "1")
     made.run("node", "label", "w1", "at=w1")
     on_worker = ("submit", "--wait", "--require", "at=w1", "--timeout", "60s", "noop")
-    made.run("cluster", "uninvite", "local-workers")
     worker, (_, port) = made.pid("w1"), split_address(made.nodes()["n1"]["address"])
     made.run("node", "stop", "n1")
     with impostors(port):
@@ -116,7 +115,9 @@ def test_a_worker_outlives_the_ports_of_all_members_its_invitation_and_any_date(
     made.run(*on_worker)
     assert made.pid("w1") == worker
 
+    made.run("cluster", "uninvite", "local-workers", "--now")
     made.run("cluster", "restart")
+    made.run("node", "label", "w1", "at=w1")
     made.run(*on_worker)
     of_member = ssl.get_server_certificate(split_address(made.nodes()["n1"]["address"])).encode()
     for certificate in (of_member, (made.directory / "w1" / "data" / "certificate.pem").read_bytes()):

@@ -54,7 +54,7 @@ EXPECTED = {
     "attempt": SUBMITTER | OF_ATTEMPTS,
     "new worker": calls(Admin="Join"),
     "worker": OF_NODES | calls(Admin="NodeInfo WatchMembers", Blobs="Get Stat Record"),
-    "member": set(CALLS) - OF_ATTEMPTS,
+    "member": set(CALLS) - OF_ATTEMPTS - calls(Admin="Join"),
 }
 
 REQUESTS = {

@@ -490,7 +490,8 @@ class Historian:
             )
         kinds = random.choice((("noop", "sleep", "render-tile"), ("noop",), ("sleep", "noop")))
         known = registration(name, min(max(incarnation, 0), _U64), random.choice((1, 2, 2, 0)), kinds)
-        return replace(known, store_id=store_id)
+        invitations = [] if state.member(store_id) else [one.id for one in state.invitations]
+        return replace(known, store_id=store_id, invitation=random.choice(("", *invitations, *invitations)))
 
     def _lose(self, state: State) -> Command:
         name = self._name(state)
@@ -524,12 +525,20 @@ class Historian:
                 return SetLabels(name, labels, random.choice(((), ("zone",), ("gpu", "unheard-of"))))
             case 3:
                 lost = [node.name for node in state.nodes.values() if node.health is Health.LOST]
-                return ForgetNode(random.choice((name, *lost)))
+                return ForgetNode(random.choice((name, *lost)), force=random.random() < 0.1)
             case 4:
                 invited = random.choice(("anna", "ben", "", "x" * 70))
-                invite = Invite(invited, "operator", b"digest", random.choice((0, 0, 5_000, _U64)))
+                invite = Invite(invited, "worker", random.randbytes(32), random.choice((0, 0, 5_000, _U64)))
                 keys = ChangeKeys(Keys(), Keys(("old", "new"), "new"))
-                return random.choice((invite, Uninvite(invited), CompareStates(), RecordBackup("n1"), keys))
+                return random.choice(
+                    (
+                        invite,
+                        Uninvite(invited, now=random.random() < 0.5),
+                        CompareStates(),
+                        RecordBackup("n1"),
+                        keys,
+                    )
+                )
             case _:
                 return random.choice(
                     (SetSettings(random.choice(_SETTINGS)), UseFormat(random.choice((0, FORMAT))))

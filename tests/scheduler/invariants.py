@@ -13,7 +13,7 @@ from itertools import pairwise
 from raftd.codec.snapshot import encode_snapshot
 from raftd.scheduler.indexes import Indexes, blob_key, blobs_of
 from raftd.scheduler.members import Standing
-from raftd.scheduler.model import FencingToken, Health, Node, RequestRecord, Task, TaskState
+from raftd.scheduler.model import Eligibility, FencingToken, Health, Node, RequestRecord, Task, TaskState
 from raftd.scheduler.state import State
 from raftd.scheduler.tables import RequestTable, read_request
 
@@ -43,6 +43,7 @@ def check(state: State) -> None:
     indexes_derived(state, tasks)
     members_unique(state)
     members_stand(state)
+    workers_invited(state)
     holders_known(state)
     payloads_kept(state, tasks)
 
@@ -429,6 +430,17 @@ def members_stand(state: State) -> None:
         _require(fits, "MembersStand", "{} is {}, and {}", node.name, node.role.name, own)
     stores = [node.store_id for node in state.nodes.values()]
     _require(len(set(stores)) == len(stores), "MembersStand", "two nodes have the same store: {}", stores)
+
+
+def workers_invited(state: State) -> None:
+    """Check that the invitation of each worker can be withdrawn, and that a dismissed worker gets no tasks."""
+    withdrawn = {one.id: one.withdrawn for one in state.invitations}
+    for node in state.nodes.values():
+        if node.invitation and not node.is_locked_out:
+            fits = withdrawn.get(node.invitation) == bool(node.dismissal)
+            _require(fits, "WorkersInvited", "{} does not fit its invitation", node.name)
+        stays = node.eligibility is not Eligibility.DRAINING or node.health is Health.LOST
+        _require(not (node.dismissal and stays), "WorkersInvited", "{} is dismissed, but stays", node.name)
 
 
 def holders_known(state: State) -> None:

@@ -14,7 +14,7 @@ from raftd.scheduler.attach import AttachDown, AttachUp, Heartbeat, Hello
 from raftd.transport.attach_client import AttachStream, AttachTransport
 from raftd.transport.caller import Caller
 from raftd.transport.cuts import FaultTable
-from tests.certificates import worker_node
+from tests.certificates import INVITE_WORKERS, worker_node
 from tests.node.cluster import CLUSTER_ID
 from tests.node.test_node import run
 from tests.services.members import ServedMember, served_cluster
@@ -29,6 +29,7 @@ HELLO = Hello(
 @asynccontextmanager
 async def attached(leader: ServedMember, path: Path) -> AsyncIterator[AttachStream]:
     """Attach an executor and wait for its Welcome."""
+    await leader.member.node.propose((INVITE_WORKERS,), timeout=10)
     caller = Caller(worker_node(CLUSTER_ID, 9, "w9"), FaultTable("w9", None))
     stream = await AttachTransport(caller).connect(leader.member.name, leader.address)
     try:

@@ -12,10 +12,10 @@ from raftd.base.formats import FORMAT
 from raftd.errors import NoLeader
 from raftd.pb import scheduler_pb2 as pb
 from raftd.scheduler.attach import Assignment, AttachDown
-from raftd.scheduler.model import FencingToken
+from raftd.scheduler.model import FencingToken, Invitation
 from raftd.transport.channels import RemoteNode, call_metadata
 from raftd.transport.stream import Stream
-from tests.certificates import worker_node
+from tests.certificates import INVITE_WORKERS, worker_node
 from tests.node.cluster import CLUSTER_ID
 from tests.node.test_node import run
 from tests.services.hosts import failure_of
@@ -60,6 +60,7 @@ def test_an_executor_with_invalid_messages_gets_an_error(
 
 async def attach(node: ServedMember, *messages: pb.AttachUp) -> Stream[pb.AttachUp, pb.AttachDown]:
     """Open an Attach stream as the worker w9, and send these messages."""
+    node.member.state.invitations = (Invitation("workers", "worker", INVITE_WORKERS.token_digest),)
     worker = worker_node(CLUSTER_ID, 9, "w9")
     stream = Stream(node.of_worker.Attach(metadata=call_metadata(worker, RemoteNode("", 0, node.address))))
     for message in messages:

@@ -48,7 +48,10 @@ def test_only_a_member_can_pass_a_caller_on(tmp_path: Path) -> None:
     passed_on = ProvedCaller(Role.ATTEMPT, "t17", "änna", attempt=ATTEMPT)
     nodes = (
         (N2, passed_on),
-        (worker_node(CLUSTER, 9, "w9"), ProvedCaller(Role.WORKER, node="w9", store_id=9)),
+        (
+            worker_node(CLUSTER, 9, "w9"),
+            ProvedCaller(Role.WORKER, invitation="0" * 32, node="w9", store_id=9),
+        ),
     )
 
     async def scenario() -> None:

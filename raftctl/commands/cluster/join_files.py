@@ -164,21 +164,36 @@ def member_words(membership: Membership) -> tuple[str, ...]:
     return tuple(f"{one.name}={one.store_id}@{one.address}" for one in membership.members)
 
 
-async def uninvite(asked: Invocation, client: AsyncClient, name: Invited) -> None:
+async def uninvite(
+    asked: Invocation,
+    client: AsyncClient,
+    name: Invited,
+    now: Annotated[bool, typer.Option("--now", help="Lock out its workers at once.")] = False,
+) -> None:
     """Withdraw an invitation. Its file cannot be used any more.
 
-    Workers that have joined already stay.
+    Its workers get no new tasks, and end after their running ones.
 
     Examples:
       raftctl cluster uninvite anna
-      raftctl cluster uninvite farm
+      raftctl cluster uninvite farm --now
     """
-    await client.admin.uninvite(name)
-    emit(asked, {"name": name}, [name], lambda: f"withdrew the invitation {name}")
+    workers = await client.admin.uninvite(name, now=now)
+    if client.cluster:
+        join_files.forget_invitation(ClusterDirectory(client.cluster), name)
+    text = f"withdrew the invitation {name}"
+    if workers:
+        fate = "are locked out" if now else "end after their running tasks"
+        listed = (f"{worker} ({count} running)" if count else worker for worker, count in workers.items())
+        text += f"; these workers {fate}: {', '.join(listed)}"
+    emit(asked, {"name": name, "workers": list(workers)}, [name], lambda: text)
+    if any(workers.values()):
+        at_once = f"to lock them out at once: raftctl cluster uninvite {name} --now"
+        say(asked, "note: their tasks start elsewhere when their leases have ended" if now else at_once)
 
 
 async def invitations(asked: Invocation, client: AsyncClient) -> None:
-    """List the invitations that are valid now.
+    """List the invitations that are valid or still have workers.
 
     Examples:
       raftctl cluster invitations
@@ -187,14 +202,24 @@ async def invitations(asked: Invocation, client: AsyncClient) -> None:
     found = await client.admin.invitations()
 
     def draw() -> Any:
-        table = views.style.table("Invitations", "NAME", "ROLE", "ENDS IN")
+        table = views.style.table("Invitations", "NAME", "ROLE", "ENDS IN", "WORKERS")
         for one in found:
+            left = "never" if one.left_ms is None else format_duration(one.left_ms)
             table.add_row(
-                one.name, one.role, "never" if one.left_ms is None else format_duration(one.left_ms)
+                one.name, one.role, left if one.state == "valid" else one.state, ", ".join(one.workers)
             )
         return table if found else "no invitations; to make one: raftctl cluster invite NAME --role ROLE"
 
-    rows = [{"name": one.name, "role": one.role, "expires_in_ms": one.left_ms} for one in found]
+    rows = [
+        {
+            "name": one.name,
+            "role": one.role,
+            "expires_in_ms": one.left_ms,
+            "state": one.state,
+            "workers": list(one.workers),
+        }
+        for one in found
+    ]
     emit(asked, rows, [one.name for one in found], draw)
 
 

@@ -65,6 +65,9 @@ async def uncordon(
     held = [row.name for row in rows if row.eligibility not in ("ready", "") and not row.is_removed]
     names = await all_named(client, nodes) if nodes else held
     check_leader_is_meant(nodes or [], held, "cordoned", "node uncordon", names)
+    if every:
+        leaving = [one.workers for one in await client.admin.invitations() if one.state == "withdrawn"]
+        names = [name for name in names if not any(name in workers for workers in leaving)]
     running = {name: await client.admin.set_eligibility(name, "ready") for name in names}
     if every:
         text = f"{', '.join(names) or 'no other node'} and new nodes get new tasks now"

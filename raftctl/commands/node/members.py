@@ -10,7 +10,7 @@ import re
 import shlex
 import time
 from collections.abc import AsyncIterator, Iterator, Mapping
-from contextlib import asynccontextmanager, contextmanager
+from contextlib import asynccontextmanager, contextmanager, suppress
 from pathlib import Path
 from typing import Annotated
 
@@ -151,7 +151,7 @@ async def remove(
         bool,
         typer.Option(
             "--force",
-            help="Remove the node even if the quorum or some data is lost.",
+            help="Remove a member even if the quorum or some data is lost. Lock out a worker at once.",
         ),
     ] = False,
     keep_data: KeepData = False,
@@ -180,10 +180,13 @@ async def remove(
                 raise await client.admin.why_no_leader()
             if launcher and local:
                 await launcher.stop([name])
-            elif info := await membership.answer_of(client, name):
-                advice = f"stop raftd there, then {_command(asked, words)}"
+            elif not force and (info := await membership.answer_of(client, name)):
+                advice = f"stop raftd there, then {_command(asked, words)}; or lock it out with --force"
                 raise CliError(f"the worker {name} is running at {info.address}", advice, ExitCode.REJECTED)
-            await membership.remove_worker(client, wait, name, is_dead=local is not None)
+            if force:
+                await _lock_out(asked, client, wait, name)
+            if local or not force:
+                await membership.remove_worker(client, wait, name, is_dead=local is not None)
         kept = await launcher.remove(name, keep_data=keep_data) if launcher and local else None
     value = {
         "cluster": client.cluster,
@@ -196,6 +199,19 @@ async def remove(
     _note_kept_files(asked, name, kept)
     _note_even_voters(asked, members)
     _note_old_secrets(asked, "" if is_worker else name)
+
+
+async def _lock_out(asked: Invocation, client: AsyncClient, wait: Wait, name: str) -> None:
+    """Lock out a worker, and say how to withdraw its invitation."""
+    invitations = await client.admin.invitations(timeout_s=wait.left_s)
+    invitation = next((one.name for one in invitations if name in one.workers), "NAME")
+    with suppress(errors.NodeNotFound):  # a local worker that has never registered
+        await client.admin.forget_node(name, force=True, timeout_s=wait.left_s)
+    output.say(
+        asked,
+        f"note: {name} is locked out; its tasks start elsewhere when their leases have ended. Its join file may still "
+        f"admit new workers; to prevent that: {_command(asked, f'cluster uninvite {invitation}')}",
+    )
 
 
 # --- new nodes -------------------------------------------------------------------------------------------------------

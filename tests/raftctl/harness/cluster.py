@@ -184,11 +184,19 @@ class Cluster:
         self.run(self._start_node(self.nodes[name]))
         return self.nodes[name]
 
-    def start_worker(self, name: str) -> Node:
-        """Start a new worker, and wait until it can run tasks."""
+    def refusal_of(self, name: str) -> BaseException:
+        """Wait until a worker would end its process, stop it, and return the error."""
+        self.run(_until(lambda: self._fatal, f"{name} ends"))
+        self.run(self.nodes[name].stop())
+        error = self._fatal[0]
+        self._fatal.clear()
+        return error
+
+    def start_worker(self, name: str, token: str = "") -> Node:
+        """Start a new worker, by default with an invitation of its own, and wait until it can run tasks."""
         config = self._config(name, f"127.0.0.1:{free_port()}")
         of_member = member_file(CLUSTER_ID, "workers", self._founders)
-        token = self.invite(f"for-{name}", join_file.WORKER).token
+        token = token or self.invite(f"for-{name}", join_file.WORKER).token
         invitation = replace(of_member, role=join_file.WORKER, signing_key="", token=token)
         join_file.write(config.join_file, invitation, replace=True)
         store_id = create_worker_dir(config.data_dir, name, CLUSTER_ID)

@@ -1,0 +1,165 @@
+"""``cluster uninvite`` and ``node remove --force``, and what a hostile worker can do afterwards."""
+
+from __future__ import annotations
+
+from datetime import UTC, datetime
+
+import pytest
+from msgspec.structs import replace
+
+from raftctl import Client
+from raftctl.discovery.endpoints import Endpoints
+from raftd.app.credentials import accept_invitation
+from raftd.errors import StoreRemoved, Unauthenticated
+from raftd.pb import admin_pb2
+from raftd.pb import scheduler_pb2 as pb
+from raftd.scheduler.commands import NodeLost
+from raftd.security import join_file
+from raftd.security.certificates import create_key, issue, private_key, public_key, store_id_of
+from raftd.security.encryption import Encryption, Owner
+from raftd.services import gate
+from raftd.storage.key_files import read_own
+from raftd.transport.caller import Caller, CallFailed
+from raftd.transport.channels import LocalNode, RemoteNode
+from raftd.transport.cuts import FaultTable
+from raftd.transport.member_calls import JOIN, NODE_INFO, join_cluster
+from tests.certificates import client_encryption, signer_of
+from tests.raftctl.commands.conftest import Shell
+from tests.raftctl.harness.cluster import CERTIFICATES, CLUSTER_ID, Cluster
+from tests.support import wait_until
+
+TRUSTED = signer_of(CLUSTER_ID).certificate
+
+
+@pytest.fixture(autouse=True)
+def _quick(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(gate, "CHECK_S", 0.02)
+
+
+def answer(cluster: Cluster, worker: LocalNode, renewed: bytes = b"", at: str = "n1") -> str:
+    """Make a call as a worker: ``Join`` if it has a key to renew. Return the error; empty if there is none."""
+    caller, node = Caller(worker, FaultTable(worker.name, None)), cluster.nodes[at]
+    request = admin_pb2.JoinRequest(public_key=public_key(renewed)).SerializeToString() if renewed else b""
+    try:
+        cluster.run(
+            caller.unary(RemoteNode(at, 0, node.address), JOIN if renewed else NODE_INFO, request, 20)
+        )
+    except CallFailed as failed:
+        return failed.error().message
+    finally:
+        cluster.run(caller.close())
+    return ""
+
+
+def joined_only(cluster: Cluster, token: str, key: bytes) -> LocalNode:
+    """Return a worker that gets a certificate, and does not register."""
+    got = cluster.run(
+        join_cluster(cluster.nodes["n1"].address, client_encryption(CLUSTER_ID), token, public_key(key))
+    )
+    return LocalNode(
+        CLUSTER_ID, store_id_of(public_key(key)), "spare", Encryption(TRUSTED, key + got.certificate)
+    )
+
+
+def expire(cluster: Cluster) -> None:
+    state = cluster.nodes["n1"].member.state
+    state.invitations = tuple(replace(one, ends_ms=1) for one in state.invitations)
+
+
+def test_a_worker_gets_no_certificate_for_another_store(cluster: Cluster) -> None:
+    worker = cluster.start_worker("w1").serving.local
+    assert answer(cluster, worker, worker.encryption.own) == ""
+    assert "only the certificate of its own store" in answer(cluster, worker, create_key())
+
+
+def test_an_expired_invitation_keeps_only_its_registered_workers(cluster: Cluster, shell: Shell) -> None:
+    token = cluster.invite("farm", "worker").token
+    worker, spare = cluster.start_worker("w1", token).serving.local, joined_only(cluster, token, create_key())
+    assert answer(cluster, spare) == ""
+    expire(cluster)
+    assert "its invitation has ended" in answer(cluster, spare)
+    with pytest.raises(Unauthenticated, match="admits no new workers"):
+        joined_only(cluster, token, create_key())
+    joined_only(cluster, token, private_key(worker.encryption.own))
+    assert answer(cluster, worker, worker.encryption.own) == ""
+    assert shell("cluster", "invitations").out.split()[-4:] == ["farm", "worker", "expired", "w1"]
+    assert "locked out: w1" in shell("cluster", "uninvite", "farm", "--now").out
+    assert isinstance(cluster.refusal_of("w1"), StoreRemoved)
+
+
+def test_a_worker_finishes_its_task_after_uninvite(cluster: Cluster, shell: Shell) -> None:
+    worker = cluster.start_worker("w1").serving.local
+    cluster.submit()
+    cluster.start("t1", on="w1")
+    assert "end after their running tasks: w1 (1 running)" in shell("cluster", "uninvite", "for-w1").out
+    assert "was withdrawn" in shell("node", "uncordon", "w1").err
+    assert shell("node", "uncordon", "--all").code == 0
+    assert answer(cluster, worker, worker.encryption.own) == ""
+    cluster.write("t1", b"last words")
+    cluster.end("t1")
+    member = cluster.nodes["n1"].member
+    wait_until(lambda: cluster.call(lambda: member.copies._copies), 30, "the copy of the output")
+    cluster.invite("for-w1", "worker")
+    cluster.propose(NodeLost("w1", 1))
+    assert isinstance(cluster.refusal_of("w1"), StoreRemoved)
+    assert "was withdrawn" in answer(cluster, worker)
+    assert shell("task", "logs", "t1").out.strip() == "last words"
+
+
+@pytest.mark.cluster(3)
+@pytest.mark.parametrize("words", ["cluster uninvite for-w1 --now", "node remove w1 --force"])
+def test_a_worker_is_locked_out_at_once_but_its_task_waits_for_its_lease(
+    cluster: Cluster, shell: Shell, words: str
+) -> None:
+    worker = cluster.start_worker("w1").serving.local
+    cluster.submit()
+    cluster.start("t1", on="w1")
+    (attempt,) = cluster.nodes["w1"].serving.executor.slots._attempts.values()
+    token = attempt.assignment.access_token
+    ran = shell(*words.split())
+    assert ran.code == 0
+    assert "--force" not in words or "cluster uninvite for-w1" in ran.err
+    assert isinstance(cluster.refusal_of("w1"), StoreRemoved)
+    cluster.lead("n2")
+    for name in ("n1", "n2", "n3"):
+        assert answer(cluster, worker, at=name)
+        assert answer(cluster, worker, worker.encryption.own, at=name)
+    with (
+        Client(Endpoints(cluster.endpoints.addresses, token, CERTIFICATES, "farm")) as client,
+        pytest.raises(Unauthenticated),
+    ):
+        client.submit("noop")
+    assert cluster.nodes["n2"].member.members.node("w1") is None, "members do not call it any more"
+    assert cluster.tasks["t1"].state == pb.TASK_STATE_RUNNING
+    cluster.propose(NodeLost("w1", 1))
+    assert cluster.tasks["t1"].state == pb.TASK_STATE_PENDING
+
+
+@pytest.mark.cluster(3)
+def test_a_member_with_an_old_log_does_not_end_a_new_worker(cluster: Cluster) -> None:
+    key = create_key()
+    owner = Owner(store_id_of(public_key(key)), None, "a" * 32, cluster.index + 100)
+    own = key + issue(signer_of(CLUSTER_ID), public_key(key), owner, datetime.now(UTC))
+    assert "does not know" in answer(
+        cluster, LocalNode(CLUSTER_ID, owner.store_id, "w1", Encryption(TRUSTED, own))
+    )
+
+
+def test_a_certificate_without_an_invitation_is_replaced_with_the_token(cluster: Cluster) -> None:
+    node = cluster.start_worker("w1")
+    cluster.lose("w1")
+    path, file = str(node.config.data_dir), join_file.read(node.config.join_file)
+    key, store_id, state = (
+        private_key(read_own(path)),
+        int(node.store_id, 16),
+        cluster.nodes["n1"].member.state,
+    )
+    own = key + issue(signer_of(CLUSTER_ID), public_key(key), Owner(store_id), datetime.now(UTC))
+    (node.config.data_dir / "certificate.pem").write_bytes(own)
+    state.put_node(replace(state.nodes["w1"], invitation=""))
+    old = LocalNode(CLUSTER_ID, store_id, "w1", Encryption(TRUSTED, own))
+    assert "names no invitation" in answer(cluster, old, key)
+    expire(cluster)
+    cluster.run(accept_invitation(path, file))
+    cluster.start_node("w1")
+    assert state.nodes["w1"].invitation == state.invitations[0].id
