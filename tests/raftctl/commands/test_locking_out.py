@@ -7,7 +7,7 @@ from datetime import UTC, datetime
 import pytest
 from msgspec.structs import replace
 
-from raftctl import Client
+from raftctl import Client, Submission
 from raftctl.discovery.endpoints import Endpoints
 from raftd.app.credentials import accept_invitation
 from raftd.errors import StoreRemoved, Unauthenticated
@@ -128,7 +128,7 @@ def test_a_worker_is_locked_out_at_once_but_its_task_waits_for_its_lease(
         Client(Endpoints(cluster.endpoints.addresses, token, CERTIFICATES, "farm")) as client,
         pytest.raises(Unauthenticated),
     ):
-        client.submit("noop")
+        client.submit(Submission("noop"))
     assert cluster.nodes["n2"].member.members.node("w1") is None, "members do not call it any more"
     assert cluster.tasks["t1"].state == pb.TASK_STATE_RUNNING
     cluster.propose(NodeLost("w1", 1))
