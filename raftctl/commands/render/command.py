@@ -38,6 +38,23 @@ DEFAULT_FILE = Path("render.png")
 FETCHES_AT_ONCE = 4
 FETCH_TIMEOUT_S = 120.0
 
+Scene = Annotated[
+    Path | None, typer.Argument(metavar="SCENE.xml", help="A Mitsuba scene. [default: a field of spheres]")
+]
+Width = Annotated[
+    int | None, typer.Option("--width", metavar="PIXELS", min=1, help="Width. [default: the scene's, or 400]")
+]
+Height = Annotated[
+    int | None,
+    typer.Option("--height", metavar="PIXELS", min=1, help="Height. [default: the scene's, or 225]"),
+]
+Seed = Annotated[
+    int | None,
+    typer.Option("--seed", "--scene-seed", metavar="N", min=0, help="Seed for the scene and the noise."),
+]
+RequestId = Annotated[
+    str, typer.Option("--request-id", metavar="ID", help="Wait for the rendering with this request id.")
+]
 Samples = Annotated[
     int | None,
     typer.Option(
@@ -54,29 +71,14 @@ Define = Annotated[
 async def render(
     asked: Invocation,
     client: AsyncClient,
-    scene: Annotated[
-        Path | None,
-        typer.Argument(metavar="SCENE.xml", help="A Mitsuba scene. [default: a field of spheres]"),
-    ] = None,
-    width: Annotated[
-        int | None,
-        typer.Option("--width", metavar="PIXELS", min=1, help="Width. [default: the scene's, or 400]"),
-    ] = None,
-    height: Annotated[
-        int | None,
-        typer.Option("--height", metavar="PIXELS", min=1, help="Height. [default: the scene's, or 225]"),
-    ] = None,
+    scene: Scene = None,
+    width: Width = None,
+    height: Height = None,
     samples: Samples = None,
     tiles: Annotated[str, typer.Option("--tiles", metavar="COLUMNSxROWS", help="Number of tiles.")] = "8x8",
     define: Define = None,
-    seed: Annotated[
-        int | None,
-        typer.Option("--seed", "--scene-seed", metavar="N", min=0, help="Seed for the scene and the noise."),
-    ] = None,
-    request_id: Annotated[
-        str,
-        typer.Option("--request-id", metavar="ID", help="Wait for the rendering with this request id."),
-    ] = "",
+    seed: Seed = None,
+    request_id: RequestId = "",
     priority: Annotated[
         int, typer.Option("--priority", metavar="N", help="Higher priorities start first.")
     ] = 0,
