@@ -19,10 +19,8 @@ from raftd.pb.admin_pb2 import WatchMembersRequest, WatchMembersResponse
 
 T = TypeVar("T")
 
-_PAUSES_S = (
-    0.1,
-    10.0,
-)  # the first and the longest; thousands of clients may wait for a cluster without a leader
+_PAUSES_S = (0.1, 10.0)
+"""The first and the longest pause. Thousands of clients may wait for a cluster without a leader."""
 
 
 async def unless_replaced(connections: Connections, address: str, work: Coroutine[Any, Any, T]) -> T:
