@@ -33,6 +33,7 @@ def test_members_come_from_the_leader(cluster: Cluster) -> None:
     with_client(cluster, use)
 
 
+@pytest.mark.cluster(1)
 def test_without_a_leader_the_node_that_has_applied_most_answers(cluster: Cluster) -> None:
     cluster.no_leader()
 
@@ -53,6 +54,7 @@ def test_one_address_is_enough_to_find_the_leader(cluster: Cluster) -> None:
     with_client(cluster, use)
 
 
+@pytest.mark.cluster(2)
 def test_a_node_that_is_known_by_several_addresses_is_one_node(cluster: Cluster) -> None:
     """The node was restarted at another port, and the client still knows the old address."""
     before = (("n2", "127.0.0.1:1"), ("n2", "127.0.0.1:2"))
@@ -68,6 +70,7 @@ def test_a_node_that_is_known_by_several_addresses_is_one_node(cluster: Cluster)
     assert asyncio.run(silent()) == (("n2",), ("n2",))
 
 
+@pytest.mark.cluster(1)
 def test_a_replaced_member_in_an_old_join_file_is_not_missing(cluster: Cluster) -> None:
     async def use() -> None:
         endpoints = replace(
@@ -93,6 +96,7 @@ def test_a_change_is_repeated_only_if_it_had_no_effect(cluster: Cluster) -> None
     with_client(cluster, use)
 
 
+@pytest.mark.cluster(1)
 def test_a_change_waits_for_the_one_before_until_its_timeout(cluster: Cluster) -> None:
     for node in cluster.nodes.values():
         node.always["AddMember"] = Failure("change_pending", "n9 is being added")
@@ -101,11 +105,12 @@ def test_a_change_waits_for_the_one_before_until_its_timeout(cluster: Cluster) -
         with pytest.raises(errors.ChangePending, match="n9 is being added"):
             await client.admin.add_member(*NEW)
 
-    with_client(cluster, use, timeout_s=3)
+    with_client(cluster, use, timeout_s=1.5)
     assert sum(node.calls["AddMember"] for node in cluster.nodes.values()) > 1
 
 
 @pytest.mark.parametrize("code", ["invalid_change", "name_taken", "store_removed", "transfer_failed"])
+@pytest.mark.cluster(2)
 def test_a_final_error_of_a_change_is_raised_at_once(cluster: Cluster, code: str) -> None:
     cluster.nodes["n1"].always["TransferLeadership"] = Failure(code, "no")
 
@@ -121,6 +126,7 @@ def test_a_final_error_of_a_change_is_raised_at_once(cluster: Cluster, code: str
 @pytest.mark.parametrize(
     "failure", [Failure("outcome_unknown", after_applying=True), Failure("", after_applying=True)]
 )
+@pytest.mark.cluster(2)
 def test_a_change_whose_answer_is_lost_is_not_repeated(cluster: Cluster, failure: Failure) -> None:
     cluster.nodes["n1"].failures["RemoveMember"] = [failure]
 
@@ -165,6 +171,7 @@ def test_leadership_is_transferred_to_a_given_or_any_voter(cluster: Cluster) -> 
     with_client(cluster, use)
 
 
+@pytest.mark.cluster(1)
 def test_the_last_try_of_a_change_has_time_for_its_answer(
     cluster: Cluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -133,10 +133,10 @@ def test_a_call_is_a_task_with_the_options_of_a_submission(cluster: Cluster, cli
     assert list(task.args) == [f"{sys.version_info.major}.{sys.version_info.minor}"]
 
 
-@pytest.mark.parametrize("option", ["kind", "payload", "request_id", "prioritty"])
-def test_unknown_options_of_a_call_are_refused(client: Client, option: str) -> None:
-    with pytest.raises(TypeError, match=option):
-        client.with_options(**{option: "x"})
+def test_unknown_options_of_a_call_are_refused(client: Client) -> None:
+    for option in ("kind", "payload", "request_id", "prioritty"):
+        with pytest.raises(TypeError, match=option):
+            client.with_options(**{option: "x"})
 
 
 @pytest.mark.parametrize(

@@ -129,9 +129,9 @@ def test_a_command_uses_only_the_chosen_cluster(
     before = files(other)
     for node in (*default.nodes.values(), *meant.nodes.values()):
         node.calls.clear()
-    code = run(
-        [*choose(way, meant, str(chosen.path / "n1.join"), monkeypatch), "--timeout", "1s", *command.split()]
-    )
+    options = choose(way, meant, str(chosen.path / "n1.join"), monkeypatch)
+    # No node can start in this test, so commands that start nodes wait until their timeout.
+    code = run([*options, "--timeout", "100ms" if command in LOCAL else "1s", *command.split()])
     assert not any(node.calls.total() for node in default.nodes.values())
     assert files(other) == before
     reached = sum(node.calls.total() for node in meant.nodes.values())

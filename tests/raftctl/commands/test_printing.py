@@ -151,12 +151,12 @@ def test_a_command_works_with_a_full_stderr(shell: Shell, monkeypatch: pytest.Mo
         assert shell("submit", "noop", "-v").out == "submitted t1\n"
 
 
-@pytest.mark.parametrize("columns", ["abc", "-1", "0", "1e3", "99999999999", " "])
-def test_an_invalid_width_is_ignored(shell: Shell, monkeypatch: pytest.MonkeyPatch, columns: str) -> None:
-    monkeypatch.setenv("COLUMNS", columns)
-    monkeypatch.setenv("LINES", columns)
-    for words in (("status",), ("task", "list")):
-        assert shell(*words).code == 0
+def test_an_invalid_width_is_ignored(shell: Shell, monkeypatch: pytest.MonkeyPatch) -> None:
+    for columns in ("abc", "-1", "0", "1e3", "99999999999", " "):
+        monkeypatch.setenv("COLUMNS", columns)
+        monkeypatch.setenv("LINES", columns)
+        for words in (("status",), ("task", "list")):
+            assert shell(*words).code == 0, columns
 
 
 def test_a_picture_writes_only_lines_that_have_changed(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -53,6 +53,7 @@ def test_one_address_is_enough_to_name_the_leader(cluster: Cluster, shell: Shell
     assert shell("--address", cluster.nodes["n3"].address, "raft", "log", "leader", "-q").out == "n1\n"
 
 
+@pytest.mark.cluster(1)
 def test_members_without_a_leader_are_labelled(shell: Shell, cluster: Cluster) -> None:
     cluster.no_leader()
     assert shell("raft", "members", "-o", "json").value["stale"]
@@ -77,6 +78,7 @@ def test_commands_that_need_the_leader_say_why_there_is_none(
     """If all nodes are cut off from each other, `heal` is suggested."""
     # Wait longer than usual for answers: on a busy machine, an answer can take more than a second.
     monkeypatch.setattr(limits, "NODE_ANSWERS_S", 20.0)
+    monkeypatch.setattr(limits, "ASK_OTHER_S", 20.0)  # otherwise the client would learn the other members
     cluster.no_leader()
     cluster.nodes["n2"].lie("NodeInfo", cuts=[{"from_node": "n1", "to_node": "n2"}])
     for words in ("raft snapshot", "node info leader", "node remove leader", "node promote leader"):
@@ -107,6 +109,7 @@ def test_an_error_from_one_node_says_that_only_it_was_asked(
 ) -> None:
     # Wait longer than usual for answers: on a busy machine, an answer can take more than a second.
     monkeypatch.setattr(limits, "NODE_ANSWERS_S", 20.0)
+    monkeypatch.setattr(limits, "ASK_OTHER_S", 20.0)  # otherwise the client would learn the other members
     monkeypatch.setenv("RAFTCTL_JOIN_FILE", cluster.write_join_file(tmp_path / "n1.join"))
     cluster.no_leader()
     address = cluster.nodes["n2"].address

@@ -75,10 +75,9 @@ def test_nodes_with_different_states_are_named_with_what_to_do(shell: Shell, clu
     assert advice in shell("status").out
 
 
-@pytest.mark.cluster(3)
 def test_the_first_line_of_status_is_a_summary(shell: Shell) -> None:
     first = shell("status").out.splitlines()[0]
-    for part in ("leader n1", "term 2", "quorum 3/3", "commit ", "queue 0 pending 0 running"):
+    for part in ("leader n1", "term 2", "quorum 1/1", "commit ", "queue 0 pending 0 running"):
         assert part in first
 
 
@@ -96,37 +95,37 @@ def test_output_to_a_pipe_is_not_cut(shell: Shell, cluster: Cluster, monkeypatch
 
 
 @pytest.mark.usefixtures("_impatient")
-@pytest.mark.cluster(5)
+@pytest.mark.cluster(3)
 def test_without_a_quorum_status_is_stale_and_says_so(shell: Shell, cluster: Cluster) -> None:
-    cluster.stop("n3", "n4", "n5")
+    cluster.stop("n2", "n3")
     cluster.no_leader()
     ran = shell("status", "-o", "json", "--timeout", "500ms")
     assert ran.code == 0
     assert (ran.value["stale"], ran.value["leader"]) == (True, None)
-    assert ran.value["quorum"] == {"voters": 5, "up": 2, "ok": False}
-    assert [node["pid"] for node in ran.value["nodes"]] == [os.getpid(), os.getpid(), None, None, None]
+    assert ran.value["quorum"] == {"voters": 3, "up": 1, "ok": False}
+    assert [node["pid"] for node in ran.value["nodes"]] == [os.getpid(), None, None]
     assert shell("status", "--check", "--timeout", "500ms").code == ExitCode.DEGRADED
     for words in (("--timeout", "500ms"), ("--stale",)):
         assert "STALE" in shell("status", *words).out
 
 
 @pytest.mark.usefixtures("_impatient")
-@pytest.mark.cluster(5)
+@pytest.mark.cluster(3)
 def test_the_view_of_an_isolated_node_never_wins(shell: Shell, cluster: Cluster) -> None:
-    """n5 is isolated: it has the highest term and the longest log, but the answer of the others counts."""
+    """n3 is isolated: it has the highest term and the longest log, but the answer of the others counts."""
     cluster.no_leader()
-    for name, applied_index in (("n2", 600), ("n3", 700)):
+    for name, applied_index in (("n1", 600), ("n2", 700)):
         read = ReadInfo(stale=True, answered_by=name, applied_index=applied_index, term=3)
         cluster.nodes[name].lie("Status", read=read)
-    read = ReadInfo(stale=True, answered_by="n5", applied_index=10_000, term=9, leader="n5")
-    cluster.nodes["n5"].lie("Status", read=read, leader="n5", term=9)
-    cluster.nodes["n5"].lie("NodeInfo", leader="n5", term=9)
+    read = ReadInfo(stale=True, answered_by="n3", applied_index=10_000, term=9, leader="n3")
+    cluster.nodes["n3"].lie("Status", read=read, leader="n3", term=9)
+    cluster.nodes["n3"].lie("NodeInfo", leader="n3", term=9)
     value = shell("status", "--stale", "-o", "json").value
-    assert (value["answered_by"], value["applied_index"], value["term"]) == ("n3", 700, 3)
+    assert (value["answered_by"], value["applied_index"], value["term"]) == ("n2", 700, 3)
 
 
 @pytest.mark.usefixtures("_impatient")
-@pytest.mark.cluster(3)
+@pytest.mark.cluster(2)
 def test_a_stopped_leader_is_not_shown(shell: Shell, cluster: Cluster) -> None:
     cluster.stop("n1")
     value = shell("status", "--stale", "-o", "json").value

@@ -120,15 +120,15 @@ def test_a_full_queue_is_a_rejection(shell: Shell, cluster: Cluster) -> None:
 
 
 @pytest.mark.usefixtures("_impatient")
-@pytest.mark.cluster(5)
+@pytest.mark.cluster(3)
 def test_without_a_quorum_submit_says_how_to_retry(shell: Shell, cluster: Cluster) -> None:
-    cluster.stop("n3", "n4", "n5")
+    cluster.stop("n2", "n3")
     cluster.no_leader()
     ran = shell("submit", "noop", "--timeout", "500ms", "--request-id", "mine")
     assert (ran.code, ran.out) == (ExitCode.UNAVAILABLE, "")
     assert ran.err == (
-        "error: no quorum: 2 of 5 voters are up\n"
-        "try: start n3 on its machine, then run it again with --request-id mine\n"
+        "error: no quorum: 1 of 3 voters are up\n"
+        "try: start n2 on its machine, then run it again with --request-id mine\n"
     )
 
 
