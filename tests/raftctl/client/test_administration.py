@@ -54,7 +54,6 @@ def test_one_address_is_enough_to_find_the_leader(cluster: Cluster) -> None:
     with_client(cluster, use)
 
 
-@pytest.mark.cluster(2)
 def test_a_node_that_is_known_by_several_addresses_is_one_node(cluster: Cluster) -> None:
     """The node was restarted at another port, and the client still knows the old address."""
     before = (("n2", "127.0.0.1:1"), ("n2", "127.0.0.1:2"))

@@ -109,7 +109,7 @@ def with_feed(cluster: Cluster, use: Callable[[Feed, Callable[[], Page]], Awaita
     """Run `use` with a feed of the cluster, and with a function that opens a page."""
 
     async def main(client: AsyncClient) -> None:
-        feed = Feed(client, "fake")
+        feed = Feed(client, "farm")
         async with AsyncExitStack() as stack:
 
             def open_page() -> Page:

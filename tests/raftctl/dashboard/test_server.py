@@ -80,7 +80,7 @@ def with_browser(cluster: Cluster, use: Callable[[Browser, list[str]], Awaitable
         async def kill(name: str) -> None:
             killed.append(name)
 
-        await use(Browser(Dashboard(client, "fake", {"kill": kill}).app(PORT, TOKEN)), killed)
+        await use(Browser(Dashboard(client, "farm", {"kill": kill}).app(PORT, TOKEN)), killed)
 
     with_client(cluster, main)
 

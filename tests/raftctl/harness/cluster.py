@@ -1,6 +1,6 @@
 """Real nodes on an event loop in a thread. The test decides which node leads, and when tasks start and end.
 
-Each method returns when all running members have applied its effect. It may be called from any other thread.
+A method returns when all running members have applied its effect. Call it from any thread except that of the nodes.
 """
 
 from __future__ import annotations
@@ -233,9 +233,8 @@ class Cluster:
         await _until(lambda: not self.leader, "the leader steps down")
 
     async def _elect(self, node: Node) -> None:
-        for _ in range(int(TIMEOUT_S)):  # messages get lost while a connection is being opened
-            if not node.member.node.leader:
-                node.campaign()
+        for _ in range(int(TIMEOUT_S)):  # pre-votes get lost while a connection is being opened
+            node.campaign()
             with suppress(AssertionError):
                 await _until(lambda: node.member.node.leader, "an election", timeout_s=1.0)
                 break

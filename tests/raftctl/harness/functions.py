@@ -38,16 +38,12 @@ class Functions:
     """Runs each task that the leader places. Use it as a context manager.
 
     While the cluster holds its tasks (`Cluster.hold`), none is run: a task that the test starts is left to the test.
-
-    Attributes:
-        ran: the ids of the tasks that have begun.
     """
 
     def __init__(self, cluster: Cluster) -> None:
         self._cluster = cluster
         self._threads = ThreadPoolExecutor(16, "slot")
         self._runs: list[Future[None]] = []
-        self.ran: list[str] = []
 
     def __enter__(self) -> Self:
         # All slots share this context, because there is one for each process.
@@ -66,7 +62,6 @@ class Functions:
 
     def _begin(self, node: Node, request: RunRequest) -> None:
         if not self._cluster.is_held:
-            self.ran.append(f"t{request.task_id}")
             self._runs.append(self._threads.submit(self._run, node, request))
 
     def _run(self, node: Node, request: RunRequest) -> None:

@@ -1,4 +1,4 @@
-"""One real member or worker in the process of a test. Only this file knows which parts of a node are replaced.
+"""One real member or worker in the process of a test.
 
 Nothing happens by itself, however busy the machine is: the election timeout and the leases are longer than any test,
 and no node notices that another one has ended.
@@ -19,7 +19,7 @@ from raftd.app.parts import Fatal
 from raftd.app.worker_server import WorkerServer
 from raftd.base.config import Config
 from raftd.leader.leadership import Leadership
-from raftd.raft.types import NO_NODE, Event
+from raftd.raft.types import NO_NODE, Event, Role
 from raftd.scheduler.settings import LIMITS
 from raftd.services.serving import ServingNode
 from raftd.services.serving_member import ServingMember
@@ -143,12 +143,17 @@ class Node(Faults):
             await self._server.stop(hand_over=False)
 
     def campaign(self) -> None:
-        """Act as if the election timeout had passed."""
-        self.member.node._raw.campaign()
-        self.member.node.wake()
+        """Act as if the election timeout had passed, unless this node asks for votes or knows a leader.
+
+        So a repeated call only asks for pre-votes again, and never raises the term a second time.
+        """
+        node = self.member.node
+        if not node.leader and node.status().role is not Role.CANDIDATE:
+            node._raw.campaign()
+            node.wake()
 
     async def forget_leader(self, term: int) -> None:
         """Act as if an election for this term had failed."""
-        self.member.node._raw.state.become_follower(term, NO_NODE, Event.HEARD_LATER_TERM)
+        self.member.node._raw.state.become_follower(term, NO_NODE, Event, Role.HEARD_LATER_TERM)
         self.member.node.wake()
         await asyncio.sleep(0)

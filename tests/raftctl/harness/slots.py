@@ -19,7 +19,6 @@ class PlayedSlots(SlotPool):
     Attributes:
         running: the attempts that run, by the id of their task.
         signals: the id of the task and the number of the signal, for each signal that a program got.
-        ignores_stop: whether an attempt continues when it is asked to stop.
         on_begin: called when an attempt begins.
     """
 
@@ -27,7 +26,6 @@ class PlayedSlots(SlotPool):
         super().__init__(*args)
         self.running: dict[int, Attempt] = {}
         self.signals: list[tuple[int, int]] = []
-        self.ignores_stop = False
         self.on_begin: Callable[[RunRequest], object] = lambda _: None
         self._soon = (
             asyncio.get_running_loop().call_soon
@@ -63,8 +61,7 @@ class PlayedSlots(SlotPool):
         return ()
 
     def stop(self, attempt: Attempt) -> None:
-        if not self.ignores_stop:
-            self._soon(self.end, attempt.assignment.task_id, EndReport(attempt.token_text, "stopped"))
+        self._soon(self.end, attempt.assignment.task_id, EndReport(attempt.token_text, "stopped"))
 
     def signal(self, attempt: Attempt, number: int) -> None:
         self.signals.append((attempt.assignment.task_id, number))
