@@ -5,12 +5,15 @@ from __future__ import annotations
 import os
 import resource
 from dataclasses import replace
+from functools import partial
 from pathlib import Path
 
 import pytest
 
+from raftctl import Client
 from raftctl.client import errors
 from raftctl.client.async_client import AsyncClient
+from raftctl.discovery.endpoints import Endpoints
 from raftd.backup.archive import check_backup, complete, create_backup, encode_about
 from raftd.errors import StorageError
 from tests.backup.test_archive import ABOUT, WHOLE, content
@@ -91,22 +94,21 @@ def test_a_pipe_is_never_replaced(cluster: Cluster, tmp_path: Path) -> None:
     assert (tmp_path / "pipe").is_fifo()
 
 
-def test_a_failed_write_names_the_file(cluster: Cluster, tmp_path: Path) -> None:
-    path = tmp_path / "file"
-
-    async def use(client: AsyncClient) -> None:
-        digest = (await client.blob_put(WHOLE)).digest
-        for write in (client.admin.backup(path), client.blob_get_file(digest, path)):
-            limits = resource.getrlimit(resource.RLIMIT_FSIZE)
-            resource.setrlimit(resource.RLIMIT_FSIZE, (100, limits[1]))  # writes fail as on a full disk
-            try:
-                with pytest.raises(OSError, match="File too large") as failure:
-                    await write
-            finally:
-                resource.setrlimit(resource.RLIMIT_FSIZE, limits)
+def write_to_full_disk(endpoints: Endpoints, path: Path) -> None:
+    with Client(endpoints) as client:
+        digest = client.blob_put(WHOLE).digest
+        _, hard = resource.getrlimit(resource.RLIMIT_FSIZE)
+        resource.setrlimit(resource.RLIMIT_FSIZE, (100, hard))  # writes fail as on a full disk
+        for write in (client.admin.backup, partial(client.blob_get_file, digest)):
+            with pytest.raises(OSError, match="File too large") as failure:
+                write(path)
             assert failure.value.filename == str(path)
 
-    with_client(cluster, use)
+
+def test_a_failed_write_names_the_file(cluster: Cluster, tmp_path: Path) -> None:
+    in_new_process(
+        write_to_full_disk, cluster.endpoints, tmp_path / "file"
+    )  # the limit would also hit the node
 
 
 def write_with_crashes(path: Path) -> None:

@@ -209,9 +209,11 @@ def test_an_unknown_outcome_is_asked_again_under_the_same_id(cluster: Cluster) -
     with_client(cluster, use)
 
 
-@pytest.mark.usefixtures("_impatient")
 @pytest.mark.cluster(2)
-def test_a_node_that_hangs_uses_only_part_of_the_timeout(cluster: Cluster) -> None:
+def test_a_node_that_hangs_uses_only_part_of_the_timeout(
+    cluster: Cluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(limits, "FIRST_TRY_S", 1.0)
     cluster.nodes["n1"].hangs.add("Cancel")
 
     async def use(client: AsyncClient) -> None:

@@ -98,8 +98,10 @@ def test_clients_that_wait_send_nothing(cluster: Cluster, monkeypatch: pytest.Mo
             asyncio.ensure_future(wait)
             for wait in (client.wait(["t1"]), client.wait(["t1", "t2"]), client.wait_job(job.job_id))
         ]
+        await eventually(lambda: cluster.all_watched() == 3, 30, "the watches are open")
+        follower = cluster.nodes["n2"]
         await eventually(
-            lambda: cluster.asked("WatchMembers") == 4, 30, "each stream has asked for the leader"
+            lambda: follower.open["WatchMembers"] == 4, 30, "each stream has asked for the leader"
         )
         before = {name: node.calls.copy() for name, node in cluster.nodes.items()}
         silent_count_before = silent_count

@@ -36,7 +36,7 @@ from raftd.storage.identity import Identity
 from raftd.tasks import surroundings
 from tests.certificates import TOKEN, member_file, signer_of, write_join_file
 from tests.raftctl.harness.faults import EVERYTHING, Failure
-from tests.raftctl.harness.node import ELECTION_TICKS, Node, no_waiting
+from tests.raftctl.harness.node import ELECTION_TICKS, Node, ignoring_load
 from tests.support import eventually, free_port
 
 T = TypeVar("T")
@@ -71,7 +71,7 @@ class Cluster:
     def __enter__(self) -> Self:
         with ExitStack() as stack:
             self.path = Path(stack.enter_context(TemporaryDirectory(prefix="nodes-")))
-            stack.enter_context(no_waiting())
+            stack.enter_context(ignoring_load())
             closing = asyncio.Event()
             thread = threading.Thread(target=self._serve, args=(closing,), name="cluster")
             thread.start()

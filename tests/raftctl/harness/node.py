@@ -35,14 +35,16 @@ _registry = cache(registry.load)
 
 
 @contextmanager
-def no_waiting() -> Iterator[None]:
-    """Let the nodes of this process wait neither for the disk nor for a leader, until the block ends."""
+def ignoring_load() -> Iterator[None]:
+    """Let the nodes of this process behave in the same way on a busy machine, until the block ends."""
     with pytest.MonkeyPatch.context() as patch:
         # A leader with a slow disk would step down.
         patch.setattr("os.fsync", lambda _: None)
         patch.setattr("os.fdatasync", lambda _: None, raising=False)
         # A node without a leader would answer just before the deadline of a call; on a busy machine, just after it.
         patch.setattr("raftd.services.forwarding.LEADER_WAIT_S", 0.0)
+        # Commands would warn that the nodes are slow.
+        patch.setattr("raftd.node.clock.LoopLag.largest_ms", 0.0)
         yield
 
 
@@ -154,6 +156,6 @@ class Node(Faults):
 
     async def forget_leader(self, term: int) -> None:
         """Act as if an election for this term had failed."""
-        self.member.node._raw.state.become_follower(term, NO_NODE, Event, Role.HEARD_LATER_TERM)
+        self.member.node._raw.state.become_follower(term, NO_NODE, Event.HEARD_LATER_TERM)
         self.member.node.wake()
         await asyncio.sleep(0)
