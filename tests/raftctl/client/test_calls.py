@@ -603,13 +603,21 @@ def test_a_full_queue_is_waited_for(
     assert client.call(add, 1, 2).result(DEADLINE_S) == 3
 
 
+def shorten_timeouts(client: Client, unreachable_timeout_s: float) -> None:
+    """With such timeouts from the start, the first call of a client could fail on a busy machine."""
+    client.calls._sender.timeout_s = 0.1
+    client.calls._unreachable_timeout_s = unreachable_timeout_s
+
+
 @pytest.mark.usefixtures("_impatient")
 def test_calls_outlive_an_outage_that_is_not_too_long(cluster: Cluster, slots: Functions) -> None:
-    with Client(cluster.endpoints, timeout_s=0.1) as client:
+    with Client(cluster.endpoints) as client:
+        assert client.call(add, 1, 1).result(DEADLINE_S) == 2
+        shorten_timeouts(client, unreachable_timeout_s=60)
         cluster.refuse("Submit", Failure("no_leader"))
         future = client.call(add, 1, 2)
         wait_until(
-            lambda: cluster.asked("Submit") > 4,
+            lambda: cluster.asked("Submit") > 5,
             DEADLINE_S,
             "it was tried for longer than one call may last",
         )
@@ -622,10 +630,11 @@ def test_calls_outlive_an_outage_that_is_not_too_long(cluster: Cluster, slots: F
 def test_futures_fail_if_no_node_answers_for_a_long_time(
     cluster: Cluster, slots: Functions, *, sent: bool
 ) -> None:
-    with Client(cluster.endpoints, timeout_s=0.2, unreachable_timeout_s=1.5) as client:
+    with Client(cluster.endpoints) as client:
         cluster.hold()
         future = client.call(add, 1, 2)
         wait_until(lambda: future.task_id and cluster.connected(), DEADLINE_S, "it is accepted")
+        shorten_timeouts(client, unreachable_timeout_s=0.5)
         cluster.stop(*cluster.nodes)
         if not sent:
             future = client.call(add, 1, 2)
@@ -639,7 +648,7 @@ def test_futures_fail_if_no_node_answers_for_a_long_time(
 @pytest.mark.cluster(3)
 def test_futures_fail_if_the_nodes_die_one_by_one(cluster: Cluster, slots: Functions) -> None:
     """The client watches a task on a node that dies. It finds another node, which dies before the client connects."""
-    with Client(cluster.endpoints, timeout_s=0.2, unreachable_timeout_s=1.5) as client:
+    with Client(cluster.endpoints) as client:
         cluster.hold()
         future = client.call(add, 1, 2)
         wait_until(lambda: future.task_id and cluster.connected(), DEADLINE_S, "it is accepted")
@@ -647,6 +656,7 @@ def test_futures_fail_if_the_nodes_die_one_by_one(cluster: Cluster, slots: Funct
         before = cluster.asked("Run")
         cluster.stop("n1")
         wait_until(lambda: cluster.asked("Run") > before, DEADLINE_S, "a node has answered")
+        shorten_timeouts(client, unreachable_timeout_s=0.5)
         cluster.stop("n2", "n3")
         with pytest.raises(errors.ClusterLost):
             future.result(DEADLINE_S)

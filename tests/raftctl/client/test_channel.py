@@ -213,13 +213,15 @@ def test_an_unknown_outcome_is_asked_again_under_the_same_id(cluster: Cluster) -
 def test_a_node_that_hangs_uses_only_part_of_the_timeout(
     cluster: Cluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(limits, "FIRST_TRY_S", 1.0)
+    monkeypatch.setattr(limits, "FIRST_TRY_S", 0.2)
     cluster.nodes["n1"].hangs.add("Cancel")
 
     async def use(client: AsyncClient) -> None:
         await request(client)
+        count = cluster.nodes["n1"].calls["Cancel"]
+        monkeypatch.setattr(limits, "FIRST_TRY_S", 60.0)  # so that n2 cannot be too slow on a busy machine
         await request(client)
-        assert cluster.nodes["n1"].calls["Cancel"] == 1, "nodes that did not answer are asked last"
+        assert cluster.nodes["n1"].calls["Cancel"] == count > 0, "nodes that did not answer are asked last"
 
     with_client(cluster, use)
 

@@ -24,12 +24,12 @@ def test_the_command_says_how_to_start_the_node_and_changes_nothing_before(
     shell: Shell, cluster: Cluster
 ) -> None:
     at = f"127.0.0.1:{free_port()}"
-    ran = shell("node", "add", "n4", "--at", at, "--timeout", "0.1s")
+    ran = shell("node", "add", "n4", "--at", at, "--timeout", "1s")
     assert ran.code == ExitCode.WAIT_TIMED_OUT
     assert "  raftd run --join-file n4.join\nerror: timed out: n4 has not started: " in ran.err
     assert f"try: raftctl node add n4 --at {at} --address 127.0.0.1:" in ran.err
     assert cluster.asked("AddMember") == 0
-    ran = shell("node", "add", "w1", "--worker", "--timeout", "0.1s")
+    ran = shell("node", "add", "w1", "--worker", "--timeout", "1s")
     assert ran.code == ExitCode.WAIT_TIMED_OUT
     assert "\n  raftd run --join-file workers.join --name w1\n" in ran.err
 
@@ -80,7 +80,7 @@ def test_a_removal_that_may_have_happened_is_continued_by_name(shell: Shell, clu
 @pytest.mark.cluster(3)
 def test_a_removal_waits_until_a_majority_has_applied_it(shell: Shell, cluster: Cluster) -> None:
     cluster.nodes["n2"].lie("NodeInfo", last_applied=1)
-    ran = shell("node", "remove", "n3", "--timeout", "0.1s")
+    ran = shell("node", "remove", "n3", "--timeout", "1s")
     assert ran.code == ExitCode.WAIT_TIMED_OUT
     assert "error: timed out: " in ran.err
 
