@@ -21,9 +21,7 @@ class AddressBook:
     def __init__(self, endpoints: Endpoints) -> None:
         self._names = {address: name for name, address in endpoints.addresses}
         self._leader = ""  # the address of the leader, or else of a node that has answered
-        self._failed: Counter[str] = (
-            Counter()
-        )  # by address: how many calls have failed since the last success
+        self._failed = Counter[str]()  # by address: how many calls have failed since the last success
         self._heard_at_s: dict[str, float] = {}  # only for nodes that have answered their last request
         self.last_leader = endpoints.last_leader
         self.members_read_at_s = time.monotonic()
