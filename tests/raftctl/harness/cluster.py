@@ -1,6 +1,6 @@
 """Real nodes on an event loop in a thread. The test decides which node leads, and when tasks start and end.
 
-Each method returns when all running members have applied its effect. It may be called from any other thread.
+A method returns when all running members have applied its effect. Call it from any thread except that of the nodes.
 """
 
 from __future__ import annotations
@@ -38,7 +38,7 @@ from raftd.storage.identity import Identity
 from raftd.tasks import surroundings
 from tests.certificates import TOKEN, member_file, signer_of, write_join_file
 from tests.raftctl.harness.faults import EVERYTHING, Failure
-from tests.raftctl.harness.node import ELECTION_TICKS, Node, no_waiting
+from tests.raftctl.harness.node import ELECTION_TICKS, Node, ignoring_load
 from tests.support import eventually, free_port
 
 T = TypeVar("T")
@@ -73,7 +73,7 @@ class Cluster:
     def __enter__(self) -> Self:
         with ExitStack() as stack:
             self.path = Path(stack.enter_context(TemporaryDirectory(prefix="nodes-")))
-            stack.enter_context(no_waiting())
+            stack.enter_context(ignoring_load())
             closing = asyncio.Event()
             thread = threading.Thread(target=self._serve, args=(closing,), name="cluster")
             thread.start()
@@ -250,9 +250,8 @@ class Cluster:
         await _until(lambda: not self.leader, "the leader steps down")
 
     async def _elect(self, node: Node) -> None:
-        for _ in range(int(TIMEOUT_S)):  # messages get lost while a connection is being opened
-            if not node.member.node.leader:
-                node.campaign()
+        for _ in range(int(TIMEOUT_S)):  # pre-votes get lost while a connection is being opened
+            node.campaign()
             with suppress(AssertionError):
                 await _until(lambda: node.member.node.leader, "an election", timeout_s=1.0)
                 break

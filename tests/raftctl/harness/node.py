@@ -1,4 +1,4 @@
-"""One real member or worker in the process of a test. Only this file knows which parts of a node are replaced.
+"""One real member or worker in the process of a test.
 
 Nothing happens by itself, however busy the machine is: the election timeout and the leases are longer than any test,
 and no node notices that another one has ended.
@@ -20,7 +20,7 @@ from raftd.app.worker_server import WorkerServer
 from raftd.base.config import Config
 from raftd.blobs.cluster import Blobs
 from raftd.leader.leadership import Leadership
-from raftd.raft.types import NO_NODE, Event
+from raftd.raft.types import NO_NODE, Event, Role
 from raftd.scheduler.settings import LIMITS
 from raftd.services.serving import ServingNode
 from raftd.services.serving_member import ServingMember
@@ -36,14 +36,16 @@ _registry = cache(registry.load)
 
 
 @contextmanager
-def no_waiting() -> Iterator[None]:
-    """Let the nodes of this process wait neither for the disk nor for a leader, until the block ends."""
+def ignoring_load() -> Iterator[None]:
+    """Let the nodes of this process behave in the same way on a busy machine, until the block ends."""
     with pytest.MonkeyPatch.context() as patch:
         # A leader with a slow disk would step down.
         patch.setattr("os.fsync", lambda _: None)
         patch.setattr("os.fdatasync", lambda _: None, raising=False)
         # A node without a leader would answer just before the deadline of a call; on a busy machine, just after it.
         patch.setattr("raftd.services.forwarding.LEADER_WAIT_S", 0.0)
+        # Commands would warn that the nodes are slow.
+        patch.setattr("raftd.node.clock.LoopLag.largest_ms", 0.0)
         yield
 
 
@@ -149,9 +151,14 @@ class Node(Faults):
             await self._server.stop(hand_over=False)
 
     def campaign(self) -> None:
-        """Act as if the election timeout had passed."""
-        self.member.node._raw.campaign()
-        self.member.node.wake()
+        """Act as if the election timeout had passed, unless this node asks for votes or knows a leader.
+
+        So a repeated call only asks for pre-votes again, and never raises the term a second time.
+        """
+        node = self.member.node
+        if not node.leader and node.status().role is not Role.CANDIDATE:
+            node._raw.campaign()
+            node.wake()
 
     async def forget_leader(self, term: int) -> None:
         """Act as if an election for this term had failed."""
