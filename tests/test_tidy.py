@@ -36,7 +36,7 @@ BUDGETS = {
     "raftctl/client/program": 575,
     "raftctl/client/reads": 625,
     "raftctl/client/routing": 725,
-    "raftctl/cluster": 1350,
+    "raftctl/cluster": 1375,
     "raftctl/commands": 900,
     "raftctl/commands/bench": 400,
     "raftctl/commands/cluster": 750,

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import re
 from datetime import UTC, datetime
+from typing import overload
 
 from raftctl.errors import UsageError
 
@@ -56,6 +57,10 @@ def without_fraction(ms: int) -> str:
     return f"{ms // 1_000}s" if ms < 60_000 else format_duration(ms)
 
 
+@overload
+def iso(ms: float) -> str: ...
+@overload
+def iso(ms: None) -> None: ...
 def iso(ms: float | None) -> str | None:
     """Return a date like ``2026-01-31T12:00:00.123000Z``, always in UTC; None for None."""
     if ms is None:

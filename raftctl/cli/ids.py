@@ -12,6 +12,7 @@ import re
 from collections.abc import Iterable
 from enum import Enum, auto
 
+from raftctl.base.identifiers import is_job, number_of
 from raftctl.client.async_client import AsyncClient
 from raftctl.client.errors import TaskNotFound
 from raftctl.client.models import Task
@@ -96,9 +97,9 @@ async def named(
 
 async def _convert(client: AsyncClient, ident: str, want: Want, *, stale: bool) -> Iterable[str]:
     """Return the tasks of a job, or the job of a task, if the command needs that sort. Otherwise, return the id."""
-    if want is Want.TASKS and ident.startswith("j"):
+    if want is Want.TASKS and is_job(ident):
         return (await client.job(ident, stale=stale)).task_ids
-    if want is Want.JOBS and ident.startswith("t"):
+    if want is Want.JOBS and not is_job(ident):
         return [(await client.task(ident, stale=stale)).job_id or ident]
     return [ident]
 
@@ -127,7 +128,7 @@ async def _with_name(client: AsyncClient, name: str, want: Want, *, stale: bool)
             break
         retries.insert(0, task)
     async for job in client.jobs(newest_first=True, limit=MAX_GRAPHS, stale=stale):
-        is_newer = newest is None or job.first_task_id > int(newest.task_id[1:])
+        is_newer = newest is None or job.first_task_id > number_of(newest.task_id)
         if job.graph and job.name == name and is_newer:
             return [job.job_id]
     retry_ids = [task.task_id for task in retries]

@@ -17,10 +17,9 @@ from typer.core import TyperOption
 from raftctl.base.durations import parse_duration_ms
 from raftctl.discovery import defaults
 from raftctl.discovery.choice import JOIN_FILE, address_variable, chosen_address, resolve_cluster
+from raftctl.discovery.endpoints import DEFAULT_TIMEOUT_S
 from raftctl.errors import UsageError
 from raftd.errors import ExitCode
-
-DEFAULT_TIMEOUT_S = 10.0
 
 _COMMAND = r"\braftctl (?=[a-z])(?!cluster (up|down|list)\b)"
 """Finds commands that accept ``-c NAME``. `cluster up` and `cluster down` have the name as an argument."""

@@ -14,6 +14,7 @@ from typing import Any, Never, Self, TypeVar
 
 from msgspec.structs import replace
 
+from raftctl.base.identifiers import is_job
 from raftctl.client import errors, wire
 from raftctl.client import models as m
 from raftctl.client.administration import Administration
@@ -169,7 +170,7 @@ class AsyncClient(Caller, FileTransfers):
             RaftdError: the errors of `submit`.
         """
         item = pb.RetryItem(request_id=request_id or new_request_id(), failed_only=failed_only)
-        if ident.startswith("j"):
+        if is_job(ident):
             item.job_id = ident
         else:
             item.task_id = ident

@@ -16,6 +16,7 @@ from pathlib import Path
 
 from msgspec.structs import replace
 
+from raftctl.base.durations import iso
 from raftctl.client.async_client import AsyncClient
 from raftctl.client.errors import WaitTimedOut
 from raftctl.client.polling import Wait
@@ -26,7 +27,8 @@ from raftctl.cluster.request import DEFAULT_SIZE, MAX_SIZE, MAX_WORKERS, UpReque
 from raftctl.cluster.start_errors import NotReady, NotStarted, StartFailed, last_lines
 from raftctl.cluster.starting import Outcome, Starting, Until
 from raftctl.discovery import slow_elections
-from raftctl.discovery.cluster_files import MARK_VARIABLE, BrokenState, ClusterDirectory, utc_text
+from raftctl.discovery.choice import NAME
+from raftctl.discovery.cluster_files import MARK_VARIABLE, BrokenState, ClusterDirectory
 from raftctl.discovery.cluster_record import HOST, ClusterRecord, NodeRecord
 from raftctl.discovery.locks import Busy, exclusive
 from raftctl.discovery.process import (
@@ -47,7 +49,6 @@ LEFTOVER_GRACE_S = 5.0
 SIGNAL_TIMEOUT_S = 10.0
 PORT_TIMEOUT_S = 1.0
 
-_NODE_NAME = re.compile(r"[a-z0-9]([a-z0-9-]{0,38}[a-z0-9])?")
 _AGAIN = "fix the cause, then run the same command again"
 _STATE_AFTER: dict[int, ProcessState] = {
     signal.SIGKILL: ProcessState.GONE,
@@ -136,7 +137,7 @@ class Launcher:
         with ports.chosen_ports(size + worker_count, self.timeout_s) as chosen:
             addresses = [f"{HOST}:{port}" for port in chosen[:size]]
             files = join_files.prepare(directory.path, directory.name, addresses, options.allow, backup)
-            cluster_id, now = next(iter(files.values())).cluster_id, utc_text(time.time())
+            cluster_id, now = next(iter(files.values())).cluster_id, iso(1000 * time.time())
             record = ClusterRecord(directory.name, cluster_id, now, options, nodes=(), complete=False)
             for file, port in zip(files.values(), chosen[:size], strict=True):
                 record = record.with_node(NodeRecord(file.name, f"{file.store_id:016x}", port))
@@ -483,7 +484,7 @@ def _name_to_add(
         return next(one for one in names if not directory.node(one).exists())
     if name == LEADER:  # in commands, this word means the current leader
         raise UsageError(f"{name!r} is reserved and cannot be the name of a node", "choose another name")
-    if not _NODE_NAME.fullmatch(name):
+    if not re.fullmatch(NAME, name):
         raise UsageError(
             f"{name!r} is not a valid node name", "up to 40 lower-case letters, digits and dashes"
         )

@@ -67,7 +67,8 @@ class LocalCluster:
         self._size = nodes
         _open.add(self)
         try:
-            _run(Launcher(ClusterDirectory(self.name), timeout_s).up(UpRequest(nodes, slots, kinds)))
+            request = UpRequest(size=nodes, slots=slots, allow=kinds)
+            _run(Launcher(ClusterDirectory(self.name), timeout_s).up(request))
         except BaseException as failure:
             self.close()
             if not isinstance(failure, StartFailed):

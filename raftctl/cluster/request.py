@@ -25,7 +25,7 @@ ALLOW_NONE = "none"
 LOG_FORMATS = ("text", "json")
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(frozen=True, slots=True, kw_only=True)
 class UpRequest:
     """The options of ``cluster up``.
 

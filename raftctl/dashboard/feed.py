@@ -18,6 +18,7 @@ from typing import Any
 
 import msgspec
 
+from raftctl.base.identifiers import number_of
 from raftctl.client.async_client import AsyncClient
 from raftctl.client.errors import RaftdError
 from raftctl.client.models import Task, TaskState, now_ms
@@ -216,7 +217,7 @@ class Feed:
         self._changed_rows |= {row[:2]: row for row in rows}
 
     def _note_texts(self, task: Task) -> None:
-        number = int(task.task_id[1:])
+        number = number_of(task.task_id)
         _keep(self._titles, number, task.title, TITLES_KEPT)
         if task.state is TaskState.FAILED:
             _keep(self._reasons, number, task.reason, FAILED_TASKS_KEPT)

@@ -15,6 +15,7 @@ from starlette.routing import Mount, Route
 from starlette.staticfiles import StaticFiles
 from starlette.types import ASGIApp
 
+from raftctl.base.identifiers import is_job
 from raftctl.client.async_client import AsyncClient
 from raftctl.client.errors import InvalidRequest, RaftdError, Unavailable
 from raftctl.client.models import TaskState
@@ -113,7 +114,7 @@ class Dashboard:
         refusals: list[RaftdError] = []
         for one in await _ids(request):
             try:
-                await self._client.retry(one, failed_only=one.startswith("j"))
+                await self._client.retry(one, failed_only=is_job(one))
             except Unavailable:
                 raise  # the next ones would fail too, each after a timeout
             except RaftdError as error:

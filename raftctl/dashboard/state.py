@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping
 from typing import Any
 
+from raftctl.base.identifiers import number_of
 from raftctl.client.models import Job, NodeRow, Status
 
 Data = dict[str, Any]
@@ -29,7 +30,7 @@ def cluster_state(status: Status, jobs: Iterable[Job], absent: Mapping[str, str]
         "failed": status.failed,
         "nodes": [_node(row, absent) for row in status.nodes if not row.is_removed],
         "jobs": [_job(job) for job in jobs],
-        "waiting": [{"task": int(task.task_id[1:]), "title": task.title} for task in status.next_pending],
+        "waiting": [{"task": number_of(task.task_id), "title": task.title} for task in status.next_pending],
     }
 
 
@@ -46,7 +47,7 @@ def _node(row: NodeRow, absent: Mapping[str, str]) -> Data:
 
 def _job(job: Job) -> Data:
     return {
-        "id": int(job.job_id[1:]),
+        "id": number_of(job.job_id),
         "title": job.name or job.kind or "graph",
         "kind": job.kind,
         "total": job.total,

@@ -9,7 +9,8 @@ from raftctl.errors import CliError, UsageError
 
 DEFAULT_CLUSTER = "default"
 
-_CLUSTER_NAME = r"[a-z0-9]([a-z0-9-]{0,38}[a-z0-9])?"
+NAME = r"[a-z0-9]([a-z0-9-]{0,38}[a-z0-9])?"
+"""The name of a local cluster, or of one of its nodes."""
 _ADDRESS = r"(?:\w+://)?([\w.-]+:\d+)/?"
 """Finds the address in ``tcp://127.0.0.1:7411``, which clients of other clusters get as their first argument."""
 JOIN_FILE = "@"
@@ -67,7 +68,7 @@ def default_cluster() -> str:
 
 def check_cluster_name(name: str) -> None:
     """Raise UsageError if a name is not valid. Valid names can be directory names on every system."""
-    if not re.fullmatch(_CLUSTER_NAME, name):
+    if not re.fullmatch(NAME, name):
         if address := re.fullmatch(_ADDRESS, name):
             raise UsageError(
                 f"{name!r} is an address, not the name of a cluster",

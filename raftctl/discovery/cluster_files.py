@@ -15,12 +15,12 @@ import re
 import shlex
 import time
 from collections.abc import Collection, Iterable
-from datetime import UTC, datetime
 from pathlib import Path
 from typing import Final, NoReturn
 
 import msgspec
 
+from raftctl.base.durations import iso
 from raftctl.base.record import Record
 from raftctl.discovery import slow_elections
 from raftctl.discovery.choice import state_home
@@ -326,7 +326,7 @@ class ClusterDirectory:
         is_marked = environment_of(identity.pid).get(MARK_VARIABLE, "").endswith(f"/{name}/{self.inode}")
         if LINUX and not is_marked and not is_ending(identity):
             return None
-        return NodeProcess(identity.pid, identity.started, utc_text(lock.stat().st_mtime))
+        return NodeProcess(identity.pid, identity.started, iso(1000 * lock.stat().st_mtime))
 
     def running(self, name: str) -> ProcessIdentity | None:
         """Return the process of a node if it runs or is paused on this machine."""
@@ -336,7 +336,7 @@ class ClusterDirectory:
     def write_process(self, name: str, identity: ProcessIdentity) -> None:
         """Store which process was started for a node."""
         process = NodeProcess(
-            identity.pid, identity.started, utc_text(time.time()), self.inode, os.uname().nodename
+            identity.pid, identity.started, iso(1000 * time.time()), self.inode, os.uname().nodename
         )
         _write_json(self._pid_file(name), process)
 
@@ -501,11 +501,6 @@ def cluster_names() -> tuple[str, ...]:
     except (FileNotFoundError, NotADirectoryError):
         return ()
     return tuple(sorted(name for name in found if re.fullmatch(_CLUSTER_DIRECTORY, name)))
-
-
-def utc_text(time_s: float) -> str:
-    """Return a Unix time as ``YYYY-MM-DDTHH:MM:SS.ffffffZ``."""
-    return datetime.fromtimestamp(time_s, UTC).strftime("%Y-%m-%dT%H:%M:%S.%fZ")
 
 
 def _write_json(path: Path, value: Record) -> None:

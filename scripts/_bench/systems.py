@@ -111,7 +111,7 @@ class RaftScheduler(CallSystem, ProgramSystem, StoreSystem):
         from raftctl.discovery.cluster_files import ClusterDirectory
 
         self._launcher = Launcher(ClusterDirectory("default"), START_TIMEOUT_S)
-        await self._launcher.up(UpRequest(3))
+        await self._launcher.up(UpRequest(size=3))
         self._bench = Workbench(AsyncClient())
 
     async def stop(self) -> None:

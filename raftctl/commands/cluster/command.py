@@ -23,7 +23,7 @@ from raftctl.commands.cluster import conditions, join_files, listing, recovery
 from raftctl.commands.cluster.local import Moved, Name, launching, local_directory
 from raftctl.commands.node.eligibility import drained
 from raftctl.discovery import defaults
-from raftctl.discovery.choice import chosen_address, default_cluster, resolve_cluster
+from raftctl.discovery.choice import address_variable, chosen_address, default_cluster, resolve_cluster
 from raftctl.discovery.cluster_files import ClusterDirectory, cluster_names
 from raftctl.discovery.cluster_record import ClusterRecord
 from raftctl.errors import CliError, UsageError
@@ -130,7 +130,16 @@ async def up(
         raise UsageError(problem, f"raftctl cluster up -n {cluster_name}")
     backup = join_files.checked_backup(asked, from_, elsewhere=False)
     request = UpRequest(
-        nodes, slots, kinds, fault_injection, config, workers, slow, metrics, log_format, backup
+        size=nodes,
+        slots=slots,
+        allow=kinds,
+        fault_injection=fault_injection,
+        config=config,
+        workers=workers,
+        slow=slow,
+        metrics=metrics,
+        log_format=log_format,
+        backup=backup,
     )
     restore_s = 0.0 if from_ is None else from_.stat().st_size / RESTORED_BYTES_PER_S
     with launching(asked, TIMEOUT_S + WORKER_TIMEOUT_S * (workers or 0) + restore_s) as launcher:
@@ -244,7 +253,9 @@ async def restart(
         raise UsageError("--drain needs --rolling", "raftctl cluster restart --rolling --drain")
     check_kinds(allow or ())
     kinds = tuple(allow) if allow else None
-    change = UpRequest(None, slots, kinds, fault_injection, metrics=metrics, log_format=log_format)
+    change = UpRequest(
+        slots=slots, allow=kinds, fault_injection=fault_injection, metrics=metrics, log_format=log_format
+    )
     with launching(asked) as launcher:
         around = partial(drained, asked, client, launcher.directory) if drain else nullcontext
         restarting = launcher.restart_in_turn(change, around) if rolling else launcher.restart(change)
@@ -270,11 +281,11 @@ async def use(
         known = ", ".join(cluster_names()) or "none yet"
         raise CliError(f"there is no local cluster {chosen!r}", f"one of: {known}", ExitCode.NOT_FOUND)
     defaults.write_setting("cluster", chosen)
-    meant, variable = chosen_address() or default_cluster(), "RAFTCTL_CLUSTER"
+    meant = chosen_address() or default_cluster()
+    variable = "RAFTCTL_CLUSTER" if chosen_address() is None else address_variable()
     if meant == chosen:
         done = f"commands now use {chosen}"
     else:
-        variable = variable if chosen_address() is None else "RAFTCTL_ADDRESS"
         done = f"{chosen} is chosen, but commands in this shell still use {meant}, because {variable} is set"
     emit(asked, {"cluster": chosen}, [chosen], lambda: done)
     if meant != chosen:

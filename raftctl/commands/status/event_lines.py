@@ -7,6 +7,7 @@ from collections import deque
 from collections.abc import Sequence
 from contextlib import aclosing
 
+from raftctl.base.identifiers import is_job
 from raftctl.cli import output
 from raftctl.cli.options import Invocation
 from raftctl.client.async_client import AsyncClient
@@ -54,7 +55,7 @@ class EventPrinter:
         self._client = client
         self._ids = set(ids)
         # The cluster selects the changes of one task or job. For several, it sends all changes.
-        self._about = {"job_id" if ids[0].startswith("j") else "task_id": ids[0]} if len(ids) == 1 else {}
+        self._about = {"job_id" if is_job(ids[0]) else "task_id": ids[0]} if len(ids) == 1 else {}
         self._shows_leader = shows_leader
         self.earlier: deque[RaftEvent] = deque()
         """Raft events to print between the changes, sorted by time."""

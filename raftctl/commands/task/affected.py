@@ -3,6 +3,7 @@
 from collections.abc import Callable, Sequence
 
 from raftctl import views
+from raftctl.base.identifiers import is_job, number_of
 from raftctl.base.text import count_of
 from raftctl.cli import output
 from raftctl.cli.options import Invocation
@@ -28,7 +29,7 @@ async def cancel_everything(asked: Invocation, client: AsyncClient, *, mine: boo
     }
     async for task in client.tasks(states=[TaskState.PENDING, TaskState.RUNNING]):
         if task.job_id not in found and is_meant(task):
-            found[task.task_id] = task.state is TaskState.RUNNING, -int(task.task_id[1:])
+            found[task.task_id] = task.state is TaskState.RUNNING, -number_of(task.task_id)
     # The leader starts no task during a request, but it can between two. So cancel running work last, because that
     # frees slots. And cancel newer work first, because it may start when older work ends.
     ids = sorted(found, key=found.__getitem__)
@@ -67,7 +68,7 @@ def show_affected(
 
 
 def _cancelled_line(reply: Affected) -> str:
-    if reply.id.startswith("j"):
+    if is_job(reply.id):
         return f"{reply.id}: {count_of(reply.count, 'task')} cancelled"
     if reply.count:
         return f"{reply.id} {'is being stopped' if reply.state == 'running' else 'cancelled'}"

@@ -7,6 +7,7 @@ import typer
 
 from raftctl import views
 from raftctl.base.durations import parse_duration_ms
+from raftctl.base.identifiers import is_job
 from raftctl.base.text import count_of
 from raftctl.cli import interrupts, output
 from raftctl.cli.commands import Commands
@@ -177,7 +178,7 @@ async def retry(
     """
     # Retrying both a job and an earlier retry of one of its tasks would run this task twice.
     chosen = await named(client, ids, Want.ORIGINAL)
-    if failed and (tasks := [ident for ident in chosen if ident.startswith("t")]):
+    if failed and (tasks := [ident for ident in chosen if not is_job(ident)]):
         raise UsageError(f"--failed is for jobs, and {tasks[0]} is a task", "raftctl retry j1 --failed")
     accepted: dict[str, Accepted] = {}
     try:
@@ -271,7 +272,7 @@ async def logs(
         chosen = await named(client, ids or [LAST], Want.ALL)
         if follow:
             await follow_several(asked, client, await named(client, chosen, Want.TASKS), attempt, tail)
-        elif failed or len(chosen) > 1 or chosen[0].startswith("j"):
+        elif failed or len(chosen) > 1 or is_job(chosen[0]):
             await print_several(asked, client, chosen, attempt, tail, failed_only=failed)
         else:
             await print_output(asked, client, chosen[0], attempt, tail=tail)
@@ -322,7 +323,7 @@ async def priority(
             raise UsageError(f"no such option: {one}", "raftctl task priority --help")
 
     def line(reply: Affected) -> str:
-        if reply.id.startswith("j"):
+        if is_job(reply.id):
             return f"{reply.id}: {count_of(reply.count, 'task')} changed to priority {number}"
         return f"{reply.id} has priority {number}"
 

@@ -6,6 +6,7 @@ from typing import Annotated, Any
 import typer
 
 from raftctl import views
+from raftctl.base.identifiers import is_job
 from raftctl.cli import output
 from raftctl.cli.commands import Commands
 from raftctl.cli.ids import Want, named
@@ -55,7 +56,7 @@ async def info(asked: Invocation, client: AsyncClient, ids: Ids) -> None:
       raftctl job info last
     """
     chosen = await named(client, ids, Want.JOBS)
-    found = [await (client.job(ident) if ident.startswith("j") else client.task(ident)) for ident in chosen]
+    found = [await (client.job(ident) if is_job(ident) else client.task(ident)) for ident in chosen]
     await _emit(asked, client, chosen, found)
 
 

@@ -4,6 +4,7 @@ from collections.abc import AsyncIterator, Sequence
 from dataclasses import dataclass
 
 from raftctl import views
+from raftctl.base.identifiers import is_job, number_of
 from raftctl.base.text import to_json
 from raftctl.cli import output
 from raftctl.cli.options import Invocation, OutputFormat
@@ -34,7 +35,7 @@ class Selection:
                 yield task
             return
         found = {
-            int(task.task_id[1:]): task
+            number_of(task.task_id): task
             for ident in self.ids or [""]
             async for task in self._of(client, ident, limit)
         }
@@ -43,7 +44,7 @@ class Selection:
 
     async def _of(self, client: AsyncClient, ident: str, limit: int | None) -> AsyncIterator[Task]:
         """Yield the selected tasks among one task, one job, or all tasks if `ident` is empty."""
-        if ident.startswith("t"):
+        if ident and not is_job(ident):
             task = await client.task(ident, stale=self.stale)
             if (not self.states or task.state in self.states) and self.name in ("", task.name):
                 yield task

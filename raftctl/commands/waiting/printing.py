@@ -11,6 +11,7 @@ from collections.abc import Sequence
 from msgspec.structs import replace
 
 from raftctl import views
+from raftctl.base.identifiers import is_job
 from raftctl.base.text import count_of, printable, size
 from raftctl.cli import output
 from raftctl.cli.options import Invocation
@@ -105,7 +106,7 @@ async def print_several(
     states = [TaskState.FAILED] if failed_only else []
     is_empty = True
     for ident in ids:
-        if ident.startswith("j"):
+        if is_job(ident):
             tasks = [task async for task in client.tasks(states=states, job_id=ident)]
         else:
             tasks = [await client.task(ident)]

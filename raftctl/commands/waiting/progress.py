@@ -9,6 +9,7 @@ from contextlib import asynccontextmanager
 from functools import partial
 from typing import TYPE_CHECKING
 
+from raftctl.base.identifiers import is_job
 from raftctl.base.text import count_of
 from raftctl.cli import output
 from raftctl.cli.options import Invocation
@@ -38,7 +39,7 @@ async def showing_progress(
         if show is None:
             yield
             return
-        is_one_task = len(ids) == 1 and ids[0].startswith("t")
+        is_one_task = len(ids) == 1 and not is_job(ids[0])
         look = partial(_one_task, client, ids[0]) if is_one_task else _counter(client, ids, ended)
         async with alongside(_keep_showing(look, show)):
             yield
@@ -46,7 +47,7 @@ async def showing_progress(
 
 def _counter(client: AsyncClient, ids: Sequence[str], ended: Mapping[str, Task | Job]) -> Look:
     """Return a function that asks how far the tasks and jobs are: ``j1 ━━━╸──── 12/20, 3 running, 0 failed``."""
-    task_ids = {ident for ident in ids if ident.startswith("t")}
+    task_ids = {ident for ident in ids if not is_job(ident)}
     line: TaskProgress | None = None  # it remembers earlier counts, to estimate the time that is left
 
     async def look() -> TaskProgress:

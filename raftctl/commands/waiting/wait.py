@@ -7,6 +7,7 @@ from functools import partial
 import typer
 
 from raftctl import views
+from raftctl.base.identifiers import is_job
 from raftctl.base.text import count_of
 from raftctl.cli import output
 from raftctl.cli.options import Invocation
@@ -57,7 +58,7 @@ async def wait_for(
 
     timeout_s = asked.given_timeout_s
     try:
-        if not follow or ids[0].startswith("j"):  # `follow_task` says why a single task waits
+        if not follow or is_job(ids[0]):  # `follow_task` says why a single task waits
             await note_problems(asked, client, submitted, waits=True)
         async with asyncio.timeout(timeout_s):
             await (_follow if follow else _watch)(asked, client, ids, ended)
@@ -101,9 +102,9 @@ async def _watch(
 
     async with showing_progress(asked, client, ids, ended), task_group() as watches:
         for ident in ids:
-            if ident.startswith("j"):
+            if is_job(ident):
                 watches.create_task(watch_job(ident))
-        if task_ids := [ident for ident in ids if ident.startswith("t")]:
+        if task_ids := [ident for ident in ids if not is_job(ident)]:
             await client.wait(
                 task_ids,
                 on_ended=end_task,
@@ -116,7 +117,7 @@ async def _follow(
 ) -> None:
     """Do the same as `_watch` for one task or job, and print its output. The summary goes to stderr."""
     [ident] = ids
-    if ident.startswith("t"):
+    if not is_job(ident):
         with transcript_of(asked, ident) as transcript:
             async with watching(asked, client, ident) as watch:
                 ended[ident] = task = await follow_task(asked, client, watch, transcript=transcript)

@@ -6,6 +6,7 @@ from pathlib import Path
 
 import pytest
 
+from raftctl.cli import dispatch
 from raftctl.cli.options import Invocation
 from raftctl.discovery import defaults
 from raftd.errors import ExitCode
@@ -50,3 +51,13 @@ def test_an_invalid_file_is_named(shell: Shell, text: str) -> None:
     assert ran.code == ExitCode.USAGE
     assert "config.toml" in ran.err
     assert shell("--help").code == 0
+
+
+def test_use_names_the_variable_that_overrides_its_choice(
+    joined: str, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch, tmp_path: Path
+) -> None:
+    monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path))
+    (tmp_path / "raftctl" / "test").mkdir(parents=True)
+    (tmp_path / "raftctl" / "test" / "cluster.json").touch()
+    assert dispatch.run(["cluster", "use", "test"]) == 0
+    assert "unset RAFTCTL_JOIN_FILE" in capsys.readouterr().err
