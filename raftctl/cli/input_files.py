@@ -22,16 +22,18 @@ FREE_BYTES = 1 << 30
 _PIECE_BYTES = 1024 * 1024
 
 
-def read_file(path: Path, timeout_s: float | None = None) -> bytes:
+def read_file(path: Path, timeout_s: float | None = None, *, max_bytes: int | None = None) -> bytes:
     """Return the contents of a file or a pipe.
 
     Raises:
-        UsageError: it is not a regular file, and has more than `MAX_STREAM_BYTES`.
+        UsageError: a regular file has more than `max_bytes`, or another one more than `MAX_STREAM_BYTES`.
         CliError: it is not a regular file, and has not ended within `timeout_s`.
         OSError: it cannot be read; the error names the file.
     """
     with naming_file(path), interrupts.raising():  # opening a named pipe blocks
         if path.is_file():
+            if max_bytes is not None and path.stat().st_size > max_bytes:
+                raise UsageError(f"{path} has more than {max_bytes >> 20} MiB")
             return path.read_bytes()
         with path.open("rb") as stream:
             return _read_some(stream, str(path), timeout_s)

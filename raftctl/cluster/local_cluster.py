@@ -48,7 +48,7 @@ class LocalCluster:
 
         Args:
             nodes: the number of nodes.
-            slots: how many tasks a node runs at once; None means 1.
+            slots: how many tasks a node runs at once; None means 1. With 0, only workers that are added run tasks.
             allow: which of the kinds ``python`` and ``shell`` to allow; None means both.
             timeout_s: how long to wait until it is ready, in seconds.
 
@@ -58,8 +58,8 @@ class LocalCluster:
         """
         if not 1 <= nodes <= MAX_SIZE:
             raise UsageError(f"a cluster cannot have {nodes} nodes", f"1 to {MAX_SIZE}")
-        if slots is not None and slots < 1:
-            raise UsageError(f"a node cannot have {slots} slots", "1 or more")
+        if slots is not None and slots < 0:
+            raise UsageError(f"a node cannot have {slots} slots", "0 or more")
         kinds = (allow,) if isinstance(allow, str) else None if allow is None else tuple(allow)
         check_kinds(kinds or ())
         self.name = f"local-{secrets.token_hex(4)}"

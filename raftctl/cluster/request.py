@@ -13,6 +13,7 @@ from raftctl.cluster.join_files import Backup
 from raftctl.discovery.cluster_files import OldCluster
 from raftctl.discovery.cluster_record import DEFAULT_ALLOW, ClusterOptions, ClusterRecord
 from raftctl.errors import CliError, UsageError
+from raftd.base.reading import decode, read_small
 from raftd.errors import ExitCode
 
 DEFAULT_SIZE = 3
@@ -59,13 +60,11 @@ class UpRequest:
 
     def options(self) -> ClusterOptions:
         """Return the options of a new cluster. Raises OSError or UsageError if the settings file cannot be read."""
-        text = b"" if self.config is None else self.config.read_bytes()
+        text = b"" if self.config is None else read_small(self.config)
         try:
-            settings = msgspec.toml.decode(text, type=_Settings, strict=False)
-        except msgspec.ValidationError as error:
-            raise UsageError(f"{self.config} has a wrong value: {error}") from None
-        except (msgspec.DecodeError, UnicodeDecodeError) as error:
-            raise UsageError(f"{self.config} is not valid TOML: {error}") from None
+            settings = decode(text, _Settings, toml=True, strict=False)
+        except ValueError as error:
+            raise UsageError(f"{self.config} is not valid TOML, or has a wrong value: {error}") from None
         digest = None if self.config is None else hashlib.sha256(text).hexdigest()
         allow = _kinds(settings.allow) if self.allow is None else ()
         return self.changed(ClusterOptions(settings.slots, allow, config=digest, slow=self.slow))

@@ -16,7 +16,7 @@ from raftctl.client.async_client import AsyncClient
 from raftctl.client.blobs.backups import SILENCE_S
 from raftctl.errors import UsageError
 from raftctl.views.data import record
-from raftd.backup.archive import Checked, check_backup
+from raftd.backup.archive import Checked
 
 app = Commands()
 
@@ -59,8 +59,10 @@ async def backup(
         if allow_missing or without_results:
             option = "--allow-missing" if allow_missing else "--without-results"
             raise UsageError(f"--check and {option} cannot be combined", f"raftctl backup --check {file}")
+        from raftd.backup.restore import check_restorable  # slow to import
+
         with interrupts.raising():
-            found = check_backup(file)
+            found = check_restorable(file)
     else:
         found = await client.admin.backup(
             file,

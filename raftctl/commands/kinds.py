@@ -73,7 +73,7 @@ async def _offers(asked: Invocation, client: AsyncClient) -> dict[str, list[str]
         if asked.cluster is not None or asked.address is not None:
             raise  # the user has named this cluster, so it is an error that it does not answer
         return None
-    rows = view.status.nodes
+    rows = [row for row in view.status.nodes if row.slots]
     return {kind: [row.name for row in rows if kind in row.kinds] for row in rows for kind in row.kinds}
 
 

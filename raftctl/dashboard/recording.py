@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import gzip
 import zlib
-from collections.abc import AsyncGenerator, Iterator
+from collections.abc import AsyncGenerator, Callable, Iterator
 from contextlib import aclosing
 from pathlib import Path
 from typing import BinaryIO
@@ -15,9 +15,22 @@ from typing import BinaryIO
 import msgspec
 
 from raftctl.errors import CliError, naming_file
+from raftd.base.reading import decode, open_input
 
 COMPRESSION = 6
 """A higher level needs much more time for the history of a large cluster, and saves little."""
+
+MAX_MESSAGE_BYTES = 128 * 1024 * 1024
+MAX_TOTAL_BYTES = 1024 * 1024 * 1024
+MAX_MESSAGES = 2_000_000
+"""The limits for unpacked messages. A small file can unpack to a thousand times its size, and a page keeps it all."""
+
+
+class _Message(msgspec.Struct):
+    """The keys that every message has."""
+
+    type: str
+    now: int
 
 
 async def write_messages(messages: AsyncGenerator[bytes, None], file: BinaryIO) -> None:
@@ -32,34 +45,33 @@ async def write_messages(messages: AsyncGenerator[bytes, None], file: BinaryIO) 
                 compressed.flush()
 
 
-def read_messages(path: Path) -> Iterator[bytes]:
+def read_messages(path: Path, warn: Callable[[str], None] = lambda _: None) -> Iterator[bytes]:
     """Yield the messages of a recording, each as a line of JSON.
 
+    Args:
+        warn: is called with a warning if the recording has no end.
+
     Raises:
-        CliError: the file is not a recording.
+        CliError: the file is not a recording, is damaged, or is too large.
     """
-    lines = _complete_lines(path)
-    first = next(lines, b"")
-    if not _has_everything(first):
-        raise CliError(f"{path} is not a recording", "raftctl record FILE")
-    yield first
-    yield from lines
-
-
-def _complete_lines(path: Path) -> Iterator[bytes]:
-    with naming_file(path), gzip.open(path) as file:
+    count = total_bytes = 0
+    with naming_file(path), open_input(path) as compressed, gzip.open(compressed) as file:
         try:
-            for line in file:
-                if line.endswith(b"\n"):
-                    yield line
-        except (EOFError, zlib.error, gzip.BadGzipFile):
-            return  # `raftctl record` was killed, or the file is still written
-
-
-def _has_everything(line: bytes) -> bool:
-    """Return whether a line can be the first message for a page."""
-    try:
-        message = msgspec.json.decode(line)
-    except msgspec.DecodeError:
-        return False
-    return isinstance(message, dict) and message.get("type") == "everything"
+            while line := file.readline(MAX_MESSAGE_BYTES):
+                total_bytes += len(line)
+                if len(line) == MAX_MESSAGE_BYTES or total_bytes > MAX_TOTAL_BYTES or count == MAX_MESSAGES:
+                    raise CliError(
+                        f"{path} unpacks to more than a page can play", "raftctl record FILE --for 1h"
+                    )
+                if decode(line, _Message).type != "everything" and not count:
+                    break
+                count += 1
+                yield line
+        except EOFError:
+            if count:
+                warn(f"warning: {path} has no end: it is still being recorded, or was cut off or damaged")
+        except (ValueError, zlib.error, gzip.BadGzipFile) as error:
+            if count:
+                raise CliError(f"{path} is damaged: {error}", "copy the file again") from None
+    if not count:
+        raise CliError(f"{path} is not a recording", "raftctl record FILE")

@@ -9,7 +9,7 @@ from contextlib import aclosing
 
 import uvicorn
 from starlette.applications import Starlette
-from starlette.requests import Request
+from starlette.requests import ClientDisconnect, Request
 from starlette.responses import FileResponse, HTMLResponse, JSONResponse, Response, StreamingResponse
 from starlette.routing import Mount, Route
 from starlette.staticfiles import StaticFiles
@@ -23,8 +23,10 @@ from raftctl.dashboard.access import Access
 from raftctl.dashboard.feed import Feed
 from raftctl.dashboard.one_file import PAGE
 from raftctl.views import data
+from raftd.base.reading import decode
 
 ELIGIBILITIES = ("ready", "cordoned", "draining")
+LONGEST_BODY_BYTES = 1024 * 1024
 LONGEST_RESULT_BYTES = 32 * 1024 * 1024
 
 NodeAction = Callable[[str], Awaitable[None]]
@@ -135,10 +137,15 @@ class Dashboard:
 
 
 async def _ids(request: Request) -> list[str]:
-    ids = await request.json()
-    if not isinstance(ids, list) or not all(isinstance(one, str) for one in ids):
-        raise InvalidRequest("the body must be a list of ids, such as t17 and j3")
-    return ids
+    body = bytearray()
+    try:
+        async for piece in request.stream():
+            body += piece
+            if len(body) > LONGEST_BODY_BYTES:
+                raise ValueError(f"it has more than {LONGEST_BODY_BYTES} bytes")
+        return decode(bytes(body), list[str])
+    except (ValueError, ClientDisconnect) as error:
+        raise InvalidRequest(f"the body must be a list of ids, such as t17 and j3: {error}") from None
 
 
 async def _refused(_: Request, error: Exception) -> Response:

@@ -16,7 +16,7 @@ import shlex
 import time
 from collections.abc import Collection, Iterable
 from pathlib import Path
-from typing import Final, NoReturn
+from typing import Annotated, Any, Final, NoReturn
 
 import msgspec
 
@@ -24,7 +24,7 @@ from raftctl.base.durations import iso
 from raftctl.base.record import Record
 from raftctl.discovery import slow_elections
 from raftctl.discovery.choice import state_home
-from raftctl.discovery.cluster_record import FORMAT, OLD_FORMAT, ClusterRecord, NodeRecord
+from raftctl.discovery.cluster_record import FORMAT, OLD_FORMAT, ClusterRecord, HexId, NodeRecord
 from raftctl.discovery.endpoints import (
     GO_THERE,
     NO_FILES,
@@ -46,6 +46,7 @@ from raftctl.discovery.process import (
     state_of,
 )
 from raftctl.errors import CliError
+from raftd.base.reading import decode, read_small
 from raftd.base.replacing import replacing
 from raftd.errors import ExitCode
 from raftd.security import join_file
@@ -90,7 +91,7 @@ class NodeProcess(Record):
         host: empty if version 0.2.0 has written the file.
     """
 
-    pid: int
+    pid: Annotated[int, msgspec.Meta(gt=0, lt=1 << 31)]
     started: str
     started_at: str
     directory: int | None = None
@@ -113,6 +114,12 @@ class NodeStatus(Record):
     word: str
     pid: int | None = None
     started_at: str | None = None
+
+
+class _Identity(Record):
+    """The part of a node's ``identity.json`` that raftctl reads."""
+
+    store_id: HexId
 
 
 class ClusterDirectory:
@@ -179,10 +186,10 @@ class ClusterDirectory:
     def read_cuts(self) -> frozenset[tuple[str, str]]:
         """Return the cuts between nodes (`raftctl.cluster.cuts`). Raises BrokenState if their file is damaged."""
         try:
-            return msgspec.json.decode(self.cuts_file.read_bytes(), type=frozenset[tuple[str, str]])
+            return decode(read_small(self.cuts_file), frozenset[tuple[str, str]])
         except FileNotFoundError:
             return frozenset()
-        except (ValueError, msgspec.DecodeError) as error:
+        except (OSError, ValueError) as error:
             raise BrokenState(
                 f"{self.cuts_file} cannot be read: {error}", f"raftctl heal -c {self.name}"
             ) from None
@@ -205,8 +212,8 @@ class ClusterDirectory:
 
     def store_id(self, node: NodeRecord) -> str | None:
         """Return the store id of a node, or None if it has not chosen one yet."""
-        with contextlib.suppress(OSError, ValueError, KeyError, TypeError):
-            return node.store_id or str(json.loads(self._identity_file(node.name).read_bytes())["store_id"])
+        with contextlib.suppress(OSError, ValueError):
+            return node.store_id or decode(read_small(self._identity_file(node.name)), _Identity).store_id
         return None
 
     def _identity_file(self, name: str) -> Path:
@@ -225,19 +232,19 @@ class ClusterDirectory:
     def read(self) -> ClusterRecord | None:
         """Return the cluster's record, or None if there is no such cluster. Raises BrokenState if it is damaged."""
         try:
-            text = self._record_file.read_bytes()
+            text = read_small(self._record_file)
         except (FileNotFoundError, NotADirectoryError):
             return None
         try:
-            found = json.loads(text)
+            found = decode(text, dict[str, Any])
             if found["format"] not in (OLD_FORMAT, FORMAT):
-                self._refuse(f"has format {found['format']}, but this raftctl reads format {FORMAT}")
+                self._refuse(f"has format {found['format']!r:.20}, but this raftctl reads format {FORMAT}")
             for node in found["nodes"]:
                 node.pop("leaving", None)  # earlier versions wrote this key
-            return msgspec.convert(found, ClusterRecord, strict=False)
-        except msgspec.ValidationError as error:
+            return decode(msgspec.json.encode(found), ClusterRecord, strict=False)
+        except ValueError as error:
             self._refuse(f"cannot be read: {error}")
-        except (ValueError, KeyError, TypeError, AttributeError, RecursionError):
+        except (KeyError, TypeError, AttributeError, RecursionError):
             self._refuse("cannot be read")
 
     def require(self, *, may_be_old: bool = False) -> ClusterRecord:
@@ -304,8 +311,8 @@ class ClusterDirectory:
     def process(self, name: str) -> NodeProcess | None:
         """Return the last process of a node, which may have ended; None if it is not known."""
         try:
-            found = msgspec.json.decode(self._pid_file(name).read_bytes(), type=NodeProcess)
-        except (OSError, ValueError, msgspec.DecodeError):
+            found = decode(read_small(self._pid_file(name)), NodeProcess)
+        except (OSError, ValueError):
             return self._lock_holder(name)
         if found.directory not in (None, self.inode):
             return None  # this directory is a copy, and the process belongs to the original cluster

@@ -2,8 +2,9 @@
 
 import re
 from collections.abc import Collection, Iterable
-from typing import Final
+from typing import Annotated, Final
 
+from msgspec import Meta
 from msgspec.structs import replace
 
 from raftctl.base.record import Record
@@ -21,11 +22,16 @@ only the owner of the cluster can read its join files."""
 
 _WORK_ID = r"[tj]\d+"
 
+HexId = Annotated[str, Meta(pattern=r"^[0-9a-f]{0,16}\Z")]
+_Name = Annotated[str, Meta(pattern=r"^\w[\w.-]{0,99}\Z")]
+"""The name of a node is also that of a directory, which ``node remove`` deletes."""
+
 
 class ClusterOptions(Record, forbid_unknown_fields=True):
     """The options with which every node of a cluster is started.
 
     Attributes:
+        slots: how many tasks each node runs at once. With 0, members run none, and each worker has one slot.
         config: the SHA-256 of the settings file; None without one.
         slow: whether elections take seconds, so that people can watch them.
         metrics: whether the nodes have metrics for Prometheus.
@@ -51,9 +57,9 @@ class NodeRecord(Record, omit_defaults=True, forbid_unknown_fields=True):
         replaces: the member that this node replaces, while it has not joined.
     """
 
-    name: str
-    store_id: str
-    port: int
+    name: _Name
+    store_id: HexId
+    port: Annotated[int, Meta(gt=0, lt=65535)]
     joined: bool = True
     worker: bool = False
     replaces: str = ""
@@ -81,7 +87,7 @@ class ClusterRecord(Record, forbid_unknown_fields=True):
     """
 
     name: str
-    cluster_id: str
+    cluster_id: HexId
     created_at: str
     options: ClusterOptions
     nodes: tuple[NodeRecord, ...]

@@ -12,12 +12,12 @@ from __future__ import annotations
 import json
 import os
 import re
-import tomllib
 from collections.abc import Mapping
 from pathlib import Path
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 from raftctl.errors import UsageError
+from raftd.base.reading import decode, read_small
 from raftd.base.replacing import replacing
 
 NAMES = ("cluster", "output", "timeout")
@@ -50,12 +50,10 @@ def read_file() -> Mapping[str, str]:
     """Return the contents of the settings file; empty if there is none. Raises UsageError if it is invalid."""
     path = config_file()
     try:
-        text = path.read_bytes()
+        found = decode(read_small(path), dict[str, Any], toml=True)
     except (FileNotFoundError, NotADirectoryError):
         return {}
-    try:
-        found = tomllib.loads(text.decode())
-    except (tomllib.TOMLDecodeError, UnicodeDecodeError) as error:
+    except ValueError as error:
         raise UsageError(f"{path} is not valid TOML: {error}", 'cluster = "test"') from None
     for name, value in found.items():
         if name not in NAMES:

@@ -13,6 +13,7 @@ from raftctl.discovery.choice import JOIN_FILE, chosen_address, resolve_cluster
 from raftctl.discovery.cluster_files import load_endpoints, local_nodes
 from raftctl.discovery.endpoints import Endpoints, start_elsewhere
 from raftctl.errors import CliError, UsageError
+from raftd.base.reading import read_small
 from raftd.security import join_file
 
 
@@ -96,7 +97,7 @@ def _of_task(own_node: str, local: Endpoints | None) -> Endpoints:
         local: the cluster, if it is a local one.
     """
     store_id, address, path = own_node.split(" ", 2)
-    token, certificates = os.environ.get("RAFTCTL_TOKEN", ""), Path(path).read_text(encoding="ascii")
+    token, certificates = os.environ.get("RAFTCTL_TOKEN", ""), read_small(Path(path)).decode("latin-1")
     found = local or Endpoints((), token, certificates, wake=start_elsewhere)
     found = replace(found, certificates=certificates, own_node=(address, int(store_id, 16)))
     return _with_token(replace(found, find_again=partial(_of_task, own_node, local)), token)

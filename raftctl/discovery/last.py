@@ -20,6 +20,7 @@ from pathlib import Path
 from raftctl.discovery.choice import state_home
 from raftctl.discovery.process import identify
 from raftctl.errors import CliError
+from raftd.base.reading import read_small
 from raftd.base.replacing import replacing
 
 _LEADER = "_leader"
@@ -47,7 +48,7 @@ def noted(cluster: str) -> tuple[str, str]:
     with contextlib.suppress(OSError, CliError, UnicodeDecodeError):
         file = _file(cluster)
         if file is not None:
-            task_id, _, request_id = file.read_text(encoding="utf-8").partition(" ")
+            task_id, _, request_id = read_small(file).decode().partition(" ")
             return task_id, request_id
     return "", ""
 
@@ -63,7 +64,7 @@ def note_leader(address: str) -> None:
 def noted_leader() -> str:
     """Return the argument of the last `note_leader`; empty if there is none. It can belong to another cluster."""
     with contextlib.suppress(OSError, CliError, UnicodeDecodeError):
-        return (state_home() / _LEADER).read_text(encoding="utf-8")
+        return read_small(state_home() / _LEADER).decode()
     return ""
 
 

@@ -142,7 +142,7 @@ def run(
         return
     if join_file is None:
         raise ConfigError("a node needs its join file", try_=HOW_TO_JOIN)
-    joined = read(join_file)
+    joined = read(join_file, verify=True)
     settings = load(context.obj, os.environ, config, joined.node_settings(join_file), joined.nodes_dir)
     from raftd.app.process import serve
 

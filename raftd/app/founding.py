@@ -116,12 +116,13 @@ def _found(config: Config, joined: JoinFile, runner: asyncio.Runner) -> None:
 
 def _checked_backup(config: Config, joined: JoinFile) -> Restoration:
     """Return the backup from which the cluster is made, after reading all of it."""
-    from raftd.backup.archive import Restoration  # slow to import, and few starts need it
+    from raftd.backup.archive import Restoration  # slow to import, and few starts need them
+    from raftd.backup.restore import check_restorable
 
     backup = Restoration.parse(joined.backup, config.join_file.parent)
     log.info("reading the backup %s", backup.path)
-    for _ in backup.parts():
-        pass
+    next(backup.parts())  # this refuses a missing file, and another backup
+    check_restorable(backup.path)
     return backup
 
 

@@ -24,8 +24,11 @@ from collections.abc import Generator, Iterator
 from contextlib import closing, contextmanager, suppress
 from dataclasses import asdict, dataclass
 from pathlib import Path
-from typing import BinaryIO
+from typing import Annotated, BinaryIO
 
+import msgspec
+
+from raftd.base.reading import decode, open_input
 from raftd.base.replacing import replacing
 from raftd.errors import ConfigError, Rejected, StorageError, UnknownFormat
 
@@ -40,6 +43,12 @@ MISSING = "missing"
 CHECKSUM = "sha256"
 
 PIECE_BYTES = 256 * 1024
+
+MAX_DATA_BYTES = 64 * 1024 * 1024
+"""The limit for members that are read into memory as a whole."""
+
+_Number = Annotated[int, msgspec.Meta(ge=0, le=10**14)]
+"""A count or a time. In Unix milliseconds, the limit is in the year 5138."""
 
 _BLOCK_BYTES = tarfile.BLOCKSIZE
 _END = bytes(2 * _BLOCK_BYTES)
@@ -61,21 +70,28 @@ class About:
     """
 
     cluster_id: str
-    epoch: int
-    index: int
-    made_at_ms: int
+    epoch: _Number
+    index: _Number
+    made_at_ms: _Number
     version: str
-    pending: int
-    running: int
-    succeeded: int
-    failed: int
-    cancelled: int
+    pending: _Number
+    running: _Number
+    succeeded: _Number
+    failed: _Number
+    cancelled: _Number
     without_results: bool = False
+
+
+class _Origin(msgspec.Struct):
+    """The keys of ``about.json`` that every format has."""
+
+    format: _Number
+    version: Annotated[str, msgspec.Meta(pattern=r"^[!-~]{1,64}\Z")]
 
 
 @dataclass(frozen=True, slots=True)
 class Checked:
-    """A backup that was read completely and is not damaged.
+    """A backup that was read completely and has the right checksum.
 
     Attributes:
         blob_count: how many inputs and results it contains.
@@ -143,12 +159,14 @@ class Part:
 
     def data(self) -> bytes:
         """Return all data. Raises ``StorageError``."""
+        if self.size_bytes > MAX_DATA_BYTES:
+            raise damaged(self._reader.path, f"its member {self.folder!r} has {self.size_bytes} bytes")
         return b"".join(self.pieces())
 
 
 class _Reader:
     def __init__(self, path: Path, file: BinaryIO) -> None:
-        self._path = path
+        self.path = path
         self._file = file
         self._hash = hashlib.sha256()
 
@@ -160,7 +178,7 @@ class _Reader:
                 found = part.data().decode(errors="replace")
                 end = padding(part.size_bytes) + _END
                 if found != checksum or self._file.read(len(end) + 1) != end:
-                    raise damaged(self._path, "its checksum is wrong")
+                    raise damaged(self.path, "its checksum is wrong")
                 return
             yield part
             for _ in part.pieces():  # skip what the caller did not read, but include it in the checksum
@@ -171,14 +189,16 @@ class _Reader:
         try:
             member = tarfile.TarInfo.frombuf(self.read(_BLOCK_BYTES), "utf-8", "surrogateescape")
         except tarfile.HeaderError as error:
-            raise damaged(self._path, str(error)) from None
+            raise damaged(self.path, str(error)) from None
+        if member.size < 0:
+            raise damaged(self.path, f"its member {member.name!r} has {member.size} bytes")
         return Part(self, member.name, member.size)
 
     def read(self, size_bytes: int) -> bytes:
         """Return exactly this many bytes."""
         data = self._file.read(size_bytes)
         if len(data) < size_bytes:
-            raise damaged(self._path, "its end is missing")
+            raise damaged(self.path, "its end is missing")
         self._hash.update(data)
         return data
 
@@ -193,7 +213,7 @@ def read_backup(path: Path) -> Generator[Part, None, None]:
         UnknownFormat: a newer version has written it.
         OSError: the file cannot be read.
     """
-    with path.open("rb") as file:
+    with open_input(path) as file:
         parts = _Reader(path, file).parts()
         about = next(parts, None)
         if about is None or about.folder != ABOUT:
@@ -210,15 +230,15 @@ def decode_about(path: Path, part: Part) -> About:
         UnknownFormat: a newer version has written it.
     """
     try:
-        found = json.loads(part.data())
-        version, made_by = found.pop("format"), found.get("version")
-        if version == FORMAT:
-            return About(**found)
-    except (ValueError, KeyError, TypeError, AttributeError) as error:
+        found = decode(data := part.data(), _Origin)
+        if found.format == FORMAT:
+            return decode(data, About)
+    except ValueError as error:
         raise damaged(path, f"{ABOUT} cannot be read: {error}") from None
     raise UnknownFormat(
-        f"{path} has format {version} and was made by version {made_by}; this version only knows format {FORMAT}",
-        try_=f"use version {made_by}",
+        f"{path} has format {found.format} and was made by version {found.version}; this version only knows "
+        f"format {FORMAT}",
+        try_=f"use version {found.version}",
     )
 
 
@@ -232,7 +252,7 @@ def check_backup(path: Path) -> Checked:
         if part.folder == BLOBS:
             blob_count += 1
         elif part.folder == MISSING:
-            missing_count = part.data().count(b"\n")
+            missing_count = sum(piece.count(b"\n") for piece in part.pieces())
         elif part.folder in (ONE_MACHINE, SURROUNDINGS):
             one_machine = True
     size_bytes = path.stat().st_size
@@ -279,7 +299,7 @@ def complete(file: BinaryIO) -> Checked:
 def checksum_of(path: Path) -> str:
     """Return the checksum at the end of a backup, without checking it. Raises ``OSError``."""
     length = len(encode_end("0" * 64))
-    with path.open("rb") as file:
+    with open_input(path) as file:
         file.seek(max(file.seek(0, 2) - length + _BLOCK_BYTES, 0))
         return file.read(64).decode(errors="replace")
 
@@ -318,8 +338,8 @@ class Restoration:
         """
         epoch, _, rest = word.partition(":")
         checksum, _, path = rest.partition(":")
-        if not epoch.isdecimal() or not path:
-            raise ConfigError(f"the backup must be EPOCH:CHECKSUM:FILE, not {word}")
+        if not epoch.isdecimal() or len(epoch) > 14 or not path.isprintable() or not path:
+            raise ConfigError(f"the backup must be EPOCH:CHECKSUM:FILE, not {word!r:.200}")
         return cls(int(epoch), checksum, directory / path)
 
     def __str__(self) -> str:

@@ -7,9 +7,11 @@ elect a leader, and the tasks in the backup would be lost.
 
 from __future__ import annotations
 
+import hashlib
 import shutil
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from contextlib import suppress
+from functools import partial
 from itertools import chain, groupby
 from pathlib import Path
 
@@ -20,14 +22,19 @@ from raftd.base.filesystem import FileSystem
 from raftd.blobs.disk import DiskBlobs
 from raftd.blobs.local import GROUP_BYTES
 from raftd.blobs.packs import SMALL_BYTES, Packs
-from raftd.blobs.ref import check_content, ref_of
+from raftd.blobs.ref import DEFAULT_MAX_BLOB_BYTES, check_content, check_size, ref_of
 from raftd.codec.snapshot import decode_snapshot, encode_snapshot
+from raftd.errors import StorageError, UnknownFormat
 from raftd.raft.types import Configuration
 from raftd.scheduler.machine import StateMachine
-from raftd.scheduler.members import Genesis
+from raftd.scheduler.members import Genesis, Member
+from raftd.scheduler.model import BlobRef
 from raftd.scheduler.state import FrozenState, State
 from raftd.storage.directory import BLOBS_DIRECTORY, SNAPSHOT_DIRECTORY
 from raftd.storage.snapshot_files import open_snapshots
+
+_Blobs = Iterable[tuple[str, int, Iterable[bytes]]]
+"""The digest, the size and the pieces of each blob."""
 
 
 def fill_from_backup(
@@ -51,6 +58,33 @@ def fill_from_backup(
     for name in (BLOBS_DIRECTORY, SNAPSHOT_DIRECTORY):
         with suppress(FileNotFoundError):
             shutil.rmtree(data_dir / name)
+    state, new = _first_state(source, genesis, partial(_store_blobs, fs, data_dir))
+    _write_snapshot(fs, data_dir, state, new, term)
+
+
+def check_restorable(path: Path) -> archive.Checked:
+    """Return what is in a backup, after doing in memory all that a founding member does with it.
+
+    Anybody can give a file the right checksum, so ``archive.check_backup`` alone does not show that it can be used.
+    Raises the errors of ``archive.read_backup``.
+    """
+    found = archive.check_backup(path)
+    genesis = Genesis(1, 1, (Member("n1", 1, "127.0.0.1:1", voter=True),))
+    try:
+        state, _ = _first_state(Restoration(0, found.checksum, path), genesis, _check_blobs)
+        if not 0 < decode_snapshot(encode_snapshot(state)).applied_index < 1 << 63:
+            raise ValueError("its log index is not valid")
+    except (UnknownFormat, MemoryError):
+        raise
+    except Exception as error:  # records that contradict each other can fail anywhere in the state machine
+        raise archive.damaged(path, f"its contents cannot be restored: {str(error)!r:.200}") from error
+    return found
+
+
+def _first_state(
+    source: Restoration, genesis: Genesis, store: Callable[[_Blobs], set[str]]
+) -> tuple[FrozenState, Genesis]:
+    """Return the first state and the genesis of the new cluster. ``store`` takes blobs, and returns their digests."""
     parts = source.parts()
     about = archive.decode_about(source.path, next(parts))
     state: State | None = None
@@ -63,22 +97,33 @@ def fill_from_backup(
             old_files = [part.data() for part in members]
         elif folder == archive.BLOBS:
             blobs = ((part.name, part.size_bytes, part.pieces()) for part in members)
-            stored = _store_blobs(fs, data_dir, blobs)
+            stored |= store(blobs)
     if state is None:
-        raise archive.damaged(source.path, "the tasks are missing")
+        raise StorageError("the tasks are missing")
     # Only those who have the backup or the join file of a member know the checksum, and they can read everything.
     state, converted = as_blobs(state, old_files, source.checksum.encode())
-    stored |= _store_blobs(fs, data_dir, ((digest, len(data), [data]) for digest, data in converted.items()))
+    stored |= store((digest, len(data), [data]) for digest, data in converted.items())
     epoch = max(source.epoch, about.epoch + 1)
     new = Genesis(genesis.cluster_id, epoch, genesis.members)
     StateMachine(state).apply_restoration(state.applied_index + 1, new, stored)
-    _write_snapshot(fs, data_dir, state.freeze(), new, term)
+    return state.freeze(), new
 
 
-def _store_blobs(
-    fs: FileSystem, data_dir: Path, blobs: Iterable[tuple[str, int, Iterable[bytes]]]
-) -> set[str]:
-    """Store blobs on this node, each given by its digest, its size and its pieces. Return their digests."""
+def _check_blobs(blobs: _Blobs) -> set[str]:
+    """Return the digests of blobs. Raises ``InvalidRequest`` if one is too large, or has other contents."""
+    digests: set[str] = set()
+    for digest, size_bytes, pieces in blobs:
+        check_size(size_bytes, DEFAULT_MAX_BLOB_BYTES)
+        hashed = hashlib.sha256()
+        for piece in pieces:
+            hashed.update(piece)
+        check_content(BlobRef(hashed.hexdigest(), size_bytes), digest, size_bytes)
+        digests.add(digest)
+    return digests
+
+
+def _store_blobs(fs: FileSystem, data_dir: Path, blobs: _Blobs) -> set[str]:
+    """Store blobs on this node. Return their digests."""
     directory = data_dir / BLOBS_DIRECTORY
     disk, packs = DiskBlobs(directory), Packs(fs, str(directory / "packs"))
     stored: set[str] = set()

@@ -7,9 +7,9 @@ must use the same values: see ``raftd.scheduler.model.Settings``.
 
 import difflib
 import ipaddress
+import os
 import re
 import sys
-import tomllib
 from collections.abc import Mapping
 from pathlib import Path
 from typing import Annotated, Any, Literal, get_args, get_origin
@@ -18,6 +18,7 @@ import msgspec
 from msgspec import Meta
 
 from raftd.base.addresses import DEFAULT_PORT, MAX_PORT, MAX_TEXT_CHARS, node_port, split_address
+from raftd.base.reading import decode, read_small
 from raftd.errors import ConfigError
 
 ENVIRONMENT_PREFIX = "RAFTD_"
@@ -57,7 +58,9 @@ class Config(msgspec.Struct, frozen=True):
         f"127.0.0.1:{DEFAULT_PORT}"
     )
     advertise: Annotated[str, Meta(description="HOST:PORT that others call, if it is not --listen.")] = ""
-    slots: Annotated[int, Meta(ge=1, le=1024, description="How many tasks run at the same time.")] = 1
+    slots: Annotated[
+        int, Meta(ge=0, le=1024, description="How many tasks run at the same time; 0 for none.")
+    ] = 1
     allow: Annotated[
         tuple[str, ...],
         Meta(description="Allow a kind of task that is off by default: shell, python or all."),
@@ -240,9 +243,9 @@ def _split_words(text: str) -> list[str]:
 
 
 def _to_path(_: type, value: object) -> Path:
-    if not isinstance(value, str | Path) or not value:
+    if not isinstance(value, str | Path) or not value or "\0" in str(value):
         raise ValueError("not a path")  # msgspec turns it into a ValidationError
-    return Path(value).expanduser()
+    return Path(os.path.expanduser(value))  # Path.expanduser raises RuntimeError for an unknown user
 
 
 SETTINGS = {
@@ -407,10 +410,10 @@ def _suggest(key: str) -> str:
 
 def _read_file(file: Path) -> dict[str, Any]:
     try:
-        return tomllib.loads(file.read_text(encoding="utf-8"))
+        return decode(read_small(file), dict[str, Any], toml=True)
     except OSError as error:
         raise ConfigError(f"cannot read the settings file {file}: {error.strerror}") from None
-    except (tomllib.TOMLDecodeError, UnicodeDecodeError) as error:
+    except ValueError as error:
         raise ConfigError(f"{file} is not valid TOML: {error}") from None
 
 

@@ -194,7 +194,7 @@ class RealFileSystem:
         return RealFile(_open(path, os.O_RDWR))
 
     def open_read(self, path: str) -> RealReadableFile:
-        return RealReadableFile(_open(path, os.O_RDONLY))
+        return RealReadableFile(_open(path, os.O_RDONLY | os.O_NONBLOCK))  # a named pipe would block
 
     def read(self, path: str) -> bytes:
         with os.fdopen(_open(path, os.O_RDONLY), "rb") as file:

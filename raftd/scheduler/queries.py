@@ -540,6 +540,8 @@ def _unfit(node: Node, wanted: TaskClass, silent: frozenset[str]) -> list[str]:
             reasons.append(f"label {name}={value} is missing")
         elif labels[name] != value:
             reasons.append(f"label {name} is {labels[name]}, not {value}")
-    if node.slots < slots:
+    if not node.slots:
+        reasons.append("it has no slots")
+    elif node.slots < slots:
         reasons.append(f"it has {node.slots} slot{'s' * (node.slots != 1)}, {slots} are needed")
     return reasons

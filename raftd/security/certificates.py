@@ -253,6 +253,27 @@ def owner_in(certificate: bytes) -> Owner:
     return owner_of(name.encode() for name in names.get_values_for_type(x509.DNSName))
 
 
+def check_pem(text: bytes, *, signing: bool) -> None:
+    """Raise ``ValueError`` unless a PEM text has intact keys, certificates, or both in the same order.
+
+    Args:
+        signing: whether these are signing keys. Each has a certificate, which it has signed itself.
+    """
+    parts = pem_parts(text)
+    try:
+        keys = [_private(one).public_key() for one in parts if b"PRIVATE KEY" in one]
+        found = [x509.load_pem_x509_certificate(one) for one in parts if b"PRIVATE KEY" not in one]
+        certified = [one.public_key() for one in found]
+        for one in found if signing else ():
+            one.verify_directly_issued_by(one)
+    except Exception as error:  # the library has many errors for this, without a common base class
+        raise ValueError("a key or a certificate in it is not valid") from error
+    if not (found if signing else keys) or b"".join(parts).split() != text.split():
+        raise ValueError("a key or a certificate in it is missing or incomplete")
+    if keys and found and keys != certified:
+        raise ValueError("its keys and certificates do not belong together")
+
+
 def validity_of(certificate: bytes) -> Validity:
     """Return when a node's certificate was issued, and when it ends."""
     found = x509.load_pem_x509_certificate(certificate)

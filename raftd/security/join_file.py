@@ -6,6 +6,7 @@ or for a person. ``raftctl cluster up`` writes those of a local cluster. A join 
     # Member m1 of cluster farm. This file contains secrets.
     # To use it: raftd run --join-file m1.join
     join_file = 1
+    signing_checksum = "..."
     role = "member"
     name = "m1"
     cluster = "farm"
@@ -26,12 +27,12 @@ import json
 import os
 import re
 import socket
-import tomllib
 from collections import Counter
 from collections.abc import Sequence
 from contextlib import suppress
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
+from zlib import crc32
 
 import msgspec
 
@@ -44,6 +45,7 @@ from raftd.base.config import (
     parse_member,
     split_reachable_address,
 )
+from raftd.base.reading import decode, read_small
 from raftd.base.replacing import replacing
 from raftd.errors import ConfigError, UnknownFormat
 
@@ -52,6 +54,7 @@ if TYPE_CHECKING:
 
 FORMAT = 1
 FORMAT_KEY = "join_file"
+CHECKSUM_KEY = "signing_checksum"
 
 MEMBER = "member"
 WORKER = "worker"
@@ -192,7 +195,7 @@ def _own_host(addresses: Sequence[str]) -> str:
         ConfigError: there is no way to any of them.
     """
     for host, port in (split_reachable_address("members", address) for address in addresses):
-        with suppress(socket.gaierror):
+        with suppress(socket.gaierror, UnicodeError):
             for family, kind, protocol, _, found in socket.getaddrinfo(host, port, type=socket.SOCK_DGRAM):
                 with suppress(OSError), socket.socket(family, kind, protocol) as probe:
                     probe.connect(found)  # this sends nothing: the kernel only chooses an address
@@ -298,35 +301,45 @@ def write(path: Path, content: JoinFile, *, replace: bool = False) -> None:
         raise
 
 
-def read(path: Path) -> JoinFile:
+def read(path: Path, *, verify: bool = False) -> JoinFile:
     """Read a join file.
+
+    Args:
+        verify: whether to load the keys and certificates, too. This is too slow for each command of raftctl, which
+            relies on their checksum.
 
     Raises:
         ConfigError: the file cannot be read, is damaged or is not a join file, or other users can read it.
         UnknownFormat: a newer version wrote the file.
     """
     try:
-        with path.open("rb") as file:
-            mode, data = os.fstat(file.fileno()).st_mode, file.read()
+        mode, data = path.stat().st_mode, read_small(path)
     except OSError as error:
         raise ConfigError(f"cannot read the join file {path}: {error.strerror}") from None
     if mode & 0o077:
         raise ConfigError(f"other users can read {path}, which contains secrets", try_=f"chmod 600 {path}")
     try:
-        document = tomllib.loads(data.decode())
-    except (tomllib.TOMLDecodeError, UnicodeDecodeError) as error:
+        document = decode(data, dict[str, Any], toml=True)
+    except ValueError as error:
         raise ConfigError(f"{path} is damaged, or is not a join file: {error}", try_=_COPY_AGAIN) from None
     if FORMAT_KEY not in document:
         raise ConfigError(f"{path} is not a join file", try_="raftctl cluster prepare writes join files")
     if (found := document.pop(FORMAT_KEY)) != FORMAT:
         raise UnknownFormat(
-            f"the join file {path} has format {found}, and this version of raftd knows only format {FORMAT}",
+            f"the join file {path} has format {found!r:.20}, and this version of raftd knows only format {FORMAT}",
             try_="install the version of raftd with which the file was written",
         )
+    checksum = document.pop(CHECKSUM_KEY, None)
     try:
-        content = msgspec.convert(document, JoinFile)
+        content = decode(msgspec.json.encode(document), JoinFile)
         _check(content)
-    except (msgspec.ValidationError, ConfigError) as error:
+        if checksum not in (None, _checksum(content)):
+            raise ValueError("a key or a certificate in it was changed")
+        if verify:
+            from raftd.security.certificates import check_pem  # slow to import
+
+            check_pem((content.signing_key + content.signing_certificates).encode(), signing=True)
+    except (ValueError, ConfigError) as error:
         raise ConfigError(f"the join file {path} is damaged: {error}", try_=_COPY_AGAIN) from None
     return content
 
@@ -345,10 +358,13 @@ def _check(content: JoinFile) -> None:
         split_reachable_address("address", content.address)
     if content.role == MEMBER and not (content.signing_key and (content.address or content.name in names)):
         raise ConfigError("it does not contain the identity of a member")
-    if content.role == MEMBER and content.signing_key.count("BEGIN") != content.signing_certificates.count(
-        "BEGIN"
-    ):
-        raise ConfigError("signing_key and signing_certificates do not belong together")
+    if not (content.token.isascii() and content.token.isprintable()):
+        raise ConfigError("its token contains characters that are not printable ASCII")
+
+
+def _checksum(content: JoinFile) -> str:
+    """Return the checksum of the keys and certificates. People may edit the other values."""
+    return f"{crc32((content.signing_key + content.signing_certificates).encode()):08x}"
 
 
 def _parsed(member: str) -> tuple[str, int, str]:
@@ -361,6 +377,7 @@ def _encode(file_name: str, content: JoinFile) -> str:
         f"# {content.role.capitalize()} {content.name} of cluster {content.cluster}. This file contains secrets.",
         f"# To use it: {content.command(file_name)}",
         f"{FORMAT_KEY} = {FORMAT}",
+        f'{CHECKSUM_KEY} = "{_checksum(content)}"',
     ]
     if content.backup:
         name = content.backup.split(":", 2)[-1]  # the name can contain colons

@@ -34,8 +34,10 @@ import sys
 import threading
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager, suppress
+from typing import Any
 
 from raftd.base.filesystem import FileSystem, Lock, LockHeld, NoLocks, RealFileSystem
+from raftd.base.reading import decode
 from raftd.errors import StorageError
 from raftd.raft.types import Entry, HardState, Snapshot
 from raftd.scheduler.members import Member
@@ -49,6 +51,7 @@ from raftd.storage.identity import (
     check_version,
     find_inodes,
     is_copy,
+    read_file,
     read_identity,
     read_incarnation,
     replace_file,
@@ -541,7 +544,7 @@ class WorkerDirectory(OpenDirectory):
         """
         path = f"{self.path}/{NODES_FILE}"
         try:
-            document = json.loads(self._fs.read(path))
+            document = decode(read_file(self._fs, path), dict[str, Any])
             if document["format"] != NODES_FORMAT:
                 raise ValueError(f"unknown format {document['format']}")
             return tuple(

@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import json
 from collections.abc import Callable
+from contextlib import closing
 from dataclasses import dataclass
 from typing import Any
 from zlib import crc32
@@ -17,6 +18,7 @@ from zlib import crc32
 from raftd import __version__
 from raftd.base.filesystem import FileSystem, Inode
 from raftd.base.formats import BASE_FORMAT, check_format
+from raftd.base.reading import MAX_BYTES, decode
 from raftd.errors import WrongIdentity
 from raftd.storage.refusals import Condemned, CopiedDirectory, DamagedLog, OldDirectory
 
@@ -67,7 +69,7 @@ def write_identity(fs: FileSystem, directory: str, identity: Identity) -> None:
 def read_identity(fs: FileSystem, directory: str) -> Identity:
     """Return the identity. Raises ``DamagedLog``, ``UnknownFormat``; ``OSError``."""
     path = f"{directory}/{IDENTITY_FILE}"
-    fields = unseal(path, fs.read(path))
+    fields = unseal(path, read_file(fs, path))
     try:
         return Identity(
             int(fields["cluster_id"], 16),
@@ -85,7 +87,7 @@ def check_version(fs: FileSystem, directory: str) -> None:
     Raises ``OldDirectory``, ``DamagedLog``, ``UnknownFormat``; ``OSError``.
     """
     path = f"{directory}/{IDENTITY_FILE}"
-    if fs.exists(path) and int((fields := unseal(path, fs.read(path)))["format"]) < BASE_FORMAT:
+    if fs.exists(path) and int((fields := unseal(path, read_file(fs, path)))["format"]) < BASE_FORMAT:
         raise OldDirectory(directory, str(fields.get("version", "0.1.0")))
 
 
@@ -119,7 +121,7 @@ def write_incarnation(fs: FileSystem, directory: str, store_id: int, incarnation
     }
     replace_file(fs, directory, INCARNATION_FILE, lambda temp: seal({**fields, "own_inode": fs.inode(temp)}))
     path = f"{directory}/{INCARNATION_FILE}"
-    if unseal(path, fs.read(path))["own_inode"] != list(fs.inode(path)):
+    if unseal(path, read_file(fs, path))["own_inode"] != list(fs.inode(path)):
         # Some FUSE file systems compute the inode from the path. The next start would take the file for a copy.
         replace_file(fs, directory, INCARNATION_FILE, seal(fields))
 
@@ -133,7 +135,7 @@ def read_incarnation(fs: FileSystem, directory: str, store_id: int) -> Incarnati
     """
     path = f"{directory}/{INCARNATION_FILE}"
     try:
-        fields = unseal(path, fs.read(path))
+        fields = unseal(path, read_file(fs, path))
     except FileNotFoundError as error:
         found = (
             "the file is missing. Somebody deleted it, or raftd did: if the cluster has refused a node for good, and "
@@ -210,7 +212,7 @@ def check_condemned(fs: FileSystem, directory: str) -> None:
     """Refuse a directory that must not be used again. Raises ``Condemned``, ``DamagedLog``; ``OSError``."""
     path = f"{directory}/{CONDEMNED_FILE}"
     if fs.exists(path):
-        raise Condemned(directory, str(unseal(path, fs.read(path)).get("reason", "")))
+        raise Condemned(directory, str(unseal(path, read_file(fs, path)).get("reason", "")))
 
 
 def check_identity(
@@ -248,6 +250,12 @@ def check_identity(
         )
 
 
+def read_file(fs: FileSystem, path: str) -> bytes:
+    """Return the content of a small file; of one that is too large, only the beginning. Raises ``OSError``."""
+    with closing(fs.open_read(path)) as file:
+        return file.pread(MAX_BYTES, 0)
+
+
 def replace_file(fs: FileSystem, directory: str, name: str, data: bytes | Callable[[str], bytes]) -> None:
     """Replace the content of a small file atomically and durably. Raises ``OSError``.
 
@@ -275,11 +283,9 @@ def seal(fields: dict[str, Any]) -> bytes:
 def unseal(path: str, data: bytes) -> dict[str, Any]:
     """Return the fields that ``seal`` has written to this file. Raises ``DamagedLog``, ``UnknownFormat``."""
     try:
-        fields = json.loads(data)
-        if not isinstance(fields, dict):
-            raise TypeError("not an object")
+        fields = decode(data, dict[str, Any])
         checksum = fields.pop("checksum")
-    except (ValueError, TypeError, KeyError) as error:
+    except (ValueError, KeyError) as error:
         raise DamagedLog(path, 0, f"it is not valid: {error}") from error
     if checksum != _checksum(fields):
         raise DamagedLog(path, 0, "wrong checksum")

@@ -14,7 +14,9 @@ from __future__ import annotations
 from pathlib import Path
 
 from raftd.base.filesystem import FileSystem
+from raftd.base.reading import read_small
 from raftd.errors import ConfigError
+from raftd.security.certificates import check_pem
 from raftd.storage.identity import replace_file
 from raftd.storage.refusals import StorageFailed
 
@@ -54,20 +56,22 @@ def read_own(directory: str) -> bytes:
     """Return the private key and the certificate of a node, in one PEM text. A worker first has only a key.
 
     Raises:
-        ConfigError: the file cannot be read.
+        ConfigError: the file cannot be read, or is damaged.
     """
-    return _read(Path(directory, CERTIFICATE_FILE))
+    return _read(Path(directory, CERTIFICATE_FILE), signing=False)
 
 
 def read_trusted(directory: str) -> bytes:
     """Return the certificates of the signing keys that a node accepts. Raises ``ConfigError``."""
-    return _read(Path(directory, TRUSTED_FILE))
+    return _read(Path(directory, TRUSTED_FILE), signing=True)
 
 
-def _read(path: Path) -> bytes:
+def _read(path: Path, *, signing: bool) -> bytes:
     try:
-        return path.read_bytes()
-    except OSError as error:
+        check_pem(text := read_small(path), signing=signing)
+    except (OSError, ValueError) as error:
+        why = getattr(error, "strerror", error)
         raise ConfigError(
-            f"cannot read {path}: {error.strerror}", try_="start the node with an empty data directory"
+            f"cannot read {path}: {why}", "start the node with an empty data directory"
         ) from None
+    return text

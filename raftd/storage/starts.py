@@ -12,7 +12,7 @@ from collections.abc import Mapping
 from typing import NamedTuple
 
 from raftd.base.filesystem import FileSystem
-from raftd.storage.identity import replace_file, seal, unseal
+from raftd.storage.identity import read_file, replace_file, seal, unseal
 from raftd.storage.refusals import DamagedLog, StorageFailed
 
 STARTS_FILE = "starts.json"
@@ -86,7 +86,7 @@ class Starts:
 
     def _read(self, name: str, table: str) -> dict[int, int]:
         path = f"{self._directory}/{name}"
-        fields = unseal(path, self._fs.read(path)) if self._fs.exists(path) else {}
+        fields = unseal(path, read_file(self._fs, path)) if self._fs.exists(path) else {}
         try:
             return {int(key, 16): int(value) for key, value in fields.get(table, {}).items()}
         except (ValueError, TypeError, AttributeError) as error:

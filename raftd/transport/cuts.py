@@ -15,7 +15,7 @@ import logging
 from collections.abc import Callable
 from pathlib import Path
 
-import msgspec
+from raftd.base.reading import decode, read_small
 
 log = logging.getLogger(__name__)
 
@@ -89,8 +89,8 @@ class FaultTable:
             content = _content_of(self._file)
             if content == self._content:
                 return self._cuts
-            cuts = msgspec.json.decode(content, type=list[Cut])
-        except (OSError, ValueError, msgspec.DecodeError) as error:
+            cuts = decode(content, list[Cut])
+        except (OSError, ValueError) as error:
             if str(error) != self._problem:
                 log.warning("cannot read %s: %s; the cuts stay as they were", self._file, error)
             self._problem = str(error)
@@ -101,6 +101,6 @@ class FaultTable:
 
 def _content_of(file: Path) -> bytes:
     try:
-        return file.read_bytes()
+        return read_small(file)
     except FileNotFoundError:
         return _NO_CUTS

@@ -168,7 +168,7 @@ def test_a_directory_that_cannot_be_created_exits_3(raftd: Raftd, tmp_path: Path
 @pytest.mark.parametrize(
     "arguments",
     [
-        ("--slots", "0"),
+        ("--slots", "-1"),
         ("--slots", "many"),
         ("--advertise", "0.0.0.0:7411"),
         ("--no-such-flag",),

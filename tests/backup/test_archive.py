@@ -16,7 +16,10 @@ from raftd.backup.archive import (
     encode_end,
     encode_member,
 )
+from raftd.blobs.ref import ref_of
+from raftd.codec.snapshot import encode_snapshot
 from raftd.errors import StorageError, UnknownFormat
+from tests.scheduler.world import World
 
 ABOUT = About("00000000000000c1", 1, 19, 1_800_000_000_000, "0.1.0", 4, 3, 2, 1, 0)
 
@@ -28,10 +31,12 @@ def content(*members: bytes) -> bytes:
     return data + encode_end(hashlib.sha256(data).hexdigest())
 
 
+BLOB = f"blobs/{ref_of(b'result').digest}"
+STATE = encode_member("state/00000000", b"".join(encode_snapshot(World().state.freeze())))
 WHOLE = content(
     encode_about(ABOUT),
-    encode_member("state/00000000", b"state" * 300),
-    encode_member("blobs/" + "ab" * 32, b"result"),
+    STATE,
+    encode_member(BLOB, b"result"),
     encode_member("missing", b"cd\nef\n"),
 )
 
@@ -44,7 +49,7 @@ def test_it_is_an_archive_that_other_programs_can_list(tmp_path: Path) -> None:
     assert (found.size_bytes, found.blob_count, found.missing_count) == (len(WHOLE), 1, 2)
     with tarfile.open(path) as archive:
         assert archive.getnames() == [
-            "about.json", "state/00000000", "blobs/" + "ab" * 32, "missing", "sha256"
+            "about.json", "state/00000000", BLOB, "missing", "sha256"
         ]  # fmt: skip
 
 

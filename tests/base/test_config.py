@@ -215,4 +215,5 @@ def test_an_unreadable_settings_file_is_reported(tmp_path: Path) -> None:
 def test_settings_and_records_have_the_same_limits_for_labels() -> None:
     assert config.MAX_LABELS == model.MAX_LABELS
     assert addresses.MAX_TEXT_CHARS == nodes.MAX_TEXT_CHARS
-    assert refused({"slots": 0}).endswith(f" to {model.MAX_SLOTS}")
+    assert load({**DATA, "slots": 0}, {}, None).slots == 0
+    assert refused({"slots": -1}).endswith(f" to {model.MAX_SLOTS}")

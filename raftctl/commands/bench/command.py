@@ -103,7 +103,11 @@ def _allowed(status: Status, names: Sequence[str]) -> tuple[list[str], dict[str,
     Raises:
         CliError: it cannot run one that the user has named.
     """
-    kinds = {kind for row in status.nodes for kind in row.kinds}
+    kinds = {kind for row in status.nodes if row.slots for kind in row.kinds}
+    if not kinds:
+        raise CliError(
+            "nothing can be measured: no node has slots", "raftctl node add --worker", ExitCode.REJECTED
+        )
     chosen, skipped = [], {}
     for name in names or MEASUREMENTS:
         kind = MEASUREMENTS[name].kind

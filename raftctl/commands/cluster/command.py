@@ -39,7 +39,12 @@ RESTORED_COMMANDS = ("raftctl task list --state pending", "raftctl node uncordon
 
 Slots = Annotated[
     int | None,
-    typer.Option(metavar="N", min=1, max=1024, help="Tasks that a node runs at once; 1 in a new cluster."),
+    typer.Option(
+        metavar="N",
+        min=0,
+        max=1024,
+        help="Tasks that a node runs at once; 1 at first. With 0, workers keep 1.",
+    ),
 ]
 Allow = Annotated[
     list[str] | None,

@@ -83,12 +83,12 @@ def checked_backup(asked: Invocation, path: Path | None, *, elsewhere: bool) -> 
     """
     if path is None:
         return None
-    from raftd.backup.archive import check_backup
+    from raftd.backup.restore import check_restorable  # slow to import
 
     if elsewhere and not (path.name.isascii() and path.name.isprintable()):
         raise UsageError(f"the name of {path} may only contain ASCII characters", "rename the file")
     with interrupts.raising():
-        found = check_backup(path)
+        found = check_restorable(path)
     if elsewhere and found.one_machine and found.about.pending + found.about.running:
         say(
             asked,

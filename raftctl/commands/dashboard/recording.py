@@ -98,10 +98,11 @@ async def replay(
       raftctl replay monday.gz --open
       raftctl replay monday.gz --html monday.html
     """
+    messages = read_messages(file, lambda warning: output.say(asked, printable(warning)))
     if html is not None:
         if open_ or port is not None:
             raise UsageError("--html writes a file, so it cannot be combined with --open or --port")
-        page = recorded_page(read_messages(file))
+        page = recorded_page(messages)
         with naming_file(html), _create(html) as written:
             size_bytes = written.write(page.encode())
         _print_complete(asked, html, size_bytes)
@@ -109,5 +110,5 @@ async def replay(
     check_packages()
     from raftctl.dashboard.server import recording_app  # needs the packages that were just checked
 
-    page = recorded_page(read_messages(file))
+    page = recorded_page(messages)
     await serve_page(asked, port, partial(recording_app, page), before_token="/page/", opens=open_)

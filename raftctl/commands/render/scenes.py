@@ -18,7 +18,13 @@ from types import MappingProxyType
 from typing import Final
 
 from raftctl.cli.input_files import read_file
-from raftd.tasks.render.bundle import DATA_SUFFIXES, INTEGRATORS, name_attribute
+from raftd.tasks.render.bundle import (
+    DATA_SUFFIXES,
+    INTEGRATORS,
+    MAX_UNPACKED_BYTES,
+    MAX_XML_BYTES,
+    name_attribute,
+)
 
 ROOT_NAME: Final = "scene.xml"
 MAX_INCLUDE_DEPTH: Final = 15
@@ -47,7 +53,10 @@ def make_bundle(scene: Path, parameters: Mapping[str, str] = _NO_PARAMETERS) -> 
         OSError: a file cannot be read.
     """
     files: dict[str, bytes] = {}
-    files[ROOT_NAME] = _rewrite(scene, scene.parent, files, depth=0, parameters=parameters)
+    try:
+        files[ROOT_NAME] = _rewrite(scene, scene.parent, files, {}, depth=0, parameters=parameters)
+    except RecursionError:
+        raise BundleError(f"{scene}: its elements are nested too deeply") from None
     return _zip(files)
 
 
@@ -79,7 +88,7 @@ def frame_of(scene: Path, parameters: Mapping[str, str] = _NO_PARAMETERS) -> dic
         element = tree.find(f".//sensor/{place}")
         value = "" if element is None else element.get("value", "")
         value = defaults.get(value, value)
-        if value.isdecimal() and int(value):
+        if value.isdecimal() and len(value) < 20 and int(value):
             found[name] = int(value)
     return found
 
@@ -88,19 +97,24 @@ def _rewrite(
     document: Path,
     root: Path,
     files: dict[str, bytes],
+    included: dict[Path, bytes],
     depth: int,
     parameters: Mapping[str, str] = _NO_PARAMETERS,
 ) -> bytes:
     """Put every file that an XML file names into the dictionary `files`.
 
     Return the XML. In it, the names inside the bundle replace the paths on this machine.
+
+    Args:
+        included: the results for files that were included before. Otherwise 15 files that each include the next one
+            ten times would take years.
     """
     if depth > MAX_INCLUDE_DEPTH:
         raise BundleError(
             f"{document}: includes are nested more than {MAX_INCLUDE_DEPTH} deep; does a file include itself?"
         )
     try:
-        tree = ET.fromstring(read_file(document))
+        tree = ET.fromstring(read_file(document, max_bytes=MAX_XML_BYTES))
     except (ET.ParseError, ValueError, LookupError) as error:
         raise BundleError(f"{document}: not well-formed XML: {error}") from error
     if tree.tag != "scene":
@@ -121,7 +135,10 @@ def _rewrite(
         if attribute is None:
             continue
         source = _find(element.get(attribute, ""), document, root)
-        content = _rewrite(source, root, files, depth + 1) if element.tag == "include" else read_file(source)
+        if element.tag != "include":
+            content = read_file(source, max_bytes=MAX_UNPACKED_BYTES)
+        elif not (content := included.get(source, b"")):
+            content = included[source] = _rewrite(source, root, files, included, depth + 1)
         name = _name_inside(source, content)
         if Path(name).suffix.casefold() not in DATA_SUFFIXES:
             raise BundleError(

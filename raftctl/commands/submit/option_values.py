@@ -23,9 +23,9 @@ def pair(option: str, text: str) -> tuple[str, str]:
     return key, value
 
 
-def content(path: str, timeout_s: float | None = None) -> bytes:
+def content(path: str, timeout_s: float | None = None, *, max_bytes: int | None = None) -> bytes:
     """Return the contents of a file, or of standard input for ``-``."""
-    return read_stdin(timeout_s) if path == "-" else read_file(Path(path), timeout_s)
+    return read_stdin(timeout_s) if path == "-" else read_file(Path(path), timeout_s, max_bytes=max_bytes)
 
 
 def array_range(text: str | None, max_failures: int, at_once: int = 0) -> ArrayRange | None:

@@ -5,6 +5,7 @@ A file contains one submission as a JSON object, several as a list or one per li
 """
 
 import json
+import os
 import re
 from collections.abc import Collection, Iterator, Mapping
 from contextlib import contextmanager
@@ -21,6 +22,7 @@ from raftctl.commands.submit.option_values import array_range, backoff, content,
 from raftctl.errors import CliError, UsageError
 
 _EXAMPLE = '{"kind": "sleep", "args": ["1"], "retries": 2}'
+_MAX_FILE_BYTES = 256 * 1024 * 1024
 _NOT_BLANK = re.compile(r"\S")
 
 _Word = str | int | float | bool
@@ -70,7 +72,7 @@ async def from_file(path: str, earlier: EarlierWork, timeout_s: float | None) ->
         CliError: it names a task or job that does not exist.
     """
     name = "standard input" if path == "-" else path
-    documents = _documents(content(path, timeout_s), name)
+    documents = _documents(content(path, timeout_s, max_bytes=_MAX_FILE_BYTES), name)
     if len(documents) == 1 and isinstance(documents[0], dict) and "tasks" in documents[0]:
         return await _graph(documents[0], name, earlier)
     if len(documents) == 1 and isinstance(documents[0], list):
@@ -101,6 +103,8 @@ def _documents(data: bytes, name: str) -> list[Any]:
             f"{name} is not valid JSON: {error.msg} in line {error.lineno}",
             f"one submission like {_EXAMPLE}, a list of them, or one per line",
         ) from None
+    except ValueError:
+        raise UsageError(f"{name} contains a number with too many digits") from None
     return documents
 
 
@@ -114,6 +118,8 @@ def _naming(place: str) -> Iterator[None]:
         place += f", key {key.rstrip('`')}" if key else ""
         problem = problem[0].lower() + problem[1:].replace("`", "")
         raise UsageError(f"{place}: {problem}", f"correct it; a task looks like {_EXAMPLE}") from None
+    except UnicodeEncodeError as error:  # JSON can contain half of a character, such as \ud800
+        raise UsageError(f"{place}: {error.object!a:.80} is not valid text") from None
     except CliError as error:
         raise CliError(f"{place}: {error.message}", error.try_, error.exit_code) from None
 
@@ -172,8 +178,8 @@ async def _task(document: Any, positions: Mapping[str, int], earlier: EarlierWor
             inputs += [text] if text.startswith("#") else await earlier.files(text)
     submission = replace(
         plain,
-        args=tuple(map(str, written.args)),
-        env={key: str(value) for key, value in written.env.items()},
+        args=tuple(map(_text, written.args)),
+        env={_text(key): _text(value) for key, value in written.env.items()},
         require={key: str(value) for key, value in written.require.items()},
         payload=written.stdin.encode(),
         backoff=backoff(written.backoff or None),
@@ -186,6 +192,12 @@ async def _task(document: Any, positions: Mapping[str, int], earlier: EarlierWor
         request_id=written.request_id,
     )
     return GraphTask(submission, tuple(edges))
+
+
+def _text(word: _Word) -> str:
+    """Return an argument or a variable as text. Raises UnicodeEncodeError if no program could get it."""
+    os.fsencode(text := str(word))
+    return text
 
 
 def _array(written: _Written) -> ArrayRange | None:

@@ -7,11 +7,19 @@ from msgspec.structs import replace
 
 from raftctl.cluster.join_files import Backup
 from raftctl.cluster.request import UpRequest
+from raftctl.cluster.spawn import run_options
+from raftctl.discovery.cluster_files import ClusterDirectory
 from raftctl.discovery.cluster_record import ClusterOptions, ClusterRecord, NodeRecord
 from raftctl.errors import CliError, UsageError
 from raftd.errors import ExitCode
 
 RECORD = ClusterRecord("c", "c" * 16, "now", ClusterOptions(), (NodeRecord("n1", "1" * 16, 4001),), True)
+
+
+def test_without_slots_on_members_each_worker_has_one(directory: ClusterDirectory) -> None:
+    record = replace(RECORD, options=UpRequest(slots=0).options())
+    assert "--slots=0" in run_options(directory, record, NodeRecord("n1", "01", 4001))
+    assert "--slots=1" in run_options(directory, record, NodeRecord("w1", "", 4003, worker=True))
 
 
 def test_programs_and_functions_are_allowed_unless_the_user_says_otherwise() -> None:

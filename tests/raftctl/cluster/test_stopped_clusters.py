@@ -52,7 +52,7 @@ def states(raftctl: Raftctl) -> list[str]:
 def test_wrong_arguments_are_refused(raftctl: Raftctl, directory: ClusterDirectory) -> None:
     for words in (
         "-n 0",
-        "--slots 0",
+        "--slots -1",
         "Not_A_Name",
         "--allow render-tile",
         "--config /no/such/file",

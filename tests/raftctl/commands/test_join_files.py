@@ -12,7 +12,7 @@ from raftctl.cli.dispatch import run
 from raftd.backup.archive import Restoration, checksum_of, encode_about, encode_member
 from raftd.errors import ExitCode
 from raftd.security import join_file
-from tests.backup.test_archive import ABOUT, WHOLE, content
+from tests.backup.test_archive import ABOUT, STATE, WHOLE, content
 from tests.raftctl.commands.conftest import Shell
 from tests.raftctl.harness.cluster import CERTIFICATES, Cluster
 
@@ -70,7 +70,7 @@ def test_prepare_warns_about_tasks_that_need_the_machine_of_a_local_cluster(
     capsys: pytest.CaptureFixture[str],
 ) -> None:
     Path("local.backup").write_bytes(
-        content(encode_about(ABOUT), encode_member("surroundings/ab", b"HOME=/"))
+        content(encode_about(ABOUT), STATE, encode_member("surroundings/ab", b"HOME=/"))
     )
     assert run(["cluster", "prepare", "farm", *HOSTS, "--from", "local.backup"]) == ExitCode.OK
     assert "warning: tasks of a local cluster need" in capsys.readouterr().err

@@ -47,8 +47,10 @@ class Browser:
         return await self._ask("GET", path, headers, b"")
 
     async def post(self, path: str, value: Any = None, headers: dict[str, str] = OWN) -> Answer:
-        """Send a POST request with a value as JSON."""
-        return await self._ask("POST", path, headers, json.dumps(value).encode())
+        """Send a POST request with a value as JSON, or with these bytes."""
+        return await self._ask(
+            "POST", path, headers, value if isinstance(value, bytes) else json.dumps(value).encode()
+        )
 
     async def _ask(self, method: str, path: str, headers: dict[str, str], body: bytes) -> Answer:
         sent: list[Message] = []

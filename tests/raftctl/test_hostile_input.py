@@ -1,0 +1,330 @@
+"""Every reader of files and requests either accepts its input, or refuses it with one short line."""
+
+from __future__ import annotations
+
+import gzip
+import json
+import os
+import tarfile
+from collections.abc import Callable
+from contextlib import suppress
+from dataclasses import dataclass, replace
+from pathlib import Path
+
+import msgspec
+import pytest
+from hypothesis import HealthCheck, example, given, settings
+from hypothesis import strategies as st
+
+from raftctl.cli.dispatch import run
+from raftctl.cluster.request import UpRequest
+from raftctl.commands.render.scenes import BundleError, frame_of, make_bundle
+from raftctl.dashboard import recording
+from raftctl.discovery import defaults
+from raftctl.discovery.cluster_files import ClusterDirectory
+from raftctl.discovery.find import find_endpoints
+from raftctl.errors import CliError
+from raftd.app.cli import exit_code
+from raftd.backup.archive import encode_about, encode_header, encode_member
+from raftd.backup.restore import check_restorable
+from raftd.base import config
+from raftd.base.filesystem import RealFileSystem
+from raftd.codec.snapshot import encode_snapshot
+from raftd.errors import ConfigError, RaftdError, StorageError
+from raftd.security import join_file
+from raftd.security.certificates import create_key, create_signer
+from raftd.security.encryption import Encryption
+from raftd.storage import identity, key_files
+from raftd.transport.cuts import FaultTable
+from tests.backup.test_archive import ABOUT, BLOB, STATE, WHOLE, content
+from tests.raftctl.cluster.test_layout import RECORD
+from tests.raftctl.dashboard.test_server import Browser, with_browser
+from tests.raftctl.harness.cluster import Cluster
+from tests.scheduler.world import World
+
+MEMBER = join_file.prepare("farm", ["m1:7411"])[0]
+FIRST = b'{"now": 1, "type": "everything"}\n'
+LATER = b'{"now": 2, "type": "state"}\n'
+BRACKETS = b"[" * 100_000
+JUNK = (
+    b"", b"-1", b"1" + b"0" * 30, b"9" * 5000, b"0x" + b"f" * 5000, b"1e999", b"null", b"[]", b"{}", b'"', b"\xff",
+    b"\n", b"\\n", b"\\u0000", b"\\ud800", b"~x", b"..", b"a." * 30_000, BRACKETS, b"<a>" * 5000 + b"</a>" * 5000,
+)  # fmt: skip
+
+
+@dataclass(frozen=True, slots=True)
+class Reader:
+    """A reader, and a valid input for it.
+
+    Attributes:
+        pack: turns an input into the file, for example by adding the right checksum.
+        in_node: whether raftd reads it. Then its errors need an exit code at which systemd does not restart it.
+    """
+
+    file: str
+    valid: bytes
+    read: Callable[[Path], object]
+    pack: Callable[[bytes], bytes] = bytes
+    in_node: bool = False
+
+
+def join_text(*, checksum: bool = True) -> bytes:
+    """Return the join file of a member. Earlier versions wrote no checksum."""
+    lines = join_file._encode("m1.join", MEMBER).splitlines(keepends=True)
+    return "".join(line for line in lines if checksum or join_file.CHECKSUM_KEY not in line).encode()
+
+
+def node_settings(joined: Path | None = None, file: Path | None = None) -> config.Config:
+    found = MEMBER if joined is None else join_file.read(joined, verify=True)
+    return config.load({}, {}, file, found.node_settings(Path("m1.join")), found.nodes_dir)
+
+
+def state_with_tasks() -> bytes:
+    world = World(["n1"])
+    world.occupy(world.submit())
+    world.submit()
+    return b"".join(encode_snapshot(world.state.freeze()))
+
+
+def sealed(data: bytes) -> bytes:
+    with suppress(ValueError, TypeError, RecursionError):
+        return identity.seal(json.loads(data))
+    return data
+
+
+def scene(path: Path) -> None:
+    try:
+        make_bundle(path)
+    except BundleError as error:
+        raise CliError(str(error)) from None
+    frame_of(path)
+
+
+def command(*words: str) -> Callable[[Path], object]:
+    return lambda path: run([*words, str(path)])
+
+
+def readers(cluster: Cluster) -> dict[str, Reader]:
+    """Return all readers. Their files are relative to one directory, which is also that of settings and clusters."""
+
+    def request(path: Path) -> None:
+        async def post(browser: Browser, _: list[str]) -> None:
+            for action in ("/cancel", "/retry"):
+                assert (await browser.post(action, body)).status in (200, 400)
+
+        body = path.read_bytes()
+        with_browser(cluster, post)
+
+    fs, local, toml = (
+        RealFileSystem(),
+        ClusterDirectory("c"),
+        b'slots = 2\ndata_dir = "/d"\nallow = ["shell"]\n',
+    )
+    about = json.dumps({"format": 1, **msgspec.to_builtins(ABOUT)}).encode()
+    store = b'{"cluster_id": "c1", "store_id": "0000000000000001", "name": "n1", "incarnation": 1, "inodes": [[1, 2]]}'
+    first = {"id": 1, "kind": "sleep", "args": ["1"], "retries": 1, "delay": "1s"}
+    graph = json.dumps({"tasks": [first, {"kind": "noop", "after": [1]}]}).encode()
+    cuts = b'[["n1", "n2"]]'
+    return {
+        "join file of a node": Reader("m1.join", join_text(checksum=False), node_settings, in_node=True),
+        "join file of a client": Reader(
+            "m1.join",
+            join_text(),
+            lambda path: Encryption(find_endpoints(address=f"@{path}").certificates.encode()),
+        ),
+        "settings of a node": Reader("raftd.toml", toml, lambda path: node_settings(file=path), in_node=True),
+        "settings of a cluster": Reader("raftd.toml", toml, lambda path: UpRequest(config=path).options()),
+        "config.toml": Reader("raftctl/config.toml", b'timeout = "30s"\n', lambda _: defaults.read_file()),
+        "cluster.json": Reader("raftctl/c/cluster.json", msgspec.json.encode(RECORD), lambda _: local.read()),
+        "pid.json": Reader(
+            "raftctl/c/n1/pid.json",
+            b'{"pid": 1, "started": "2", "started_at": ""}',
+            lambda _: local.running("n1"),
+        ),
+        "cuts of a cluster": Reader("raftctl/c/cuts.json", cuts, lambda _: local.read_cuts()),
+        "cuts of a node": Reader("cuts.json", cuts, lambda path: FaultTable("n1", path).refresh()),
+        "identity": Reader(
+            "identity.json", store, lambda path: identity.read_identity(fs, str(path.parent)), sealed, True
+        ),
+        "incarnation": Reader(
+            "incarnation.json",
+            store,
+            lambda path: identity.read_incarnation(fs, str(path.parent), 1),
+            sealed,
+            True,
+        ),
+        "own key": Reader(
+            "certificate.pem", create_key(), lambda path: key_files.read_own(str(path.parent)), in_node=True
+        ),
+        "trusted certificates": Reader(
+            "trusted.pem",
+            MEMBER.signer.certificate,
+            lambda path: key_files.read_trusted(str(path.parent)),
+            in_node=True,
+        ),
+        "backup": Reader("b", WHOLE, check_restorable, in_node=True),
+        "about.json in a backup": Reader(
+            "b",
+            about,
+            command("backup", "--check"),
+            lambda data: content(encode_member("about.json", data), STATE),
+        ),
+        "state in a backup": Reader(
+            "b",
+            state_with_tasks(),
+            check_restorable,
+            lambda data: content(encode_about(ABOUT), encode_member("state/0", data)),
+            True,
+        ),
+        "recording": Reader(
+            "r", gzip.compress(FIRST + LATER, mtime=0), lambda path: list(recording.read_messages(path))
+        ),
+        "messages": Reader(
+            "r", FIRST + LATER, lambda path: list(recording.read_messages(path)), gzip.compress
+        ),
+        "request of a page": Reader("body", b'["t1", "j2"]', request),
+        "submissions": Reader("s.json", graph, command("submit", "--file")),
+        "scene": Reader(
+            "s.xml", b'<scene><sensor><film><integer name="width" value="8"/></film></sensor></scene>', scene
+        ),
+    }
+
+
+@pytest.fixture
+def table(
+    cluster: Cluster, joined: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> dict[str, Reader]:
+    for name in ("XDG_STATE_HOME", "XDG_CONFIG_HOME"):
+        monkeypatch.setenv(name, str(tmp_path))
+    return readers(cluster)
+
+
+def refusal(reader: Reader, directory: Path, create: Callable[[Path], object]) -> str:
+    """Return the message with which the reader refuses a file; empty if it accepts it."""
+    path = directory / reader.file
+    path.parent.mkdir(parents=True, exist_ok=True)
+    create(path)
+    try:
+        reader.read(path)
+    except RaftdError as error:
+        message, ends_node = error.message, exit_code(error) in (2, 3)
+    except OSError as error:  # raftctl prints it as one line, and `DataDirectory` makes it a StorageError
+        message, ends_node = str(error), reader.pack is sealed
+    else:
+        return ""
+    finally:
+        path.unlink()
+    assert ends_node or not reader.in_node, message
+    return message
+
+
+def writing(data: bytes) -> Callable[[Path], None]:
+    def write(path: Path) -> None:
+        path.touch(0o600)
+        path.write_bytes(data)
+
+    return write
+
+
+def test_the_table_has_valid_inputs(
+    table: dict[str, Reader], tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    for name, reader in table.items():
+        assert not refusal(reader, tmp_path, writing(reader.pack(reader.valid))), name
+        assert "error" not in capsys.readouterr().err, name
+
+
+@settings(max_examples=25, suppress_health_check=list(HealthCheck))
+@given(
+    place=st.integers(0, 1 << 16), length=st.integers(0, 4), new=st.sampled_from(JUNK) | st.binary(max_size=4)
+)
+@example(place=0, length=1 << 20, new=BRACKETS)
+@example(place=0, length=1 << 20, new=b"a = " + BRACKETS)
+def test_any_input_is_accepted_or_gets_one_line(
+    table: dict[str, Reader],
+    tmp_path: Path,
+    capsys: pytest.CaptureFixture[str],
+    place: int,
+    length: int,
+    new: bytes,
+) -> None:
+    for name, reader in table.items():
+        start = place % len(reader.valid)
+        changed = reader.valid[:start] + new + reader.valid[start + length :]
+        message = refusal(reader, tmp_path, writing(reader.pack(changed)))
+        assert message.isprintable(), name
+        assert "this is a bug" not in capsys.readouterr().err, name
+
+
+@pytest.mark.parametrize(
+    "create", [os.mkfifo, lambda path: path.symlink_to("/dev/zero")], ids=["pipe", "zeros"]
+)
+def test_files_without_an_end_are_refused(
+    table: dict[str, Reader], tmp_path: Path, create: Callable[[Path], object]
+) -> None:
+    for name in table.keys() - {
+        "request of a page",
+        "submissions",
+        "scene",
+    }:  # the last two wait for a writer
+        message = refusal(table[name], tmp_path, create)
+        assert message or name in ("pid.json", "cuts of a node", "about.json in a backup"), name
+
+
+@pytest.mark.parametrize("name", ["join file of a node", "join file of a client"])
+def test_a_changed_letter_in_a_key_is_found(table: dict[str, Reader], tmp_path: Path, name: str) -> None:
+    valid = table[name].valid
+    for place in range(valid.index(b"-----BEGIN"), len(valid) - 5, 13):
+        changed = valid[:place] + (b"z" if valid[place] < ord("a") else b"A") + valid[place + 1 :]
+        assert "damaged" in refusal(table[name], tmp_path, writing(changed)), place
+
+
+def test_a_key_needs_its_own_certificate(tmp_path: Path) -> None:
+    other = msgspec.structs.replace(MEMBER, signing_key=create_signer(1).key.decode())
+    join_file.write(tmp_path / "m1.join", other)
+    with pytest.raises(ConfigError, match="do not belong together"):
+        join_file.read(tmp_path / "m1.join", verify=True)
+
+
+def negative_size() -> bytes:
+    member = tarfile.TarInfo("missing")
+    member.size = -1
+    return member.tobuf(tarfile.GNU_FORMAT)
+
+
+@pytest.mark.parametrize(
+    ("members", "problem"),
+    [
+        ((encode_about(ABOUT), encode_member("state/0", b"junk" * 9)), "cannot be restored"),
+        ((encode_about(ABOUT),), "the tasks are missing"),
+        ((encode_about(ABOUT), STATE, encode_member(BLOB, b"other")), "have the digest"),
+        ((encode_about(ABOUT), STATE, negative_size()), "has -1 bytes"),
+        ((encode_about(replace(ABOUT, made_at_ms=10**30)), STATE), "made_at_ms"),
+        ((encode_header("about.json", 1 << 40),), "has 1099511627776 bytes"),
+    ],
+    ids=["junk", "no state", "wrong blob", "size", "date", "huge"],
+)
+def test_the_right_checksum_is_not_enough_for_a_backup(
+    tmp_path: Path, members: tuple[bytes, ...], problem: str
+) -> None:
+    (tmp_path / "b").write_bytes(content(*members))
+    with pytest.raises(StorageError, match=problem):
+        check_restorable(tmp_path / "b")
+
+
+@pytest.mark.parametrize("limit", ["MAX_MESSAGE_BYTES", "MAX_TOTAL_BYTES", "MAX_MESSAGES"])
+def test_a_recording_has_limits(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, limit: str) -> None:
+    monkeypatch.setattr(recording, limit, 100)
+    (tmp_path / "r").write_bytes(gzip.compress(FIRST + LATER * 100 + b" " * 100 + LATER))
+    with pytest.raises(CliError, match="unpacks to more"):
+        list(recording.read_messages(tmp_path / "r"))
+
+
+def test_damage_in_a_recording_is_never_silent(tmp_path: Path) -> None:
+    valid = gzip.compress(FIRST + LATER * 9)
+    for place in range(10, len(valid)):  # after the header, whose date means nothing
+        (tmp_path / "r").write_bytes(valid[:place] + bytes([valid[place] ^ 1]) + valid[place + 1 :])
+        warnings: list[str] = []
+        with suppress(CliError):
+            found = list(recording.read_messages(tmp_path / "r", warnings.append))
+            assert warnings or found == [FIRST, *[LATER] * 9]
