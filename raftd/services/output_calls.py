@@ -160,6 +160,8 @@ class OutputCalls(MemberService):
             try:
                 async with aclosing(self._ask(node, asked, context, limit_s)) as responses:
                     async for response in responses:
+                        if self._member.members.node(node.name) is None:
+                            raise PeerUnreachable(f"{node.name} has left the cluster")
                         sent = True
                         response.node = attempt.node
                         yield response
