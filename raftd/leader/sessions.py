@@ -64,6 +64,7 @@ from raftd.scheduler.commands import Command, ForgetNode, SetWaiting
 from raftd.scheduler.file_names import STDIN
 from raftd.scheduler.model import FencingToken, Health
 from raftd.scheduler.model import Node as Executor
+from raftd.scheduler.nodes import still_leaving
 from raftd.scheduler.queries import assignments
 from raftd.scheduler.replies import (
     Assigned,
@@ -304,6 +305,8 @@ class Sessions:
                 f"{hello.incarnation}, but the latest incarnation of this store is {node.incarnation}",
                 try_="this copy lacks later changes: remove the node, and let it join with a new directory",
             )
+        if node is not None and node.dismissal and node.incarnation != hello.incarnation:
+            raise Unavailable(still_leaving(node).message)  # after a Welcome, it would count as ready
         if self._leases.given_up(hello.name, hello.incarnation) or (
             node is not None and same and node.incarnation == hello.incarnation and _lost(node.health)
         ):

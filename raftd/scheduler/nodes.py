@@ -376,13 +376,10 @@ def _refuse_worker(ctx: ApplyContext, command: RegisterNode) -> Refused | None:
     old = ctx.state.node_of(command.store_id)
     if command.invitation and not ctx.state.admits(command.invitation, old, ctx.now_ms):
         return invitation_ended(command.name)
-    if old is None or not old.dismissal:
-        return None
-    if command.invitation != old.invitation:
-        return still_leaving(old)
     # A new incarnation would end the attempts of the old one before their leases have ended.
-    is_finishing = command.incarnation == old.incarnation and not old.is_locked_out
-    return None if is_finishing else invitation_ended(old.name)
+    if old is not None and old.dismissal and (old.is_locked_out or old.incarnation != command.incarnation):
+        return still_leaving(old)
+    return None
 
 
 def invitation_ended(name: str) -> Refused:
@@ -395,12 +392,8 @@ def invitation_ended(name: str) -> Refused:
 
 
 def still_leaving(node: Node) -> Refused:
-    """Return the refusal for a dismissed worker that comes back with another invitation."""
-    return Refused(
-        "unavailable",
-        f"{node.name} can use its new invitation when its old leases have ended",
-        retryable=True,
-    )
+    """Return the refusal for a dismissed worker that has started again. It may have a new invitation."""
+    return Refused("unavailable", f"{node.name} must wait until its old leases have ended", retryable=True)
 
 
 def _conflicting_nodes(state: State, command: RegisterNode) -> tuple[Node, ...]:

@@ -107,9 +107,10 @@ def test_a_worker_of_a_withdrawn_invitation_only_finishes_its_tasks() -> None:
     assert world.do(Uninvite("farm")) == Uninvited((NodeSet("w7", 1),))
     world.do(Invite("farm", "worker", b"new"))
     assert world.refused(Occupy(world.submit(), "w7", 1, 1))
-    for command in (SetEligibility("w7", Eligibility.READY), worker("w7", 2), worker("w8")):
+    for command in (SetEligibility("w7", Eligibility.READY), worker("w8")):
         assert world.refused(command) == "store_removed"
-    assert world.refused(worker("w7", 2, b"new")) == "unavailable"
+    for digest in (DIGEST, b"new"):
+        assert world.refused(worker("w7", 2, digest)) == "unavailable"
     world.do(NodeLost("w7", 1, (world.attempt(1).token,)))
     world.do(worker("w7"))
     assert not world.state.nodes["w7"].is_ready
