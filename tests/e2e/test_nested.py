@@ -35,7 +35,7 @@ def test_a_task_is_a_user_of_its_cluster_until_it_ends(pair: Cluster, node: str)
     task_id = pair.submit("--wait", "--require", f"at={node}", *shell(script))
     output = pair.run("logs", task_id)
     assert output.stdout.startswith("t")
-    assert "may not call SetSettings" in output.stderr
+    assert "SetSettings needs the role operator" in output.stderr
     token = (pair.home / "token").read_text().strip()
     with (
         Client(replace(pair.endpoints(pair.nodes()["n1"]["address"]), token=token)) as late,

@@ -58,7 +58,7 @@ REPEATED = {
 
 READS = (
     "Get GetJob ListJobs List Status Explain Watch Logs NodeInfo Members WatchMembers GetSettings "
-    "Stat GetCopies GetInvitations WatchRaft ReadLog ListAttempts Backup"
+    "Stat GetCopies GetInvitations WatchRaft ReadLog ListAttempts Backup WhoAmI"
 )
 
 
