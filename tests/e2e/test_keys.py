@@ -17,11 +17,10 @@ from tests.support import wait_until
 pytestmark = pytest.mark.nightly  # tests/raftctl/commands/test_keys.py has each step, without processes
 
 ASKS_THE_CLUSTER = """
-import os, time, raftctl
+import os, raftctl
+from tests.support import wait_until
 with raftctl.Client(timeout_s=120) as client:
-    while not os.path.exists("end"):
-        client.status()
-        time.sleep(0.1)
+    wait_until(lambda: client.status() and os.path.exists("end"), 900, "the end of the test")
 """
 
 

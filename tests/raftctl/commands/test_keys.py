@@ -231,6 +231,7 @@ def test_a_worker_whose_invitation_has_ended_gets_the_new_key(cluster: Cluster, 
     cluster.start_worker("w1")
     state = cluster.nodes["n1"].member.state
     state.invitations = tuple(replace(one, ends_ms=1) for one in state.invitations)
+    cluster.invite("later", "viewer")  # this deletes the invitations that have ended and have no workers
     renew(raftctl)
     assert cluster.nodes["w1"].serving.local.encryption.trusted == file_of("n1").signer.certificate
 
@@ -257,6 +258,7 @@ def test_a_renewal_waits_for_a_leader_that_has_stopped(
 
 
 @pytest.mark.cluster(3)
+@pytest.mark.nightly  # it takes three renewals
 def test_a_new_key_is_replaced_if_the_next_leader_lacks_it_or_a_member_is_removed(
     cluster: Cluster, raftctl: Raftctl
 ) -> None:
