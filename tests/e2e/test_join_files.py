@@ -132,7 +132,7 @@ def test_workers_and_persons_join_by_invitation(farm: Cluster, start: Start) -> 
 
     # The worker finishes its task. Then it ends with a code at which systemd does not restart it.
     farm.run(*member[:2], "node", "cordon", "n1")
-    farm.run(*member[:2], "submit", "sleep", "3s")
+    farm.run(*member[:2], "submit", "sleep", "5")
     wait_until(lambda: farm.json(*member[:2], "task", "info", "t1")["state"] == "running", 60, "t1 runs")
     farm.run(*member, "uninvite", "gpu")
     farm.run(*member[:2], "wait", "t1")
