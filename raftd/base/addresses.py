@@ -13,7 +13,7 @@ MAX_TEXT_CHARS = 256
 """The limit for addresses and labels in ``raftd.scheduler.nodes``. It is checked here too, because otherwise the node
 would start and every leader would refuse it."""
 
-_ADDRESS = r"(\[(?P<v6>[0-9A-Fa-f:.%]+)\]|(?P<host>[^\s:\[\]]+)):(?P<port>[0-9]{1,5})"
+_ADDRESS = r"(\[(?P<v6>[0-9A-Fa-f:.%]+)\]|(?P<host>[^\s\x00-\x1f:\[\]]+)):(?P<port>[0-9]{1,5})"
 
 
 def split_address(address: str) -> tuple[str, int]:

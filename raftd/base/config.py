@@ -309,6 +309,10 @@ def split_reachable_address(source: str, address: str) -> tuple[str, int]:
     host, port = split_address(address)
     if len(address) > MAX_TEXT_CHARS:
         raise ConfigError(f"{source}: an address can have at most {MAX_TEXT_CHARS} characters")
+    try:
+        host.encode("idna")  # as sockets do
+    except UnicodeError:
+        raise ConfigError(f"{source}: {host!r} is not the name or the address of a machine") from None
     if not port or node_port(port) > MAX_PORT:
         raise ConfigError(
             f"{source} = {address}: a node needs a fixed port, and also the next one",

@@ -21,9 +21,13 @@ MAX_TOML_DOTS = 2000
 
 def open_input(path: Path) -> BinaryIO:
     """Open a file for reading. A named pipe without a writer is empty, and does not block. Raises ``OSError``."""
-    file = open(path, "rb", opener=lambda name, flags: os.open(name, flags | os.O_NONBLOCK))  # noqa: SIM115
-    os.set_blocking(file.fileno(), True)
-    return file
+    return open(path, "rb", opener=_open_at_once)
+
+
+def _open_at_once(path: str, flags: int) -> int:
+    descriptor = os.open(path, flags | os.O_NONBLOCK)
+    os.set_blocking(descriptor, True)
+    return descriptor
 
 
 def read_small(path: Path) -> bytes:

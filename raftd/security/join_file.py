@@ -195,7 +195,7 @@ def _own_host(addresses: Sequence[str]) -> str:
         ConfigError: there is no way to any of them.
     """
     for host, port in (split_reachable_address("members", address) for address in addresses):
-        with suppress(socket.gaierror, UnicodeError):
+        with suppress(socket.gaierror):
             for family, kind, protocol, _, found in socket.getaddrinfo(host, port, type=socket.SOCK_DGRAM):
                 with suppress(OSError), socket.socket(family, kind, protocol) as probe:
                     probe.connect(found)  # this sends nothing: the kernel only chooses an address

@@ -170,6 +170,7 @@ def test_addresses_are_split_into_host_and_port() -> None:
 @pytest.mark.parametrize(
     ("text", "said"),
     [
+        ('listen = "a..b:7000"', "is not the name or the address of a machine"),
         ("slots = ", "is not valid TOML"),
         ("slot = 1", "unknown setting 'slot'"),
         ('role = "worker"', "role does not exist any more: the join file says who a node is"),

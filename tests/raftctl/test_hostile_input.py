@@ -104,45 +104,10 @@ def command(*words: str) -> Callable[[Path], object]:
     return lambda path: run([*words, str(path)])
 
 
-def readers(cluster: Cluster) -> dict[str, Reader]:
-    """Return all readers. Their files are relative to one directory, which is also that of settings and clusters."""
-
-    def request(path: Path) -> None:
-        async def post(browser: Browser, _: list[str]) -> None:
-            for action in ("/cancel", "/retry"):
-                assert (await browser.post(action, body)).status in (200, 400)
-
-        body = path.read_bytes()
-        with_browser(cluster, post)
-
-    fs, local, toml = (
-        RealFileSystem(),
-        ClusterDirectory("c"),
-        b'slots = 2\ndata_dir = "/d"\nallow = ["shell"]\n',
-    )
-    about = json.dumps({"format": 1, **msgspec.to_builtins(ABOUT)}).encode()
+def data_directory_readers() -> dict[str, Reader]:
+    fs = RealFileSystem()
     store = b'{"cluster_id": "c1", "store_id": "0000000000000001", "name": "n1", "incarnation": 1, "inodes": [[1, 2]]}'
-    first = {"id": 1, "kind": "sleep", "args": ["1"], "retries": 1, "delay": "1s"}
-    graph = json.dumps({"tasks": [first, {"kind": "noop", "after": [1]}]}).encode()
-    cuts = b'[["n1", "n2"]]'
     return {
-        "join file of a node": Reader("m1.join", join_text(checksum=False), node_settings, in_node=True),
-        "join file of a client": Reader(
-            "m1.join",
-            join_text(),
-            lambda path: Encryption(find_endpoints(address=f"@{path}").certificates.encode()),
-        ),
-        "settings of a node": Reader("raftd.toml", toml, lambda path: node_settings(file=path), in_node=True),
-        "settings of a cluster": Reader("raftd.toml", toml, lambda path: UpRequest(config=path).options()),
-        "config.toml": Reader("raftctl/config.toml", b'timeout = "30s"\n', lambda _: defaults.read_file()),
-        "cluster.json": Reader("raftctl/c/cluster.json", msgspec.json.encode(RECORD), lambda _: local.read()),
-        "pid.json": Reader(
-            "raftctl/c/n1/pid.json",
-            b'{"pid": 1, "started": "2", "started_at": ""}',
-            lambda _: local.running("n1"),
-        ),
-        "cuts of a cluster": Reader("raftctl/c/cuts.json", cuts, lambda _: local.read_cuts()),
-        "cuts of a node": Reader("cuts.json", cuts, lambda path: FaultTable("n1", path).refresh()),
         "identity": Reader(
             "identity.json", store, lambda path: identity.read_identity(fs, str(path.parent)), sealed, True
         ),
@@ -162,6 +127,47 @@ def readers(cluster: Cluster) -> dict[str, Reader]:
             lambda path: key_files.read_trusted(str(path.parent)),
             in_node=True,
         ),
+    }
+
+
+def readers(cluster: Cluster) -> dict[str, Reader]:
+    """Return all readers. Their files are relative to one directory, which is also that of settings and clusters."""
+
+    def request(path: Path) -> None:
+        async def post(browser: Browser, _: list[str]) -> None:
+            for action in ("/cancel", "/retry"):
+                assert (await browser.post(action, body)).status in (200, 400)
+
+        body = path.read_bytes()
+        with_browser(cluster, post)
+
+    local, toml = (
+        ClusterDirectory("c"),
+        b'slots = 2\ndata_dir = "/d"\nallow = ["shell"]\n',
+    )
+    about = json.dumps({"format": 1, **msgspec.to_builtins(ABOUT)}).encode()
+    first = {"id": 1, "kind": "sleep", "args": ["1"], "retries": 1, "delay": "1s"}
+    graph = json.dumps({"tasks": [first, {"kind": "noop", "after": [1]}]}).encode()
+    cuts = b'[["n1", "n2"]]'
+    return {
+        **data_directory_readers(),
+        "join file of a node": Reader("m1.join", join_text(checksum=False), node_settings, in_node=True),
+        "join file of a client": Reader(
+            "m1.join",
+            join_text(),
+            lambda path: Encryption(find_endpoints(address=f"@{path}").certificates.encode()),
+        ),
+        "settings of a node": Reader("raftd.toml", toml, lambda path: node_settings(file=path), in_node=True),
+        "settings of a cluster": Reader("raftd.toml", toml, lambda path: UpRequest(config=path).options()),
+        "config.toml": Reader("raftctl/config.toml", b'timeout = "30s"\n', lambda _: defaults.read_file()),
+        "cluster.json": Reader("raftctl/c/cluster.json", msgspec.json.encode(RECORD), lambda _: local.read()),
+        "pid.json": Reader(
+            "raftctl/c/n1/pid.json",
+            b'{"pid": 1, "started": "2", "started_at": ""}',
+            lambda _: local.running("n1"),
+        ),
+        "cuts of a cluster": Reader("raftctl/c/cuts.json", cuts, lambda _: local.read_cuts()),
+        "cuts of a node": Reader("cuts.json", cuts, lambda path: FaultTable("n1", path).refresh()),
         "backup": Reader("b", WHOLE, check_restorable, in_node=True),
         "about.json in a backup": Reader(
             "b",
