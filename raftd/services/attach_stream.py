@@ -6,6 +6,7 @@ from collections.abc import AsyncIterator
 
 from raftd.codec.attach_messages import DOWN, decode_up
 from raftd.errors import InvalidRequest, PeerUnreachable
+from raftd.leader.session import MAX_PER_MESSAGE
 from raftd.pb import scheduler_pb2 as pb
 from raftd.scheduler.attach import AttachDown, AttachUp
 from raftd.services.grpc_status import Context
@@ -33,6 +34,8 @@ async def serve_executor(
                 raise InvalidRequest(
                     f"{caller.node} has the certificate of a worker, but claims another role"
                 )
+            if len(request.ended) > MAX_PER_MESSAGE:  # to convert 100,000 of them would block the leader
+                raise InvalidRequest(f"{caller.node} reports more than {MAX_PER_MESSAGE} ends in one message")
             yield decode_up(request, caller.node, caller.store_id)
 
     async def write(message: AttachDown) -> None:

@@ -171,6 +171,18 @@ def test_a_hello_with_a_bad_value_is_refused(liar: Liar, hello: dict[str, Any]) 
     assert liar.leader.state.nodes["w1"] == before
 
 
+def test_too_many_ends_in_one_message_end_the_stream(liar: Liar) -> None:
+    assert "more than 256" in liar.attach(pb.AttachUp(ended=[pb.AttemptEnded(**liar.start())] * 257))
+
+
+def test_only_its_own_waiting_attempts_get_into_the_log(liar: Liar) -> None:
+    liar.restart()
+    others = [pb.FencingToken(epoch=1, counter=number) for number in range(2000)]
+    before = liar.cluster.index
+    assert liar.attach(pb.AttachUp(waiting=pb.Waiting(attempts=others))) == ""
+    assert liar.cluster.index == before
+
+
 def test_the_address_of_another_node_hides_nothing(liar: Liar) -> None:
     async def answering() -> set[str]:
         async with AsyncClient(liar.cluster.endpoints) as client:
