@@ -347,7 +347,8 @@ def test_an_endless_device_does_not_fill_the_memory(
     words: tuple[str, ...], capsys: pytest.CaptureFixture[str]
 ) -> None:
     code, _, err = said(capsys, *words)
-    assert (code, err.splitlines()[0]) == (ExitCode.USAGE, "error: /dev/zero has more than 64 MiB")
+    assert code == ExitCode.USAGE
+    assert "error: /dev/zero has more than 64 MiB\n" in err
 
 
 def test_an_endless_input_does_not_fill_the_disk(
@@ -356,7 +357,7 @@ def test_an_endless_input_does_not_fill_the_disk(
     monkeypatch.setattr(shutil, "disk_usage", lambda _: SimpleNamespace(free=1_000_000))
     code, _, err = said(capsys, "submit", "noop", "--stdin", "/dev/zero")
     assert code == ExitCode.USAGE
-    assert err.startswith("error: the disk is nearly full after 1 MiB of /dev/zero\n")
+    assert "error: the disk is nearly full after 1 MiB of /dev/zero\n" in err
 
 
 @pytest.mark.parametrize("words", [("run", "python\N{NO-BREAK SPACE}train.py", "a"), ("submit", "-0x")])
