@@ -448,6 +448,15 @@ def test_links_in_documents_exist() -> None:
     assert_none(dead, "a dead link")
 
 
+def test_each_row_about_security_names_its_tests() -> None:
+    rows = [line for line in lines_of(ROOT / "docs" / "SECURITY.md") if line.startswith("| ")][1:]
+    named = [re.findall(r"`(\S+\.py)`", row.split(" | ")[-1]) for row in rows]
+    assert all(named)
+    assert_none(
+        [name for row in named for name in row if not (ROOT / "tests" / name).exists()], "no such test"
+    )
+
+
 def test_documents_that_the_code_names_exist() -> None:
     mention = re.compile(r"(?<![\w/])docs/[\w./-]+\.\w+(?:#[\w-]+)?")
     dead = [

@@ -104,7 +104,9 @@ class KeyCalls(MemberService):
                     )
                     informed.add(node.store_id)
                 except RaftdError as error:
-                    missing[node.name] = f"{error.message} (try: {error.try_ or advice.format(node.name)})"
+                    # An operator must not be told to type what a worker suggests.
+                    its_own = error.try_ if self._member.members.name_of(node.store_id) else ""
+                    missing[node.name] = f"{error.message} (try: {its_own or advice.format(node.name)})"
 
         await asyncio.gather(*(ask_some() for _ in range(AT_ONCE)))
         return missing
