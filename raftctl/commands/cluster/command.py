@@ -37,6 +37,18 @@ RESTORED_BYTES_PER_S = 5e6
 FIRST_COMMANDS = ("raftctl submit sleep 2 --array 0-99", "raftctl status --watch", "raftctl dashboard --open")
 RESTORED_COMMANDS = ("raftctl task list --state pending", "raftctl node uncordon --all")
 
+NodeCount = Annotated[
+    int | None,
+    typer.Option(
+        "-n", "--nodes", metavar="N", min=1, max=MAX_SIZE, help=f"Number of nodes. [default: {DEFAULT_SIZE}]"
+    ),
+]
+WorkerCount = Annotated[
+    int | None,
+    typer.Option(
+        metavar="N", min=0, max=MAX_WORKERS, help="Additional nodes that only run tasks. [default: 0]"
+    ),
+]
 Slots = Annotated[
     int | None,
     typer.Option(metavar="N", min=1, max=1024, help="Tasks that a node runs at once; 1 in a new cluster."),
@@ -70,23 +82,8 @@ Wait = Annotated[bool, typer.Option("--wait/--no-wait", help="Wait until the clu
 async def up(
     asked: Invocation,
     cluster_name: Name = None,
-    nodes: Annotated[
-        int | None,
-        typer.Option(
-            "-n",
-            "--nodes",
-            metavar="N",
-            min=1,
-            max=MAX_SIZE,
-            help=f"Number of nodes. [default: {DEFAULT_SIZE}]",
-        ),
-    ] = None,
-    workers: Annotated[
-        int | None,
-        typer.Option(
-            metavar="N", min=0, max=MAX_WORKERS, help="Additional nodes that only run tasks. [default: 0]"
-        ),
-    ] = None,
+    nodes: NodeCount = None,
+    workers: WorkerCount = None,
     slots: Slots = None,
     allow: Allow = None,
     fault_injection: FaultInjection = None,
