@@ -228,6 +228,10 @@ class Download:
             self._file.close()
             raise
 
+    def __del__(self) -> None:
+        # A thread opens the download. If its caller is cancelled meanwhile, nothing else can close it.
+        self._file.close()
+
     def _verify(self) -> None:
         try:
             found = hashlib.file_digest(self._file, "sha256").hexdigest()
