@@ -32,7 +32,7 @@ from raftd.node.member_views import Members
 from raftd.node.node import Node
 from raftd.services.grpc_status import Context, leader_pair, remaining_s
 from raftd.services.proved_caller import check_still_allowed, proved_caller
-from raftd.transport.caller import ERROR_KEY, FORWARDED_KEY, Caller, CallFailed, Purpose
+from raftd.transport.caller import BROKEN_KEY, ERROR_KEY, FORWARDED_KEY, Caller, CallFailed, Purpose
 from raftd.transport.channels import RemoteNode
 
 log = logging.getLogger(__name__)
@@ -217,11 +217,12 @@ class Forwarder:
         """
         if failed.peer_refused:
             raise failed.error_here(self._caller.local.name, leader.name) from None
-        code = dict(failed.trailing).get(ERROR_KEY)
+        trailing = dict(failed.trailing)
+        code = trailing.get(ERROR_KEY)
         if code in NOTHING_HAPPENED:
             raise _TryAgainError(failed.error()) from None
-        lost = code == PeerUnreachable.code or (code is None and failed.code in _NO_ANSWER)
-        if lost and repeatable:
+        lost = BROKEN_KEY in trailing or (code is None and failed.code in _NO_ANSWER)
+        if repeatable and (lost or code == PeerUnreachable.code):
             raise _TryAgainError(failed.error()) from None
         if lost:
             raise OutcomeUnknown(

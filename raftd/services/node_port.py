@@ -20,7 +20,7 @@ from raftd.services.handlers import Continuation, MethodHandler, refusing, refus
 from raftd.services.proved_caller import ProvedCaller
 from raftd.services.rights import Role
 from raftd.transport.admission import Admission, Stores
-from raftd.transport.caller import CALLER_KEY, PEER_REFUSED_KEY
+from raftd.transport.caller import BROKEN_KEY, CALLER_KEY, PEER_REFUSED_KEY
 from raftd.transport.channels import CallerIdentity, LocalNode, caller_identity, hex_id
 from raftd.transport.cuts import FaultTable
 
@@ -30,6 +30,9 @@ ATTACH = "/raftd.v1.Scheduler/Attach"
 
 _PEER_REFUSED = (PEER_REFUSED_KEY, "1")
 """Marks the refusal of a node. If that node has forwarded a client's request, the client can ask another node."""
+
+_BROKEN = (BROKEN_KEY, "1")
+"""Tells a ``PeerUnreachable`` about this connection from that of a handler, which is about a third node."""
 
 
 class NodeInterceptor(grpc.aio.ServerInterceptor):
@@ -54,7 +57,7 @@ class NodeInterceptor(grpc.aio.ServerInterceptor):
             return refusing(error, _PEER_REFUSED)
         # A real partition does not end Raft's stream either. Its messages are dropped instead.
         if method != RAFT_STREAM and self._faults.drops_from(sender.name):
-            return refusing(self._cut(sender.name))
+            return refusing(self._cut(sender.name), _BROKEN)
         if handler is None:
             return refusing_unknown(handler_call_details)
         return self._certified(handler, method, sender, str(metadata.get(CALLER_KEY, "")))
@@ -76,6 +79,8 @@ class NodeInterceptor(grpc.aio.ServerInterceptor):
                     handler, request, context, check_cut
                 )
                 check_cut()
+            except PeerUnreachable as error:
+                await abort_with(context, error, more=(_BROKEN,))
             except RaftdError as error:
                 is_about_node = isinstance(error, WrongIdentity | StoreRemoved)
                 await abort_with(context, error, more=(_PEER_REFUSED,) if is_about_node else ())

@@ -41,6 +41,8 @@ CALLER_KEY = "raftd-caller"
 """In a call that a member forwards: the caller that this member has proved."""
 PEER_REFUSED_KEY = "raftd-peer-refused"
 """Set in the trailing metadata if the other node refuses every call of this node, and not only this request."""
+BROKEN_KEY = "raftd-broken"
+"""Set in the trailing metadata if the other node treats the connection as broken. Its handler may have run."""
 
 CONNECT_TIMEOUT_S = CONNECT_TIMEOUT_MS / 1000
 

@@ -167,6 +167,7 @@ def test_a_leader_that_cannot_be_reached_is_waited_for(tmp_path: Path) -> None:
         (errors.OutcomeUnknown("?"), Code.ABORTED, "outcome_unknown"),
         (errors.QueueFull("full"), Code.RESOURCE_EXHAUSTED, "queue_full"),
         (errors.DeadlinePassed("late"), Code.DEADLINE_EXCEEDED, "deadline_passed"),
+        (errors.PeerUnreachable("n1 cannot reach the new member"), Code.UNAVAILABLE, "peer_unreachable"),
     ],
 )
 def test_an_answer_of_the_leader_is_final(
