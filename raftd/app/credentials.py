@@ -143,9 +143,8 @@ async def _join(data_dir: str, own: bytes, invitation: JoinFile, encryption: Enc
 async def renew_worker(data_dir: str, caller: Caller, members: Sequence[Member], token: str) -> None:
     """Let one of these members sign a new certificate for this worker, and use it. ``token`` is of its invitation."""
     encryption = caller.local.encryption
-    token = (
-        token if len(encryption.keys) > 1 else ""
-    )  # members need it only while the signing key is replaced
+    if len(encryption.keys) == 1:
+        token = ""  # members need it only while the signing key is replaced
     failure: RaftdError = PeerUnreachable("no member is known")
     for one in members:
         remote = RemoteNode(one.name, one.store_id, one.address)

@@ -18,7 +18,7 @@ from raftd.blobs.cluster import Blobs
 from raftd.errors import RaftdError
 from raftd.node.blob_directory import RemoteDirectory
 from raftd.security.certificates import is_later
-from raftd.security.join_file import JoinFile, read
+from raftd.security.join_file import read
 from raftd.services.server import ServerHost, Services
 from raftd.services.serving import ServingNode
 from raftd.services.worker_calls import WorkerCalls
@@ -46,6 +46,8 @@ class WorkerServer:
         self._directory = directory
         self._parts = parts = Parts(config, directory, fatal)
         self._joined = read(config.join_file)
+        self._token = self._joined.token
+        """The token of the invitation in its certificate. The file may get another one."""
         self._has_later_keys = asyncio.Event()
         self.members = Discovery(
             partial(member_reports, parts.caller), self._addresses, directory.nodes(), directory.remember
@@ -86,26 +88,26 @@ class WorkerServer:
         """Wait forever. A worker needs no such check: the leader tells its executor, which then ends the process."""
         await asyncio.Event().wait()
 
-    def _join_file(self) -> JoinFile:
-        """Read the join file again. If all members get new addresses at once, only a new file can tell this worker."""
+    def _addresses(self) -> Sequence[str]:
+        """Read the join file again, and return its addresses. The search for the leader does this if a member fails.
+
+        If all members get new addresses at once, only a new file can tell this worker.
+        """
         with suppress(RaftdError):  # a worker that runs does not need its file any more
             if (found := read(self._config.join_file)).cluster_id == self._joined.cluster_id:
                 self._joined = found
-        return self._joined
-
-    def _addresses(self) -> Sequence[str]:
-        """Return the addresses in the join file. The search for the leader calls this whenever a member has failed."""
-        joined = self._join_file()
-        if is_later(joined.signing_certificates.encode(), self._parts.local.encryption.trusted):
+        if is_later(self._joined.signing_certificates.encode(), self._parts.local.encryption.trusted):
             self._has_later_keys.set()
-        return [address for _, address in joined.addresses]
+        return [address for _, address in self._joined.addresses]
 
     async def _follow_file(self) -> None:
         """Take new signing keys from the join file, if this worker was cut off while they were replaced."""
         path, failures = self._directory.path, LogOnce()
         while await self._has_later_keys.wait():
             try:
-                await accept_invitation(path, self._joined)
+                joined = self._joined
+                await accept_invitation(path, joined)
+                self._token = joined.token
                 self._parts.local.encryption.renew(read_own(path), read_trusted(path))
             except RaftdError as error:
                 failures.once(
@@ -114,9 +116,7 @@ class WorkerServer:
             self._has_later_keys.clear()
 
     async def _renew_certificate(self) -> None:
-        await renew_worker(
-            self._directory.path, self._parts.caller, self.members.members(), self._join_file().token
-        )
+        await renew_worker(self._directory.path, self._parts.caller, self.members.members(), self._token)
 
     async def stop(self, *, hand_over: bool = True) -> None:
         """Stop all parts, within a bounded time, and report the outcome of stopped attempts if the leader answers.

@@ -15,6 +15,7 @@ from raftctl import Client
 from raftctl.cli.dispatch import run
 from raftctl.client import errors
 from raftctl.client.nodes import KeyRenewal
+from raftd.app.credentials import accept_invitation
 from raftd.errors import ExitCode, PeerUnreachable
 from raftd.pb import admin_pb2, scheduler_pb2
 from raftd.pb.consensus_pb2_grpc import ConsensusStub
@@ -234,6 +235,29 @@ def test_a_worker_whose_invitation_has_ended_gets_the_new_key(cluster: Cluster, 
     cluster.invite("later", "viewer")  # this deletes the invitations that have ended and have no workers
     renew(raftctl)
     assert cluster.nodes["w1"].serving.local.encryption.trusted == file_of("n1").signer.certificate
+
+
+def test_a_worker_gets_the_new_key_although_its_file_has_another_invitation_now(
+    cluster: Cluster, raftctl: Raftctl
+) -> None:
+    cluster.start_worker("w1")
+    later = replace(file_of("w1"), token=cluster.invite("later", "worker").token)
+    join_file.write(Path("w1.join"), later, replace=True)
+    begin()
+    assert not step().missing
+
+
+def test_a_worker_that_has_the_keys_from_its_file_still_gets_a_new_certificate(
+    cluster: Cluster, raftctl: Raftctl
+) -> None:
+    worker = cluster.start_worker("w1")
+    begin()
+    cluster.stop("w1")
+    assert step().missing.keys() == {"w1"}
+    raftctl("n1", "cluster", "update-file", "w1.join")
+    cluster.run(accept_invitation(str(worker.config.data_dir), file_of("w1")))
+    cluster.start_node("w1")
+    assert not step().missing
 
 
 @pytest.mark.cluster(3)
