@@ -115,13 +115,9 @@ def array_title(spec: TaskSpec) -> str:
 
 
 def _words(spec: TaskSpec) -> tuple[str, ...]:
-    return (
-        (spec.name,)
-        if spec.name
-        else spec.args
-        if spec.kind == "shell" and spec.args
-        else (spec.kind, *spec.args)
-    )
+    if spec.name:
+        return (spec.name,)
+    return spec.args if spec.kind == "shell" and spec.args else (spec.kind, *spec.args)
 
 
 def _shorten(title: str) -> str:

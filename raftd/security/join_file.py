@@ -59,7 +59,7 @@ CHECKSUM_KEY = "signing_checksum"
 MEMBER = "member"
 WORKER = "worker"
 INVITED_ROLES = (WORKER, "submitter", "viewer", "operator")
-"""The roles of invitations. All except the first are for persons. For now, these allow all the same."""
+"""The roles of invitations. All except the first are for persons. ``raftd.services.rights`` has their rights."""
 
 _COPY_AGAIN = "copy the file to this machine again"
 

@@ -58,12 +58,11 @@ class Gate:
         check: raises an error unless the caller is still allowed.
 
     Raises:
-        RaftdError: the role of the caller may not make this call, or ``check`` refuses the caller.
+        Refused: the role of the caller may not make this call.
     """
 
     def __init__(self, method: str, caller: ProvedCaller, check: Callable[[], None]) -> None:
         rights.check(caller.role, method)
-        check()
         self._caller = caller
         self._check = check
 

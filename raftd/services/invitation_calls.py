@@ -88,7 +88,7 @@ class InvitationCalls(MemberService):
             )
         # A removed member can make any certificate with the old key. It does not have the token of the invitation.
         if caller.key and caller.key != self._member.local.encryption.keys[0]:
-            self._check_token(caller, request.token)
+            _check_token(caller, request.token)
         if not self._admits(caller, store_id):
             await self._member.forwarder.until_current(context)  # this node may lack the record of the worker
             if not self._admits(caller, store_id):
@@ -105,12 +105,12 @@ class InvitationCalls(MemberService):
         state = self._member.state
         return state.admits(caller.invitation, state.node_of(store_id), self._member.cluster_clock.now_ms())
 
-    def _check_token(self, worker: ProvedCaller, text: str) -> None:
-        """Refuse a worker unless this is the token of its invitation, which may have ended."""
-        token = InvitationToken.read(text.encode())
-        digests = (one.token_digest for one in self._member.state.invitations if one.id == worker.invitation)
-        if token is None or token.digest not in digests:
-            raise Unauthenticated(
-                f"{worker.node} needs the token of its invitation to get a certificate of the new signing key",
-                try_=f"give it its join file again, or: raftctl node remove {worker.node} --force",
-            )
+
+def _check_token(worker: ProvedCaller, text: str) -> None:
+    """Refuse a worker unless this is the token of its invitation, which may have ended."""
+    token = InvitationToken.read(text.encode())
+    if token is None or token.invitation != worker.invitation:
+        raise Unauthenticated(
+            f"{worker.node} needs the token of its invitation to get a certificate of the new signing key",
+            try_=f"give it its join file again, or: raftctl node remove {worker.node} --force",
+        )

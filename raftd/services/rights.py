@@ -88,7 +88,7 @@ RIGHTS: dict[str, tuple[Role, ...]] = {
     "Scheduler/StoreLogs": _NODES,
     "Blobs/PutCopies": _NODES,
     "Blobs/GetCopies": _NODES,
-    # Replicate the log and the keys.
+    # Replicate the log.
     "Consensus/Stream": _MEMBERS,
     "Consensus/InstallSnapshot": _MEMBERS,
     "Consensus/GetReadIndex": _MEMBERS,

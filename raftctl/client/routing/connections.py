@@ -140,7 +140,7 @@ class Connections:
 
     @property
     def metadata(self) -> tuple[tuple[str, str], ...]:
-        """The gRPC metadata for every request: the version of this client, its user, and the cluster's token."""
+        """The gRPC metadata for every request: the version of this client, its user, and its token."""
         token = (self._uses_attempts and attempt_token()) or self.endpoints.token
         return (*self._sender, ("authorization", f"Bearer {token}"))
 
