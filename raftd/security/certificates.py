@@ -240,10 +240,10 @@ def signing_key_of(certificate: bytes, trusted: bytes) -> str:
 
 
 def is_usable(own: bytes, trusted: bytes, now: datetime) -> bool:
-    """Return whether a PEM text with a private key also contains a valid certificate of a trusted key."""
+    """Return whether a PEM text with a private key also contains a valid certificate of the key that signs now."""
     if b"BEGIN CERTIFICATE" not in own:
         return False
-    return bool(signing_key_of(own, trusted)) and not validity_of(own).has_ended(now)
+    return bool(signing_key_of(own, pem_parts(trusted)[0])) and not validity_of(own).has_ended(now)
 
 
 def owner_in(certificate: bytes) -> Owner:

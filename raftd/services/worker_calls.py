@@ -106,7 +106,8 @@ class WorkerCalls(OwnAttemptCalls, Callers, _RefusingServices):  # type: ignore[
     ) -> admin_pb2.UpdateKeysResponse:
         """Get the present signing keys and a new certificate from a member; see admin.proto."""
         local = self._node.local
-        await self._renew()  # also if it has these keys: they can come from its file, without a certificate
+        if local.encryption.trusted != request.certificates:
+            await self._renew()
         if local.encryption.trusted != request.certificates:
             raise Rejected(f"{local.name} got other signing keys than the leader has")
         return admin_pb2.UpdateKeysResponse()
