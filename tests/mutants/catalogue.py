@@ -12,6 +12,7 @@ from tests.mutants import (
     members,
     orders,
     replication,
+    roles,
     scheduling,
 )
 
@@ -26,4 +27,5 @@ MUTANTS = (
     *scheduling.MUTANTS,
     *orders.MUTANTS,
     *clients.MUTANTS,
+    *roles.MUTANTS,
 )

@@ -1,0 +1,56 @@
+"""Mutants of who may do what: the table of roles, the gate, owners, and the certificates of workers."""
+
+from __future__ import annotations
+
+from tests.mutants.mutant import TESTS, Edit, Mutant
+
+NODE_PORT = "raftd/services/node_port.py"
+
+MUTANTS = (
+    Mutant(
+        "let a viewer make a backup",
+        "each role may make its calls, and no others",
+        (Edit("raftd/services/rights.py", '"Admin/Backup": _OPERATORS', '"Admin/Backup": _VIEWERS'),),
+        checks=(TESTS,),
+        tests=("tests/raftctl/test_roles.py",),
+    ),
+    Mutant(
+        "believe a follower that its caller is still allowed",
+        "the leader asks again about a forwarded caller, because the follower may have missed a withdrawal",
+        (Edit(NODE_PORT, "if caller is not node:", "if False:"),),
+        checks=(TESTS,),
+        tests=("tests/services/test_gate.py",),
+    ),
+    Mutant(
+        "believe what a worker says about its caller",
+        "only a member can pass a caller on",
+        (Edit(NODE_PORT, "if passed_on and node.role is Role.MEMBER:", "if passed_on:"),),
+        checks=(TESTS,),
+        tests=("tests/services/test_proved_caller.py",),
+    ),
+    Mutant(
+        "let a submitter use the tasks of others",
+        "submitters and attempts change and read only their own tasks",
+        (Edit("raftd/services/owners.py", "if not is_hidden(spec):", "if True:"),),
+        checks=(TESTS,),
+        tests=("tests/services/test_owners.py",),
+    ),
+    Mutant(
+        "let a worker renew the certificate of any store",
+        "without the token of an invitation, a worker cannot make further workers",
+        (
+            Edit(
+                "raftd/services/invitation_calls.py", "if caller.store_id not in (0, store_id):", "if False:"
+            ),
+        ),
+        checks=(TESTS,),
+        tests=("tests/raftctl/commands/test_locking_out.py",),
+    ),
+    Mutant(
+        "accept messages over a stream whose token was withdrawn",
+        "the gate asks about the caller for each message",
+        (Edit("raftd/services/gate.py", "in request:\n                self._check()\n", "in request:\n"),),
+        checks=(TESTS,),
+        tests=("tests/services/test_gate.py",),
+    ),
+)
