@@ -18,6 +18,8 @@ from raftd.pb import scheduler_pb2 as pb
 from raftd.pb.scheduler_pb2_grpc import SchedulerStub
 from raftd.services.forwarding import Forwarder
 from raftd.services.grpc_status import Context, OwnCall
+from raftd.services.proved_caller import ProvedCaller, set_proved_caller
+from raftd.services.rights import Role
 from raftd.transport.caller import FORWARDED_KEY, Caller
 from raftd.transport.cuts import FaultTable
 from tests.certificates import member_node
@@ -101,6 +103,27 @@ def test_a_node_that_becomes_the_leader_answers_a_waiting_call_itself(tmp_path: 
             call = asyncio.ensure_future(SchedulerStub(channel).Submit(pb.SubmitRequest(), timeout=30))
             n2.node.follow(2, leads=True)
             assert (await call).replies[0].request_id == "n2"
+
+    run(scenario())
+
+
+def test_a_node_that_becomes_the_leader_asks_again_whether_the_caller_is_allowed() -> None:
+    node = FakeNode()
+
+    def check() -> None:
+        if node.leads:  # only now it has applied the withdrawal
+            raise errors.Unauthenticated("withdrawn")
+
+    async def submit() -> pb.SubmitResponse:
+        return pb.SubmitResponse()
+
+    async def scenario() -> None:
+        caller = Caller(member_node(1, 1, "n1"), FaultTable("n1", None))
+        forwarder = Forwarder(cast("Any", node), cast("Any", FakeStores()), caller)
+        set_proved_caller(ProvedCaller(Role.SUBMITTER), check)
+        asyncio.get_running_loop().call_soon(lambda: node.follow(1, leads=True))
+        with pytest.raises(errors.Unauthenticated):
+            await forwarder.leader_or_forward(pb.SubmitRequest(), cast("Context", OwnCall(30)), submit)
 
     run(scenario())
 

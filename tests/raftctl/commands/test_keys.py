@@ -237,6 +237,22 @@ def test_a_worker_whose_invitation_has_ended_gets_the_new_key(cluster: Cluster, 
     assert cluster.nodes["w1"].serving.local.encryption.trusted == file_of("n1").signer.certificate
 
 
+def test_a_renewal_includes_a_worker_that_leaves_but_not_one_that_is_locked_out(
+    cluster: Cluster, raftctl: Raftctl
+) -> None:
+    leaving = cluster.start_worker("w1").serving.local
+    cluster.start_worker("w2")
+    cluster.submit()
+    cluster.start("t1", on="w1")
+    raftctl("n1", "cluster", "uninvite", "for-w1")
+    cluster.stop("w2")
+    assert begin().missing.keys() == {"w2"}
+    raftctl("n1", "node", "remove", "w2", "--force")
+    renew(raftctl)
+    assert leaving.encryption.trusted == file_of("n1").signer.certificate
+    cluster.end("t1")
+
+
 def test_a_worker_gets_the_new_key_although_its_file_has_another_invitation_now(
     cluster: Cluster, raftctl: Raftctl
 ) -> None:
