@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from itertools import pairwise
 from math import prod
 
@@ -24,6 +24,7 @@ from raftd.scheduler.values import placeholders
 MAX_PRIORITY = (1 << 31) - 1
 MAX_RETRIES = 1_000_000
 MAX_ARRAY_INDEX = 1 << 53
+MAX_PARAMETERS = 32
 
 
 def refuse_spec(spec: TaskSpec, settings: Settings) -> Refused | None:
@@ -179,24 +180,45 @@ def refuse_array(array: ArraySpec, spec: TaskSpec, settings: Settings) -> Refuse
 def _refuse_parameters(array: ArraySpec, spec: TaskSpec, settings: Settings) -> Refused | None:
     if not array.parameters:
         return None
-    longest = {one.name: max(map(len, one.values), default=0) for one in array.parameters}
     count = prod([len(one.values) for one in array.parameters])
-    if len(longest) < len(array.parameters) or (array.first_index, array.size) != (0, count):
+    if len(set(array.names)) < len(array.parameters) or (array.first_index, array.size) != (0, count):
         return Refused(
             "invalid_request",
             f"the array has {array.size} indexes for {count} combinations of values, or a name twice",
             "ArrayRange.each makes such an array",
         )
-    # A short argument can contain a value many times. So check the size of the longest arguments that a task could get.
-    texts = (*spec.args, *spec.outputs)
-    longest_bytes = sum(map(len, texts))
-    for placeholder, (name, _) in placeholders(array.names, spec.path_parts).items():
-        longest_bytes += sum([text.count(placeholder) for text in texts]) * longest.get(name, 0)
-    if longest_bytes > settings.max_args_bytes:
+    return _refuse_filled(filled_chars((*spec.args, *spec.outputs), array, spec), settings)
+
+
+def refuse_large_values(array: ArraySpec, spec: TaskSpec, settings: Settings) -> Refused | None:
+    """Return why the values of an array would make its tasks too large, or None.
+
+    Only the leader checks this, before it proposes the array. Older logs can contain larger ones.
+    """
+    if len(array.parameters) > MAX_PARAMETERS or any(len(name) > MAX_KIND_CHARS for name in array.names):
         return Refused(
-            "payload_too_large",
-            f"with its values, a task could have {longest_bytes} bytes of arguments, the limit is "
-            f"{settings.max_args_bytes}",
-            "write long values into files, and pass their names",
+            "invalid_request",
+            f"an array can have {MAX_PARAMETERS} parameters, with names of up to {MAX_KIND_CHARS} characters",
         )
-    return None
+    values = "".join([f"{{{name}}}" for name in array.names])  # each task also keeps its values
+    sizes = (filled_chars(texts, array, spec) for texts in ((spec.name, *spec.inputs), (values,)))
+    return _refuse_filled(max(sizes), settings)
+
+
+def filled_chars(texts: Sequence[str], array: ArraySpec, spec: TaskSpec) -> int:
+    """Return the size of texts with the longest values of an array. A short text can contain a value many times."""
+    longest = {one.name: max(map(len, one.values), default=0) for one in array.parameters}
+    size = sum(map(len, texts))
+    for placeholder, (name, _) in placeholders(array.names, spec.path_parts).items():
+        size += sum([text.count(placeholder) for text in texts]) * longest.get(name, 0)
+    return size
+
+
+def _refuse_filled(size_bytes: int, settings: Settings) -> Refused | None:
+    if size_bytes <= settings.max_args_bytes:
+        return None
+    return Refused(
+        "payload_too_large",
+        f"with its values, a task could have {size_bytes} bytes of arguments, the limit is {settings.max_args_bytes}",
+        "write long values into files, and pass their names",
+    )

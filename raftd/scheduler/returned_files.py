@@ -49,12 +49,17 @@ MAX_LISTED = 100_000
 MAX_COMPARISONS = 1_000_000
 """How often the names of files are compared with patterns. In an array, each task can have its own patterns."""
 
+MAX_PATTERN_CHARS = 1_024
+MAX_SEARCHED_CHARS = 2_000_000
+"""The length of one pattern, and that of all patterns that are looked up at once. Each must be compiled."""
+
 MAX_GIVEN = 500_000
 """The tasks that wait for a task or job get up to this many of its files in total. Tasks of an array that get the same
 files share one list, which counts once."""
 
 _SHOWN = 5
 _INPUT = re.compile(r"([tj])(\d{1,18})(?::(.+))?", re.ASCII | re.DOTALL)
+_WIDE_RANGE = re.compile(r"-[^\0-\u07ff]")  # in brackets, it can take milliseconds to compile
 _IN_GRAPH = re.compile(r"#(\d{1,9})((?::.+)?)", re.ASCII | re.DOTALL)
 
 
@@ -212,6 +217,7 @@ class ReturnedFiles:
         self._key = Dependency(source.id, isinstance(source, Job))
         self._name = f"{'j' if self._key.job else 't'}{source.id}"
         self._compared_count = 0
+        self._searched_chars = 0
         self._given_count = 0
         self._given: dict[tuple[int, tuple[str, ...]], tuple[TaskSpec, TaskSpec | str]] = {}
         """The results of ``given_to``. Each has the spec of the argument, too, so that its ``id`` is not used again."""
@@ -301,6 +307,10 @@ class ReturnedFiles:
         """
         if len(self._files) > MAX_LISTED:
             raise _Unusable(f"{self._name} has returned more than {MAX_LISTED} files: name the tasks instead")
+        self._searched_chars += len(pattern)
+        too_long = len(pattern) > MAX_PATTERN_CHARS or self._searched_chars > MAX_SEARCHED_CHARS
+        if too_long and self._state.format >= 5:
+            raise _Unusable(f"the patterns for the files of {self._name} are too long: write shorter ones")
         pattern = pattern.removesuffix("/")
         found = self._named(self._by_name, pattern) or self._named(self._by_index, pattern)
         if not found:
@@ -321,6 +331,8 @@ class ReturnedFiles:
             return exact
         if not any(sign in pattern for sign in "*?["):
             return []
+        if self._state.format >= 5 and _WIDE_RANGE.search(pattern.partition("[")[2].rpartition("]")[0]):
+            raise _Unusable(f"the range of characters in {pattern!r} may be too wide: write ? instead")
         self._compared_count += len(files)
         if self._compared_count > MAX_COMPARISONS:
             raise _Unusable(

@@ -11,16 +11,20 @@ from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager
 from typing import Any
 
-from raftd.errors import RaftdError, Unauthenticated
+from raftd.errors import InvalidRequest, RaftdError, Unauthenticated
 from raftd.services import rights
 from raftd.services.grpc_status import Context
 from raftd.services.handlers import MethodHandler, behaviour_of, write_answers
 from raftd.services.proved_caller import ProvedCaller, set_proved_caller
+from raftd.services.rights import Role
 from raftd.services.tokens import AttemptId, InvitationToken
 from raftd.transport.stream import respond
 
 CHECK_S = 0.5
 """How often the gate asks about the caller of an open stream."""
+
+MAX_ITEMS = 100_000
+"""The longest list in a message."""
 
 
 class Callers:
@@ -81,12 +85,15 @@ class Gate:
         # A client can begin a call while its token is valid, and send the request much later.
         self._check()
         set_proved_caller(self._caller, self._check)
+        if not handler.request_streaming:
+            self._check_lists(request)
         if not handler.request_streaming and not handler.response_streaming:
             return await behaviour_of(handler)(request, context)
 
         async def read() -> AsyncIterator[Any]:
             async for message in request:
                 self._check()
+                self._check_lists(message)
                 on_message()
                 yield message
 
@@ -98,6 +105,22 @@ class Gate:
         async with self._while_allowed():
             answers = behaviour_of(handler)(read() if handler.request_streaming else request, context)
             return await (write_answers(answers, write) if handler.response_streaming else answers)
+
+    def _check_lists(self, message: Any) -> None:
+        """Refuse a message with millions of tiny items. Decoding them would stall this node, and cause an election."""
+        if self._caller.role is Role.MEMBER or message.ByteSize() <= MAX_ITEMS:
+            return
+        for field, value in message.ListFields():
+            # An array can be as long as the queue, and its lists need no decoding.
+            if (
+                field.is_repeated
+                and len(value) > MAX_ITEMS
+                and field.name not in ("values", "further_indexes")
+            ):
+                raise InvalidRequest(f"{field.name} has {len(value)} items; the limit is {MAX_ITEMS}")
+            if field.message_type is not None and not field.message_type.GetOptions().map_entry:
+                for inner in value if field.is_repeated else (value,):
+                    self._check_lists(inner)
 
     @asynccontextmanager
     async def _while_allowed(self) -> AsyncIterator[None]:

@@ -20,15 +20,15 @@ from raftd.codec.api import (
     task_count,
     task_name,
 )
-from raftd.errors import DiskFull, InvalidRequest, Overloaded, QueueFull, RaftdError, UnknownKind
+from raftd.errors import DiskFull, InvalidRequest, Overloaded, QueueFull, RaftdError, UnknownKind, from_code
 from raftd.node.proposals import MAX_CLIENT_COMMANDS
 from raftd.pb import scheduler_pb2 as pb
 from raftd.scheduler import commands
-from raftd.scheduler.limits import refuse_array
+from raftd.scheduler.limits import filled_chars, refuse_array, refuse_large_values, refuse_spec
 from raftd.scheduler.model import INLINE_PAYLOAD_BYTES, MAX_TIME_MS, BlobRef, TaskSpec
 from raftd.scheduler.replies import Refused, Reply
 from raftd.scheduler.request_ids import created_ms
-from raftd.scheduler.returned_files import sources_of
+from raftd.scheduler.returned_files import MAX_SEARCHED_CHARS, sources_of
 from raftd.scheduler.state import State
 from raftd.scheduler.submission import refuse_new
 from raftd.scheduler.values import fill, has_placeholder
@@ -94,11 +94,7 @@ class Submissions(MemberService):
 
     async def _identify_and_submit(self, request: pb.SubmitRequest, context: Context) -> pb.SubmitResponse:
         _check_count(request.submissions, "submissions")
-        count = sum(map(self._task_count, request.submissions))
-        if count > MAX_TASKS:
-            raise InvalidRequest(
-                f"{count} tasks in one call; the limit is {MAX_TASKS}", try_="submit in parts"
-            )
+        _check_task_count(sum(map(self._task_count, request.submissions)))
         for submission in request.submissions:
             self._identify(submission)
             owners.claim(submission)
@@ -142,6 +138,9 @@ class Submissions(MemberService):
     @on_leader()
     async def _retry(self, request: pb.RetryRequest, context: Context) -> pb.RetryResponse:
         wanted = [decode_retry(item, self._created_ms(item)) for item in request.items]
+        state = self._member.state
+        jobs = filter(None, (state.jobs.get(one.job_id or 0) for one in wanted))
+        _check_task_count(sum([min(job.total, state.settings.max_array) for job in jobs]))
         replies = await self._propose(wanted, 128 * len(wanted), remaining_s(context))
         return pb.RetryResponse(
             replies=[
@@ -208,12 +207,13 @@ class Submissions(MemberService):
         """
         answers: list[pb.SubmitReply | None] = []
         submits: list[commands.Submit] = []
-        size = request.ByteSize()
+        size, searched_chars = request.ByteSize(), 0
         for submission in request.submissions:
             count = self._task_count(submission)
             size += 64 * count
             try:
                 command = decode_submission(submission, self._created_ms(submission))
+                searched_chars += self._check_values(command, count, searched_chars)
                 await self._check_arguments(command)
             except RaftdError as error:
                 answers.append(encode_submit_reply(submission.request_id, refuse(error)))
@@ -336,6 +336,24 @@ class Submissions(MemberService):
         """
         return max(1, min(task_count(submission), self._member.state.settings.max_array))
 
+    def _check_values(self, command: commands.Submit, count: int, searched_chars: int) -> int:
+        """Refuse an array whose values cause too much work. Return the size of the patterns that its tasks look up.
+
+        Args:
+            count: the number of its tasks.
+            searched_chars: the sum of the results for the earlier submissions of the same call.
+        """
+        spec, array, settings = command.spec, command.array, self._member.state.settings
+        if array is None:
+            return 0
+        if refusal := refuse_spec(spec, settings) or refuse_large_values(array, spec, settings):
+            raise from_code(refusal.code, refusal.message, refusal.try_)
+        own = [text for text in spec.inputs if has_placeholder(text, array)]
+        size = count * filled_chars(own, array, spec) if own else 0
+        if searched_chars + size > MAX_SEARCHED_CHARS:
+            raise InvalidRequest("the inputs of these tasks have too long names", try_="submit in parts")
+        return size
+
     async def _check_arguments(self, command: commands.Submit) -> None:
         """Check the arguments of a task. In an array, check those of the tasks that get records now, and the last one.
 
@@ -408,6 +426,11 @@ def _with_stored_payloads(
         tasks = tuple([replace(task, spec=changed(task.spec)) for task in request.tasks])
         return replace(request, tasks=tasks, payload_holders=holders)
     return request
+
+
+def _check_task_count(count: int) -> None:
+    if count > MAX_TASKS:
+        raise InvalidRequest(f"{count} tasks in one call; the limit is {MAX_TASKS}", try_="submit in parts")
 
 
 def _check_count(items: Iterable[object], what: str) -> None:

@@ -484,3 +484,25 @@ def test_the_random_pipelines_pass_files_on() -> None:
     for _ in range(200):
         pipelines.step()
     assert pipelines.checked_count > 20
+
+
+@pytest.mark.parametrize(
+    ("pattern", "reason"),
+    [("/a" * 2000, "too long"), ("[" * 2000, "too long"), ("[\0-\uffff]" * 100, "too wide")],
+    ids=["directories", "brackets", "ranges"],
+)
+def test_a_slow_pattern_fails_its_tasks_and_does_not_stall_the_nodes(pattern: str, reason: str) -> None:
+    world = World(["n1"])
+    first = world.submit()
+    second = submit(world, f"t{first}:{pattern}", indexes=[0]).first_task_id
+    returning(world, first, "a")
+    assert reason in world.task(second).reason
+
+
+def test_the_patterns_of_all_waiting_tasks_have_a_limit(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(returned_files, "MAX_SEARCHED_CHARS", 10)
+    world = World(["n1"])
+    first = world.submit()
+    tasks = [submit(world, f"t{first}:{pattern}").first_task_id for pattern in ("mod*", "mode*", "m*")]
+    returning(world, first, "model")
+    assert [world.task(one).state for one in tasks] == [P, P, F]

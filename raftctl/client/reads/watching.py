@@ -23,6 +23,9 @@ from raftctl.client.routing.router import Router
 from raftctl.client.routing.tries import Tries
 from raftd.pb import scheduler_pb2 as pb
 
+MAX_NAMED = 100_000
+"""Nodes refuse a watch that names more tasks. A wait for more of them watches all changes."""
+
 
 class WatchFilter(Record):
     """The changes that a watch yields; empty fields select all.
@@ -167,7 +170,8 @@ class Watcher:
             is_over = bool(job_id) and all(task.state.terminal for task in tasks)
             return index
 
-        about = WatchFilter(job_id=job_id) if job_id else WatchFilter(task_ids=tuple(open_ids))
+        named = tuple(open_ids) if len(open_ids) <= MAX_NAMED else ()
+        about = WatchFilter(job_id=job_id) if job_id else WatchFilter(task_ids=named)
         async with contextlib.aclosing(self._changes(read, about)) as batches:
             async for batch in batches:
                 if batch.interruption is not None and on_interruption is not None:

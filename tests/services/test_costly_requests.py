@@ -1,0 +1,91 @@
+"""A small request must not cause so much work that members stall or run out of memory."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from typing import Any
+
+import grpc
+import pytest
+
+from raftd.pb import scheduler_pb2 as pb
+from raftd.pb.scheduler_pb2_grpc import SchedulerStub
+from raftd.scheduler import commands
+from raftd.scheduler.model import ArraySpec
+from raftd.security.encryption import store_name
+from raftd.services import submissions
+from tests.raftctl.harness.cluster import CLUSTER_ID, Cluster
+from tests.services.hosts import channel_to
+
+
+@pytest.fixture(scope="module")
+def cluster() -> Iterator[Cluster]:
+    with Cluster(1) as made:
+        made.submit(array=ArraySpec(0, 2))
+        made.propose(commands.Cancel(None, 1))
+        yield made
+
+
+def call(cluster: Cluster, method: str, request: object) -> Any:
+    """Return the answer to a call, or the first answer of a stream."""
+
+    async def ask() -> Any:
+        node = cluster.nodes["n1"]
+        name = store_name(int(node.store_id, 16))
+        async with channel_to(node.address, cluster.token, CLUSTER_ID, name) as channel:
+            asked = getattr(SchedulerStub(channel), method)(request)
+            return await (asked.read() if hasattr(asked, "read") else asked)
+
+    return cluster.run(ask())
+
+
+def with_values(*values: str, **fields: Any) -> pb.Submission:
+    parameters = [pb.Parameter(name=f"p{place}", values=[one]) for place, one in enumerate(values)]
+    return pb.Submission(kind="noop", array=pb.Array(parameters=parameters), **fields)
+
+
+@pytest.mark.parametrize(
+    ("submission", "reason"),
+    [
+        (with_values("x" * 1000, name="{p0}" * 1000), "with its values"),
+        (with_values("x" * 1000, inputs=["t1:" + "{p0}" * 1000]), "with its values"),
+        (with_values("x" * 100_000), "with its values"),
+        (with_values(*[""] * 100), "parameters"),
+        (
+            pb.Submission(kind="noop", array=pb.Array(parameters=[pb.Parameter(name="p" * 1000)])),
+            "parameters",
+        ),
+        (
+            pb.Submission(kind="noop", inputs=["t1:{}" + "*" * 999], array=pb.Array(last_index=9999)),
+            "too long",
+        ),
+    ],
+    ids=["name", "input", "unused value", "many parameters", "long parameter", "patterns"],
+)
+def test_values_cannot_make_a_task_large(cluster: Cluster, submission: pb.Submission, reason: str) -> None:
+    [reply] = call(cluster, "Submit", pb.SubmitRequest(submissions=[submission])).replies
+    assert reason in reply.refusal.message
+
+
+def test_retries_create_no_more_tasks_than_submissions(
+    cluster: Cluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(submissions, "MAX_TASKS", 5)
+    item = pb.RetryItem(job_id="j1")
+    assert call(cluster, "Retry", pb.RetryRequest(items=[item])).replies[0].accepted.task_count == 3
+    with pytest.raises(grpc.aio.AioRpcError, match="6 tasks in one call"):
+        call(cluster, "Retry", pb.RetryRequest(items=[item, item]))
+
+
+MANY = 200_000
+
+
+@pytest.mark.parametrize("method", ["Watch", "Submit", "Run"])
+def test_a_very_long_list_is_refused(cluster: Cluster, method: str) -> None:
+    request = {
+        "Watch": pb.WatchRequest(task_ids=["t1"] * MANY),
+        "Submit": pb.SubmitRequest(submissions=[pb.Submission(kind="noop", args=[""] * MANY)]),
+        "Run": iter([pb.RunRequest(wait_for=["t0"] * MANY)]),
+    }[method]
+    with pytest.raises(grpc.aio.AioRpcError, match=f"{MANY} items"):
+        call(cluster, method, request)
