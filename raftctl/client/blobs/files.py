@@ -88,10 +88,12 @@ class FileTransfers(BlobStore):
 
     async def _upload(self, name: str, path: Path) -> BlobRef:
         if not name.endswith("/"):
+            _refuse_join_files([path])
             return await self.blob_put_file(path)
         return await self._upload_archive(await asyncio.to_thread(files_below, path))
 
     async def _upload_archive(self, files: Mapping[str, Path]) -> BlobRef:
+        await asyncio.to_thread(_refuse_join_files, files.values())
         with TemporaryDirectory(prefix="raftctl-") as directory:
             archive = Path(directory, "archive.tar")
             await asyncio.to_thread(pack, files, archive)
@@ -139,6 +141,18 @@ def naming_task(task_id: str) -> Iterator[None]:
             f"the result of {task_id} is not in the backup from which this cluster was made",
             "submit the task again, or get the result from the old cluster",
         ) from None
+
+
+def _refuse_join_files(paths: Iterable[Path]) -> None:
+    """Refuse to send a join file along. `cluster prepare` and `cluster invite` write them to the current directory."""
+    for path in paths:
+        if path.suffix == ".join" and path.is_file():
+            with path.open("rb") as file:
+                if b"\njoin_file = " in file.read(4096):
+                    raise errors.InvalidRequest(
+                        f"{path} is a join file with secrets, and viewers and workers can read the files of tasks",
+                        "move it to a directory that is not sent",
+                    )
 
 
 def project_files(directory: Path) -> dict[str, Path]:

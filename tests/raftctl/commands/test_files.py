@@ -298,3 +298,14 @@ def test_a_project_is_sent_without_the_files_that_git_ignores(
     assert shell(*words).out == "submitted t2\n"
     assert names("t2") == files | {".gitignore"}
     assert shell("submit", "--project", ".", "noop").err.startswith("error: --project is for programs")
+
+
+@pytest.mark.parametrize("words", [("--in", "."), ("--in", "*.join"), ("--project", ".")])
+def test_join_files_are_not_sent_along(
+    shell: Shell, cluster: Cluster, here: Path, words: tuple[str, str]
+) -> None:
+    (here / "requirements.txt").touch()
+    assert shell("cluster", "invite", "olga", "--role", "operator").code == 0
+    ran = shell("submit", *words, "shell", "--", "true")
+    assert "olga.join is a join file" in ran.err
+    assert not cluster.blobs
