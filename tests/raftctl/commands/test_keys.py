@@ -222,7 +222,8 @@ def test_the_old_key_gets_no_certificate_of_the_new_one(
     caller = impostor(
         Owner(store_id_of(public), CLUSTER_ID) if passed_on else Owner(store_id_of(public), None, invitation)
     )
-    request = admin_pb2.JoinRequest(public_key=public, token=TOKEN).SerializeToString()
+    other = cluster.invite("other", "worker").token
+    request = admin_pb2.JoinRequest(public_key=public, token=other).SerializeToString()
     with pytest.raises(CallFailed, match="needs the token of its invitation"):
         cluster.run(caller.unary(remote(cluster), JOIN, request, 20, caller=claimed.to_header()))
     cluster.run(caller.close())
