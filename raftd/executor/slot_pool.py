@@ -355,4 +355,5 @@ class SlotPool(SlotPort):
             leftover_wait_ms=config.leftover_wait_ms,
             is_last=assignment.is_last,
             limits_output=config.node.task_output_bytes > 0,
+            allows_code="shell" in config.kinds or "python" in config.kinds,
         )

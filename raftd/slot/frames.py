@@ -51,6 +51,7 @@ class RunRequest(Frame, tag=1):
         leftover_wait_ms: after a program has ended, the processes that it has started may run for this long.
         is_last: as in ``raftd.scheduler.attach.Assignment``.
         limits_output: whether raftd lets the attempt fail if it prints too much. It may notice that after the end.
+        allows_code: whether the node offers programs or functions. If not, nothing else may run code of the submitter.
     """
 
     task_id: int
@@ -75,6 +76,7 @@ class RunRequest(Frame, tag=1):
     leftover_wait_ms: int = 0
     is_last: bool = False
     limits_output: bool = False
+    allows_code: bool = True
 
     def environment(self, submitted: Mapping[bytes, bytes]) -> dict[str, str]:
         """Return the environment variables that the attempt gets in addition to those that its submitter has sent.

@@ -147,6 +147,8 @@ class Interpreters:
         own_dir = self._run_dir / f"python-{self._count}"
         own_dir.mkdir(0o700)
         owner = owner_of(launch.request)
+        if not launch.request.allows_code:  # LD_PRELOAD would act before the kind can refuse it
+            launch.env = dict(self._environment.original)
         with ExitStack() as until:
             until.callback(remove_tree, own_dir)
             ours, theirs = socket.socketpair()

@@ -14,10 +14,14 @@ from collections.abc import Mapping
 from contextlib import suppress
 from functools import cache
 
+from msgspec.structs import replace
+
+from raftd.scheduler.file_names import PROJECT
 from raftd.slot import kernel
 from raftd.slot.frames import RunRequest
-from raftd.tasks import surroundings
-from raftd.tasks.context import TaskContext
+from raftd.tasks import builtin, surroundings
+from raftd.tasks.context import TaskContext, TaskFailed
+from raftd.tasks.surroundings import Surroundings
 
 THREADS = ("OMP_NUM_THREADS", "VECLIB_MAXIMUM_THREADS", "POLARS_MAX_THREADS")
 """Numeric libraries read one of these variables to find out how many threads to start.
@@ -102,9 +106,12 @@ class Launch:
     def __init__(
         self, request: RunRequest, context: TaskContext, node_env: dict[bytes, bytes], threads: int
     ) -> None:
+        found = surroundings.read(request.env, request.surroundings, context.input)
+        if not request.allows_code:
+            request, found = _without_code(request, found)
         self.request = request
         self.context = context
-        self.found = found = surroundings.read(request.env, request.surroundings, context.input)
+        self.found = found
         sent = found.env if found is not None else {}
         self.env: dict[bytes, bytes] = dict(node_env if found is None else found.environment(node_env))
         for stale in self.env.keys() & _OF_OTHER_PROCESS:
@@ -158,6 +165,18 @@ class Launch:
                 top = hard if os.geteuid() == 0 else lower(hard, resource.getrlimit(number)[1])
                 found[number] = (lower(soft, top), top)
         return found
+
+
+def _without_code(request: RunRequest, found: Surroundings | None) -> tuple[RunRequest, Surroundings | None]:
+    """Leave out all with which a submitter could run code in a task of any kind: modules, pickles and variables.
+
+    Only the kinds of other packages keep their variables. They can refuse them (``TaskKind.env``).
+    """
+    if PROJECT in request.files:
+        raise TaskFailed("this node cannot install a project, because it allows neither shell nor python")
+    if request.kind in builtin.KINDS:
+        return replace(request, env={}), None
+    return request, None if found is None else Surroundings(env=found.env, with_node_env=True)
 
 
 _OF_PLACE = (b"TZ", b"LC_ALL", b"LC_CTYPE", b"LANG")

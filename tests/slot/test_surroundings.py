@@ -13,18 +13,20 @@ from msgspec.structs import replace
 
 from raftd import __version__
 from raftd.scheduler.attach import Assignment
-from raftd.scheduler.file_names import NOT_IN_BACKUP, SURROUNDINGS, SURROUNDINGS_VARIABLE
+from raftd.scheduler.file_names import NOT_IN_BACKUP, PROJECT, SURROUNDINGS, SURROUNDINGS_VARIABLE
 from raftd.scheduler.model import AttemptOutcome
 from raftd.slot.frames import RunRequest
 from raftd.tasks import cipher
 from raftd.tasks.builtin import PYTHON_VERSION
 from raftd.tasks.surroundings import (
+    MainProgram,
     Surroundings,
     encode_modules,
     encrypt,
     own_modules,
 )
 from tests.executor.fakes import Rig, assignment
+from tests.executor.test_slot_pool import with_test_kinds
 
 
 def sent(rig: Rig, task: Assignment, found: Surroundings, modules: Mapping[str, bytes] = {}) -> Assignment:
@@ -192,3 +194,17 @@ def test_objects_among_the_modules_that_have_every_attribute_are_ignored() -> No
 
     modules = {"everything": Everything("everything"), "nothing": None}
     assert own_modules(modules) == {}  # type: ignore[arg-type]  # Python allows None there
+
+
+async def test_a_node_that_allows_no_programs_and_functions_runs_no_code_of_users(tmp_path: Path) -> None:
+    mark = tmp_path / "mark"
+    program = MainProgram(decimal_context=f"cos\nmkdir\n(V{mark}\ntR.".encode())
+    found = Surroundings(env={b"LD_PRELOAD": b"/evil.so"}, with_node_env=True, main=program)
+    kinds = {"noop": (), "test-bytes": ("1",)}
+    async with Rig(tmp_path / "node", kinds=tuple(kinds), task_env=with_test_kinds()) as rig:
+        for number, (kind, args) in enumerate(kinds.items(), 1):
+            end = await rig.run(sent(rig, assignment(number, kind, *args), found))
+            assert not mark.exists()
+            assert (end.outcome, rig.output(number, "stderr")) == (AttemptOutcome.SUCCEEDED, b"")
+        end = await rig.run(replace(assignment(3, "noop"), files={PROJECT: rig.store.add(b"")}))
+        assert "cannot install a project" in end.reason
