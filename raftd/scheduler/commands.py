@@ -385,11 +385,13 @@ class Uninvite(Record, tag=25):
 
     Attributes:
         now: lock out its workers at once.
+        with_attempts: also refuse the tokens of that person's attempts. This is False only in older logs.
     """
 
     name: str
     by: str = ""
     now: bool = False
+    with_attempts: bool = False
 
 
 class UseFormat(Record, tag=26):

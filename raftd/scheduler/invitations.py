@@ -13,6 +13,8 @@ from raftd.scheduler.state import ApplyContext, State
 MAX_INVITATIONS = 1_000
 MAX_NAME_CHARS = 64
 
+_SUBMITTING = ("submitter", "operator")
+
 
 def current_invitations(state: State, now_ms: int) -> tuple[Invitation, ...]:
     """Return the invitations that are valid or still have workers, in the order in which they were made."""
@@ -40,6 +42,8 @@ def invite(ctx: ApplyContext, command: Invite) -> Reply:
     ends_ms = ctx.now_ms + command.duration_ms if command.duration_ms else 0
     new = Invitation(command.name, command.role, command.token_digest, ends_ms)
     ctx.state.invitations = (*current, new)
+    if new.role in _SUBMITTING:
+        ctx.state.withdrawn_owners -= {new.name}
     ctx.cluster_changed(ClusterChange.INVITED, f"{new.name} as {new.role}")
     return Affected(1, None)
 
@@ -55,6 +59,8 @@ def uninvite(ctx: ApplyContext, command: Uninvite) -> Reply:
             "raftctl cluster invitations",
         )
     ctx.cluster_changed(ClusterChange.UNINVITED, command.name)
+    if command.with_attempts and any(one.id in ids and one.role in _SUBMITTING for one in state.invitations):
+        state.withdrawn_owners |= {command.name}
     workers = [node for node in state.nodes.values() if node.invitation in ids and not node.is_locked_out]
     for node in workers:
         dismiss(ctx, node, Dismissal.AT_ONCE if command.now else Dismissal.AFTER_TASKS)

@@ -83,6 +83,7 @@ class Head(Record):
     invitations: tuple[Invitation, ...] = ()
     format: int = FIRST_FORMAT
     keys: Keys = Keys()
+    withdrawn_owners: tuple[str, ...] = ()
 
 
 @dataclass(frozen=True, slots=True)
@@ -114,6 +115,7 @@ class State:
         nodes: nodes by name, in the order of their registration.
         invitations: the tokens of persons and workers, oldest first. Some may have expired or been withdrawn.
         keys: the keys that sign certificates.
+        withdrawn_owners: the persons who may not submit any more, and so neither may their tasks.
         blob_names: names of blobs, oldest first. Removed names stay here, so that they never refer to other bytes.
         arrays: the large arrays by job id, oldest first.
         format: the format that the cluster uses (``raftd.base.formats``). It never goes back.
@@ -142,6 +144,7 @@ class State:
         "settings",
         "tasks",
         "token_counter",
+        "withdrawn_owners",
     )
 
     def __init__(self, settings: Settings | None = None) -> None:
@@ -154,6 +157,7 @@ class State:
         self.dates = Dates()
         self.invitations: tuple[Invitation, ...] = ()
         self.keys = Keys()
+        self.withdrawn_owners: frozenset[str] = frozenset()
         self.format = BASE_FORMAT
         self.token_counter = 0
         self.next_task_id = 1
@@ -366,6 +370,7 @@ class State:
             dates=self.dates,
             invitations=self.invitations,
             keys=self.keys,
+            withdrawn_owners=tuple(sorted(self.withdrawn_owners)),
             format=self.format,
         )
         return FrozenState(
@@ -392,6 +397,7 @@ class State:
         state.dates = head.dates
         state.invitations = head.invitations
         state.keys = head.keys
+        state.withdrawn_owners = frozenset(head.withdrawn_owners)
         state.format = head.format
         state.token_counter = head.counters.token
         state.next_task_id = head.counters.next_task_id

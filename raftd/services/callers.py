@@ -46,6 +46,11 @@ class MemberCallers(Callers):
         """See ``Callers``."""
         if caller.attempt is not None:
             self._task_of(caller.attempt)
+            if caller.owner in self._member.state.withdrawn_owners:
+                raise Unauthenticated(
+                    f"{caller.user} may not call the cluster: the invitation of its owner {caller.owner} was withdrawn",
+                    try_=f"an operator can allow it again: raftctl cluster invite {caller.owner} --role submitter",
+                )
         elif caller.role is Role.WORKER:
             self._check_worker(caller)
         elif caller.invitation:

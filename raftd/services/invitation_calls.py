@@ -38,7 +38,8 @@ class InvitationCalls(MemberService):
     @on_leader()
     async def Uninvite(self, request: pb.UninviteRequest, context: Context) -> pb.UninviteResponse:
         """Withdraw such a token; see admin.proto."""
-        reply = await self._execute(Uninvite(request.name, proved_caller().user, request.now), context)
+        command = Uninvite(request.name, proved_caller().user, request.now, with_attempts=True)
+        reply = await self._execute(command, context)
         assert isinstance(reply, Uninvited)
         return pb.UninviteResponse(workers={one.name: one.running for one in reply.workers})
 

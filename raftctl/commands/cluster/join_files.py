@@ -1,6 +1,7 @@
 """The commands of ``raftctl cluster`` that write join files, and manage invitations and keys."""
 
 from collections.abc import Sequence
+from contextlib import suppress
 from pathlib import Path
 from typing import Annotated, Any
 
@@ -13,6 +14,8 @@ from raftctl.cli import interrupts
 from raftctl.cli.options import Invocation
 from raftctl.cli.output import emit, say
 from raftctl.client.async_client import AsyncClient
+from raftctl.client.errors import Unauthenticated
+from raftctl.client.models import TaskState
 from raftctl.client.nodes import Membership
 from raftctl.cluster import join_files
 from raftctl.cluster.join_files import Backup
@@ -190,6 +193,12 @@ async def uninvite(
     if any(workers.values()):
         at_once = f"to lock them out at once: raftctl cluster uninvite {name} --now"
         say(asked, "note: their tasks start elsewhere when their leases have ended" if now else at_once)
+    with suppress(Unauthenticated):  # the caller may have withdrawn its own invitation
+        unfinished = client.tasks(states=(TaskState.PENDING, TaskState.RUNNING), owner=name, limit=1)
+        if not workers and [task async for task in unfinished]:
+            listing = f"raftctl -q task list --owner {name} --state pending --state running"
+            say(asked, f"note: the tasks of {name} are not cancelled")
+            say(asked, f"to cancel them: raftctl cancel $({listing})")
 
 
 async def invitations(asked: Invocation, client: AsyncClient) -> None:

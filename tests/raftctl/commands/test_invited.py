@@ -108,3 +108,20 @@ def test_the_events_say_who_has_changed_the_cluster(cluster: Cluster, shell: She
         "settings max_queue=7; by anna",
         "backup begun on n2; by anna",
     ]
+
+
+def test_the_tasks_of_a_withdrawn_person_cannot_call_the_cluster(cluster: Cluster, shell: Shell) -> None:
+    anna = cluster.invite("anna", "submitter")
+    cluster.submit(owner="anna")
+    token = cluster.start("t1").credentials["RAFTCTL_TOKEN"]
+    ran = shell("cluster", "uninvite", "anna")
+    with Client(replace(anna, token=token)) as attempt:
+        with pytest.raises(errors.Unauthenticated, match="invitation of its owner anna was withdrawn"):
+            attempt.whoami()
+        assert "task list --owner anna" in ran.err
+        cluster.invite("anna", "viewer")
+        with pytest.raises(errors.Unauthenticated):
+            attempt.whoami()
+        cluster.propose(Uninvite("anna"))
+        cluster.invite("anna", "submitter")
+        assert attempt.whoami().owner == "anna"
