@@ -89,7 +89,8 @@ ROUTES: dict[type[model.Record], dict[str, str]] = {
     model.LargeArray: {"job_id request_id spec array after values_bytes released_at_ms": STORED},
     model.Node: {
         "name store_id incarnation role labels kinds address health eligibility executing changed_index "
-        "operator_labels drain_deadline_ms reserved out_of_memory_at_ms waiting added_slots ended_at_ms": STORED,
+        "operator_labels drain_deadline_ms reserved out_of_memory_at_ms waiting added_slots ended_at_ms "
+        "invitation dismissal": STORED,
     },
     model.Settings: {
         "max_payload_bytes max_args_bytes max_queue max_array max_inline_result_bytes request_retention_ms tasks_kept "
@@ -103,7 +104,8 @@ ROUTES: dict[type[model.Record], dict[str, str]] = {
     },
     model.BlobRecord: {"ref holders used_at_ms is_payload": STORED},
     model.BlobName: {"name digest removed": STORED},
-    model.Invitation: {"name role token_digest ends_ms": STORED},
+    model.Invitation: {"name role token_digest ends_ms withdrawn": STORED},
+    model.Keys: {"trusted new removed_count": STORED},
     members.MemberRecord: {"name store_id address standing promote replaces by": STORED},
     members.Genesis: {"cluster_id epoch members": f"log {STORED}"},
     members.Member: {"name store_id address voter": f"log {STORED}"},
@@ -119,7 +121,7 @@ MOVED: dict[type[model.Record], str] = {
     Job: "id first_task_id total pending running succeeded failed cancelled forgotten stopping finished_at_ms "
     "changed_index uncreated returned",
     model.Node: "name store_id incarnation role health eligibility executing changed_index reserved "
-    "waiting added_slots ended_at_ms",
+    "waiting added_slots ended_at_ms invitation dismissal",
 }
 
 # Small values that are tested only as parts of the records in `ROUTES`.
@@ -283,6 +285,8 @@ def state_with(record: Any) -> State:
             state.arrays[record.job_id] = record
         case model.Invitation():
             state.invitations = (record,)
+        case model.Keys():
+            state.keys = record
         case members.MemberRecord():
             state.members = (record,)
         case members.Genesis():
@@ -412,6 +416,7 @@ PLAIN: dict[type, Any] = {
     model.BlobName: model.BlobName("scene", "cd" * 32),
     model.LargeArray: model.LargeArray(1, "r", TASK.spec, model.ArraySpec(0, 9), (), 0),
     model.Invitation: model.Invitation("anna", "operator", b"digest"),
+    model.Keys: model.Keys(),
     members.MemberRecord: members.MemberRecord("n1", 1, "a:1", members.Standing.VOTER),
     members.Genesis: GENESIS,
     members.Member: MEMBER,

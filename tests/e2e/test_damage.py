@@ -28,6 +28,7 @@ def used_bytes(segment: Path) -> int:
     return len(segment.read_bytes().rstrip(b"\0"))
 
 
+@pytest.mark.nightly  # tests/storage flips bits without processes
 def test_a_flipped_bit_stops_only_its_node_and_the_error_has_advice(cluster: ClusterFactory) -> None:
     made = cluster(3)
     made.run("submit", "noop", "--array", "0-49", "--wait")

@@ -129,6 +129,7 @@ def test_a_killed_node_is_replaced_and_its_store_is_refused(
     writer.check_kept()
 
 
+@pytest.mark.nightly  # the tests of the commands and of the launcher show both, faster
 def test_the_leadership_is_transferred_on_request_and_when_the_leader_stops(
     cluster: ClusterFactory, settings: str
 ) -> None:

@@ -271,6 +271,7 @@ def test_a_slow_reader_gets_everything_although_the_leader_is_killed(
         assert read_output(reader, task_id, be_slow) == 1_000_000_000
 
 
+@pytest.mark.nightly  # test_workload.py kills leaders under clients, too
 def test_a_sweep_continues_after_the_leader_was_killed(cluster: ClusterFactory) -> None:
     made = cluster(3)
     program = subprocess.Popen(

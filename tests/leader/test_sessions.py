@@ -136,7 +136,7 @@ def test_the_state_machine_accepts_every_checked_hello() -> None:
                 slots=1024,
                 labels={f"l{number}": "x" * 256 for number in range(64)},
                 kinds=tuple(f"{number:064}" for number in range(256)),
-                address="h" * 254 + ":1",
+                address=".".join(["h" * 62] * 4) + ":1",
             )
             assert await refusal(leader, widest) is None
 
