@@ -34,6 +34,7 @@ from raftd.scheduler.submission import refuse_new
 from raftd.scheduler.values import fill, has_placeholder
 from raftd.services import owners
 from raftd.services.grpc_status import Context, refuse, remaining_s
+from raftd.services.proved_caller import check_still_allowed
 from raftd.services.serving_member import MemberService, ServingMember, on_leader
 from raftd.tasks.files import check_files
 
@@ -285,6 +286,7 @@ class Submissions(MemberService):
         self._open_ids.update(request.request_id for request in wanted)
         try:
             wanted, stored_bytes = await self._store_payloads(wanted)
+            check_still_allowed()  # a caller can make a call wait for minutes, behind its own large ones
             size = max(0, size - stored_bytes)
             parts = [
                 wanted[start : start + MAX_CLIENT_COMMANDS]

@@ -4,9 +4,11 @@ from __future__ import annotations
 
 import asyncio
 import hashlib
+import threading
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import AsyncExitStack
 from typing import Any, TypeAlias
+from unittest.mock import patch
 
 import grpc
 import pytest
@@ -17,6 +19,7 @@ from raftd.pb.scheduler_pb2_grpc import SchedulerStub
 from raftd.scheduler import commands
 from raftd.scheduler.model import ArraySpec, Backoff, Parameter
 from raftd.security.encryption import store_name
+from raftd.services.submissions import Submissions
 from tests.raftctl.harness.cluster import CLUSTER_ID, Cluster
 from tests.services.hosts import channel_to
 
@@ -290,3 +293,24 @@ def test_a_new_field_about_tasks_is_noticed() -> None:
     If you add a field to one, make sure that it shows a submitter nothing of other owners, and then raise its number.
     """
     assert {message: len(message.DESCRIPTOR.fields) for message in CHECKED_FIELDS} == CHECKED_FIELDS
+
+
+@scenario
+async def test_a_submission_that_waits_does_not_outlive_its_invitation(
+    cluster: Cluster, connect: Connect
+) -> None:
+    # Large calls are checked one after the other, so a caller can make its own calls wait for minutes.
+    check, waiting, withdrawn = Submissions._check_one, threading.Event(), threading.Event()
+
+    async def slow_check(*arguments: Any) -> None:
+        waiting.set()
+        await asyncio.to_thread(withdrawn.wait, 30)
+        await check(*arguments)
+
+    with patch.object(Submissions, "_check_one", slow_check):
+        submitting = asyncio.create_task(submit(connect("anna")))
+        await asyncio.to_thread(waiting.wait, 30)
+        cluster.propose(commands.Uninvite("anna"))
+        withdrawn.set()
+        assert await error_of(submitting) == "unauthenticated"
+    assert not cluster.tasks
