@@ -20,6 +20,7 @@ class MemberCallers(Callers):
 
     def __init__(self, member: ServingMember) -> None:
         self._member = member
+        self._committed_at_start = member.directory.recovered.hard_state.commit
         self._indexed: tuple[Invitation, ...] = ()
         self._by_id: dict[str, Invitation] = {}
 
@@ -44,6 +45,9 @@ class MemberCallers(Callers):
 
     def check(self, caller: ProvedCaller) -> None:
         """See ``Callers``."""
+        if self._member.state.applied_index < self._committed_at_start and caller.has_name:
+            # A later entry may withdraw the invitation or end the attempt.
+            raise NoLeader(f"{self._member.local.name} still reads its log", try_="ask another node")
         if caller.attempt is not None:
             self._task_of(caller.attempt)
             if caller.owner in self._member.state.withdrawn_owners:

@@ -129,6 +129,7 @@ def test_a_node_with_an_old_log_waits_only_for_the_start_of_its_own_attempts() -
     async def scenario() -> None:
         member = SimpleNamespace(
             state=world.state,
+            directory=SimpleNamespace(recovered=SimpleNamespace(hard_state=SimpleNamespace(commit=0))),
             local=SimpleNamespace(name="n1"),
             forwarder=SimpleNamespace(until_current=until_current),
             node=SimpleNamespace(leads=False),

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
 from pathlib import Path
 
 import pytest
@@ -11,11 +12,15 @@ from msgspec.structs import replace
 
 from raftctl.client import errors
 from raftctl.client.sync_client import Client
+from raftd.errors import RaftdError
 from raftd.pb.admin_pb2 import BackupRequest
 from raftd.pb.admin_pb2_grpc import AdminStub
 from raftd.scheduler.commands import Uninvite
 from raftd.security import join_file
 from raftd.services import gate
+from raftd.services.callers import MemberCallers
+from raftd.services.serving_member import ServingMember
+from raftd.services.tokens import InvitationToken
 from tests.raftctl.commands.conftest import Shell
 from tests.raftctl.harness.cluster import Cluster
 from tests.services.hosts import channel_to
@@ -125,3 +130,29 @@ def test_the_tasks_of_a_withdrawn_person_cannot_call_the_cluster(cluster: Cluste
         cluster.propose(Uninvite("anna"))
         cluster.invite("anna", "submitter")
         assert attempt.whoami().owner == "anna"
+
+
+def test_a_withdrawn_token_is_not_valid_again_while_a_member_reads_its_log(
+    cluster: Cluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    token = InvitationToken.read(cluster.invite("anna", "viewer").token.encode())
+    cluster.propose(Uninvite("anna"))
+    cluster.submit()  # this also writes to the disk that the withdrawal is committed
+    cluster.stop("n1")
+    allowed = []
+
+    def callers_of(member: ServingMember) -> MemberCallers:
+        def call(index: int, _: object) -> None:
+            assert token is not None
+            with suppress(RaftdError):
+                callers.check(callers.of_invitation(token))
+                allowed.append(index)
+
+        callers = MemberCallers(member)
+        member.applier.on_effects(call)
+        return callers
+
+    monkeypatch.setattr("raftd.app.member_server.MemberCallers", callers_of)
+    cluster.start_node("n1")
+    cluster.lead("n1")
+    assert not allowed
