@@ -313,8 +313,9 @@ class State:
         found = next((one for one in self.invitations if one.id == invitation), None)
         if found is None or found.withdrawn:
             return False
-        # A record without an invitation is older than the certificates that name one. Its worker is not new.
-        return found.is_valid(now_ms) or (node is not None and not node.invitation)
+        # A record without an invitation is older than the certificates that name one. Its worker is not new. But a
+        # removed member can leave such a record, too. So it counts only until the first key is replaced.
+        return found.is_valid(now_ms) or (node is not None and not node.invitation and not self.keys.trusted)
 
     def forget_node(self, node: Node) -> None:
         """Delete the record of a node, which must not have any tasks."""

@@ -56,11 +56,12 @@ async def renew_key(asked: Invocation, client: AsyncClient) -> None:
         await Wait(asked.timeout_s(TIMEOUT_S), show).until(lacks, pause_s=PAUSE_S)
     # The removed machine may have added a member or an invitation before the end, so show all of them.
     members = {one.name: one.address for one in (await client.admin.members()).members}
-    invited = {one.name: one.role for one in await client.admin.invitations()}
+    invitations = await client.admin.invitations()  # several can have the same name
+    invited = {one.name: one.role for one in invitations}
     lines = (
         "replaced the signing key and the cluster's token; check that you know all who still have access",
         *(f"  member {name} at {address}" for name, address in members.items()),
-        *(f"  invitation {name} ({role})" for name, role in invited.items()),
+        *(f"  invitation {one.name} ({one.role}), {one.state}" for one in invitations),
     )
     emit(asked, {"members": members, "invitations": invited}, members, lambda: "\n".join(lines))
     if not asked.machine:

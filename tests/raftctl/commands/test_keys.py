@@ -16,11 +16,13 @@ from raftctl.cli.dispatch import run
 from raftctl.client import errors
 from raftctl.client.nodes import KeyRenewal
 from raftd.app.credentials import accept_invitation
-from raftd.errors import ExitCode, PeerUnreachable
+from raftd.errors import ExitCode, PeerUnreachable, Unauthenticated
 from raftd.pb import admin_pb2, scheduler_pb2
 from raftd.pb.consensus_pb2_grpc import ConsensusStub
 from raftd.pb.scheduler_pb2_grpc import SchedulerStub
 from raftd.scheduler.attach import AttachUp
+from raftd.scheduler.commands import NodeLost, RegisterNode
+from raftd.scheduler.model import NodeRole
 from raftd.security import join_file
 from raftd.security.certificates import create_key, create_signer, public_key, store_id_of
 from raftd.security.encryption import Encryption, Owner, open_channel
@@ -31,7 +33,7 @@ from raftd.transport.attach_client import AttachTransport
 from raftd.transport.caller import Caller, CallFailed
 from raftd.transport.channels import LocalNode, RemoteNode
 from raftd.transport.cuts import FaultTable
-from raftd.transport.member_calls import JOIN, NODE_INFO
+from raftd.transport.member_calls import JOIN, NODE_INFO, join_cluster
 from raftd.transport.raft_sender import RaftSender
 from raftd.transport.stream import Stream
 from tests.certificates import TOKEN, certified, signer_of
@@ -227,6 +229,33 @@ def test_the_old_key_gets_no_certificate_of_the_new_one(
     with pytest.raises(CallFailed, match="needs the token of its invitation"):
         cluster.run(caller.unary(remote(cluster), JOIN, request, 20, caller=claimed.to_header()))
     cluster.run(caller.close())
+
+
+def test_a_node_that_the_old_key_has_registered_cannot_become_a_worker(
+    cluster: Cluster, raftctl: Raftctl
+) -> None:
+    # With a member's certificate, a node registers without an invitation. An expired one is in no list.
+    public = public_key(create_key())
+    register = RegisterNode("evil", store_id_of(public), 1, NodeRole.WORKER, 1, (), (), "evil:1")
+    cluster.propose(register, NodeLost("evil", 1))
+    token = cluster.invite("hidden", "worker", duration_ms=1).token
+    assert "hidden" not in renew(raftctl).out
+    encryption = Encryption(file_of("n1").signer.certificate)
+    with pytest.raises(Unauthenticated, match="admits no new workers"):
+        cluster.run(join_cluster(cluster.nodes["n1"].address, encryption, token, public))
+
+
+def test_an_invitation_cannot_hide_behind_another_one_with_its_name(
+    cluster: Cluster, raftctl: Raftctl
+) -> None:
+    cluster.start_worker("w1")
+    state = cluster.nodes["n1"].member.state
+    state.invitations = tuple(replace(one, ends_ms=1) for one in state.invitations)
+    cluster.invite("for-w1", "worker")
+    assert renew(raftctl).out.splitlines()[-2:] == [
+        "  invitation for-w1 (worker), expired",
+        "  invitation for-w1 (worker), valid",
+    ]
 
 
 def test_a_worker_whose_invitation_has_ended_gets_the_new_key(cluster: Cluster, raftctl: Raftctl) -> None:
