@@ -225,6 +225,11 @@ def check_hello(hello: Hello) -> None:
         split_reachable_address("the address", hello.address)
     except ConfigError as error:
         raise InvalidRequest(f"{source} is refused: {error.message}", try_=error.try_) from None
+    if (hello.role, hello.name) == ("worker", "leader"):
+        raise InvalidRequest(
+            f"{source} is refused: commands use this word for the member that leads",
+            try_="start it with another --name and a new --data-dir",
+        )
     texts = (hello.address, hello.version, *hello.kinds, *hello.labels.keys(), *hello.labels.values())
     if (
         hello.role not in _ROLES

@@ -74,8 +74,10 @@ class PeerCalls:
         """
         request = admin_pb2.NodeInfoRequest().SerializeToString()
         limit_s = min(timeout_s, IDENTITY_TIMEOUT_S)
+        # Without a store id, the node must show the certificate of a member. A worker must never get the log.
+        any_member = RemoteNode(remote.name, 0, remote.address)
         try:
-            answer = await self._caller.unary_on_new_connection(remote, NODE_INFO, request, limit_s)
+            answer = await self._caller.unary_on_new_connection(any_member, NODE_INFO, request, limit_s)
         except PeerUnreachable as error:
             hint = error.try_ or f"start {remote.name} first: raftd run --join-file FILE"
             raise PeerUnreachable(error.message, try_=hint) from None

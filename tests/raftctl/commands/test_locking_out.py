@@ -4,16 +4,19 @@ from __future__ import annotations
 
 from datetime import UTC, datetime
 
+import grpc
 import pytest
 from msgspec.structs import replace
 
 from raftctl import Client, Submission
 from raftctl.discovery.endpoints import Endpoints
 from raftd.app.credentials import accept_invitation
-from raftd.errors import StoreRemoved, Unauthenticated
+from raftd.base.formats import FORMAT
+from raftd.errors import RaftdError, StoreRemoved, Unauthenticated
 from raftd.pb import admin_pb2
 from raftd.pb import scheduler_pb2 as pb
-from raftd.scheduler.commands import NodeLost
+from raftd.pb.scheduler_pb2_grpc import SchedulerStub
+from raftd.scheduler.commands import ForgetNode, NodeLost
 from raftd.security import join_file
 from raftd.security.certificates import create_key, issue, private_key, public_key, store_id_of
 from raftd.security.encryption import Encryption, Owner
@@ -163,3 +166,32 @@ def test_a_certificate_without_an_invitation_is_replaced_with_the_token(cluster:
     cluster.run(accept_invitation(path, file))
     cluster.start_node("w1")
     assert state.nodes["w1"].invitation == state.invitations[0].id
+
+
+def test_a_worker_cannot_have_the_name_that_commands_use_for_the_leader(cluster: Cluster) -> None:
+    # Otherwise ``node remove leader --force`` would remove a member instead of this worker.
+    worker = replace(cluster.start_worker("w1").serving.local, name="leader")
+    cluster.lose("w1")
+    cluster.propose(ForgetNode("w1"))
+    hello = pb.Hello(role="worker", slots=1, address="w:1", format=FORMAT, incarnation=2)
+
+    async def attach() -> None:
+        caller, leader = (
+            Caller(worker, FaultTable("leader", None)),
+            RemoteNode("n1", 0, cluster.nodes["n1"].address),
+        )
+        async with caller.open(leader) as channel:
+            messages = iter([pb.AttachUp(hello=hello)])
+            await SchedulerStub(channel).Attach(messages, metadata=caller.metadata(leader)).read()
+
+    with pytest.raises(grpc.aio.AioRpcError, match="commands use this word"):
+        cluster.run(attach())
+
+
+def test_a_worker_cannot_be_added_as_a_member(cluster: Cluster) -> None:
+    # It would get the log, and the next signing key.
+    worker = cluster.start_worker("w1")
+    with Client(cluster.endpoints) as client:
+        with pytest.raises(RaftdError, match="is a worker"):
+            client.admin.add_member("w1", worker.store_id, worker.address, learner=True, timeout_s=1)
+        assert client.admin.members().member("w1") is None
