@@ -138,9 +138,8 @@ def _source_file(module: ModuleType) -> str:
 def _module_files() -> Iterator[tuple[str, Path]]:
     """Yield the files of the program's own modules, with their names relative to a directory in ``sys.path``."""
     main = sys.modules["__main__"]
-    if _spec(main) is None and own_places(
-        main
-    ):  # it is a script, perhaps with a name that cannot be imported
+    # A script may have a name that cannot be imported. With `python -`, its name is "<stdin>", and there is no file.
+    if _spec(main) is None and any(map(os.path.isfile, own_places(main))):
         # Functions need it if they start processes with `multiprocessing`.
         yield os.path.basename(str(main.__file__)), Path(str(main.__file__)).absolute()
     modules = own_modules(sys.modules).items()

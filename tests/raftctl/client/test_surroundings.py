@@ -7,6 +7,7 @@ import os
 import sys
 from collections.abc import Iterator, Mapping
 from pathlib import Path
+from types import ModuleType
 from typing import Any
 
 import pytest
@@ -200,6 +201,13 @@ def test_all_modules_are_sent_as_they_were_at_first(directory: Path) -> None:
     importlib.reload(sys.modules["helper"])
     assert program.refresh() > version
     assert contents(program)["helper.py"] == "# changed"
+
+
+def test_a_program_can_come_from_the_standard_input(directory: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    main = ModuleType("__main__")
+    main.__file__ = "<stdin>"
+    monkeypatch.setitem(sys.modules, "__main__", main)
+    assert "helper.py" in contents(Program())
 
 
 def test_modules_that_are_too_large_are_refused(directory: Path, monkeypatch: pytest.MonkeyPatch) -> None:
