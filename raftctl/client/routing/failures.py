@@ -56,6 +56,14 @@ def error_of(error: aio.AioRpcError, address: str) -> errors.RaftdError:
     return (kind or errors.RaftdError)(f"{address}: {details}")
 
 
+def was_never_sent(error: errors.RaftdError) -> bool:
+    """Return whether a call has failed because gRPC could not open a connection for it."""
+    cause = error.__cause__
+    return isinstance(cause, aio.AioRpcError) and (cause.details() or "").startswith(
+        "failed to connect to all"
+    )
+
+
 def more_useful(before: errors.RaftdError | None, now: errors.RaftdError) -> errors.RaftdError:
     """Return the error that is more useful to report: one about the cluster rather than about one node."""
 

@@ -14,6 +14,7 @@ from grpc import aio
 from raftctl.client import errors
 from raftctl.client.routing import limits
 from raftctl.client.routing.connections import Connections, Pick, Req, Res
+from raftctl.client.routing.failures import was_never_sent
 from raftctl.client.routing.leaders import unless_replaced
 from raftctl.client.routing.tries import Tries
 from raftd.pb.admin_pb2 import MembersRequest
@@ -91,6 +92,9 @@ class Router(Connections):
                 return await self.ask(address, pick, request, max(tries.left_s, least_s))
             except (errors.NodeUnreachable, errors.OutcomeUnknown) as error:
                 lost = isinstance(error, errors.NodeUnreachable)
+                if lost and was_never_sent(error):  # for example, the node was restarted with a new key
+                    await tries.failed(error)
+                    continue
                 why = f"{self.nodes.name_of(address)} was lost: " if lost else ""
                 raise errors.OutcomeUnknown(f"the outcome is unknown: {why}{error.message}", look) from error
             except _HAD_NO_EFFECT as error:

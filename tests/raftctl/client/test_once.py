@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable
 
 import pytest
+from grpc import ChannelConnectivity
 
 from raftctl.client import errors
 from raftctl.client.async_client import AsyncClient
@@ -12,6 +13,7 @@ from raftd.pb import admin_pb2, blobs_pb2, scheduler_pb2
 from tests.raftctl.conftest import with_client
 from tests.raftctl.harness.cluster import Cluster
 from tests.raftctl.harness.faults import Failure
+from tests.support import eventually
 
 DIGEST = "ab" * 32
 
@@ -80,5 +82,21 @@ def test_a_change_is_not_sent_again_if_its_answer_is_lost(cluster: Cluster) -> N
             with pytest.raises(errors.Unavailable):
                 await send(client)
             assert cluster.asked(method) == 1, method
+
+    with_client(cluster, use)
+
+
+@pytest.mark.cluster(3)
+def test_a_change_goes_to_another_node_if_the_first_one_refuses_the_connection(cluster: Cluster) -> None:
+    """The node has answered a moment ago, so the client does not check it first."""
+
+    async def use(client: AsyncClient) -> None:
+        await client.admin.settings()
+        cluster.stop("n1")
+        cluster.lead("n2")
+        channel = client._sender.router.stubs(cluster.nodes["n1"].address)._small
+        await eventually(lambda: channel.get_state() is not ChannelConnectivity.READY, 30, "it is closed")
+        await client.admin.set_settings({"max_queue": 7})
+        assert cluster.asked("SetSettings") == 1
 
     with_client(cluster, use)
