@@ -139,7 +139,7 @@ def test_a_withdrawn_token_is_not_valid_again_while_a_member_reads_its_log(
     cluster.propose(Uninvite("anna"))
     cluster.submit()  # this also writes to the disk that the withdrawal is committed
     cluster.stop("n1")
-    allowed = []
+    allowed: list[int] = []
 
     def callers_of(member: ServingMember) -> MemberCallers:
         def call(index: int, _: object) -> None:
