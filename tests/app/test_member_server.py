@@ -350,7 +350,7 @@ def test_only_a_running_node_of_this_cluster_can_be_added(tmp_path: Path) -> Non
             with pytest.raises(PeerUnreachable, match="n3 belongs to another cluster"):
                 await add("n3", 3, stranger.address)
             async with running(second):
-                with pytest.raises(WrongIdentity, match="not n2, store 0+7"):
+                with pytest.raises(WrongIdentity, match=r"not n2, store 0+7"):
                     await add("n2", 7, second.address)
                 with pytest.raises(WrongIdentity, match="not n9, store"):
                     await add("n9", 2, second.address)
