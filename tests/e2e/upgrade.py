@@ -20,7 +20,7 @@ from tests.support import wait_until
 
 pytestmark = pytest.mark.timeout(900)
 
-ROLLING_FROM = "5f46c3f4bba95e31d528cbeba78bfcf9b6139134"
+ROLLING_FROM = "8586d17cd7232eda9effee89848be73739d28f52"
 """The oldest commit whose nodes can be in one cluster with those of this version."""
 
 VERSION_0_2_0 = "d408e5131270a0fef8161b89993941b2b04ab981"
