@@ -110,7 +110,7 @@ FORBIDDEN_MODULES = {"utils.py", "util.py", "helpers.py", "misc.py", "common.py"
 @cache
 def python_files() -> tuple[Path, ...]:
     """Return all modules except generated ones."""
-    found = [path for top in (*PACKAGES, "tests") for path in (ROOT / top).rglob("*.py")]
+    found = [path for top in (*PACKAGES, "contrib", "tests") for path in (ROOT / top).rglob("*.py")]
     return tuple(
         sorted(path for path in found if "_pb2" not in path.name and "__pycache__" not in path.parts)
     )
@@ -121,8 +121,10 @@ def text_files() -> tuple[Path, ...]:
     """Return all texts except generated ones: code, scripts, protos, documents, settings."""
     scripts = [path for path in (ROOT / "scripts").iterdir() if path.is_file()]
     documents = [*ROOT.glob("*.md"), *(ROOT / "docs").rglob("*.md"), *(ROOT / "protos").glob("*.proto")]
+    contrib = [path for path in (ROOT / "contrib").rglob("*") if path.is_file() and ".py" not in path.suffix]
     return (
         *python_files(),
+        *sorted(contrib),
         *sorted(scripts),
         ROOT / ".ci" / "run",
         *sorted(documents),
@@ -478,6 +480,11 @@ def test_every_page_of_decisions_is_in_their_list() -> None:
     directory = ROOT / "docs" / "internals" / "decisions"
     listed = set(re.findall(r"\]\((\w+\.md)\)", (directory / "README.md").read_text()))
     assert listed == {path.name for path in directory.glob("*.md")} - {"README.md"}
+
+
+def test_every_directory_of_contrib_is_in_its_list() -> None:
+    listed = re.findall(r"\]\(([\w-]+)/README\.md\)", (ROOT / "contrib" / "README.md").read_text())
+    assert set(listed) == {path.name for path in (ROOT / "contrib").iterdir() if path.is_dir()}
 
 
 def test_readme_begins_with_the_commands_for_a_fresh_clone() -> None:
