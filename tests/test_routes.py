@@ -61,7 +61,7 @@ ROUTES: dict[type[model.Record], dict[str, str]] = {
     TaskSpec: {
         "kind args env name priority retries run_timeout_ms queue_timeout_ms require slots owner files client "
         "outputs inputs": (f"log digest {STORED} packed {SEEN}"),
-        "backoff": f"log digest {STORED} packed {SEEN}",
+        "backoff needs grace_ms": f"log digest {STORED} packed {SEEN}",
         "payload delay_ms complete_output path_parts": f"log digest {STORED} packed",
         "program payload_ref received": f"log {STORED} packed",
     },
@@ -76,7 +76,7 @@ ROUTES: dict[type[model.Record], dict[str, str]] = {
     Attempt: {
         "number node slot token occupied_at_ms started_at_ms ended_at_ms outcome reason stopping extra_slots "
         "exit_status": (f"{STORED} packed {SEEN}"),
-        "incarnation": f"{STORED} packed {SEEN}",
+        "incarnation gpus": f"{STORED} packed {SEEN}",
         "seal": f"{STORED} packed",
     },
     Dependency: {"target job condition": f"log digest {STORED} {SEEN}"},
@@ -117,7 +117,7 @@ MOVED: dict[type[model.Record], str] = {
     Task: "id job_id state not_before_ms attempts failures crashes returns result reason finished_at_ms changed_index "
     "after output_files stored",
     Attempt: "number node slot incarnation token occupied_at_ms started_at_ms ended_at_ms outcome reason stopping "
-    "extra_slots exit_status seal",
+    "extra_slots exit_status seal gpus",
     Job: "id first_task_id total pending running succeeded failed cancelled forgotten stopping finished_at_ms "
     "changed_index uncreated returned",
     model.Node: "name store_id incarnation role health eligibility executing changed_index reserved "
@@ -131,6 +131,7 @@ PARTS = {
     model.ReceivedFile,
     model.ArraySpec,
     model.Backoff,
+    model.Needs,
     model.Parameter,
     model.Value,
 }
@@ -251,6 +252,7 @@ def test_every_field_of_a_submission_except_its_surroundings_is_in_the_command()
     plain = models.Submission("noop", request_id="r")
     hints = typing.get_type_hints(models.Submission)
     given: dict[str, Any] = {"array": models.ArrayRange(3, 9, 2), "after": (models.Dependency("j4"),)}
+    given |= {"mem": "8G", "gpus": 0.5, "limits": {"db": 2}}
     for name in {field.name for field in fields(models.Submission)} - apart:
         other = given.get(name)
         changed = replace(plain, **{name: other or other_value(hints[name], getattr(plain, name))})

@@ -115,6 +115,12 @@ class Submission(Record):
             tasks have succeeded, and finds the files like those in `files`. Within a `Graph`, ``#0:model.bin`` is a
             file of its first task. If several tasks return a file with the same name, each file is in a directory with
             the index or the id of its task, such as ``7/out.csv``.
+        cpus: another name for `slots`.
+        mem: the memory that it needs, such as ``"8G"``. This is rounded up by at most an eighth. It fails if it uses
+            more.
+        gpus: how many GPUs it needs; 0.5 shares one. It finds them in ``CUDA_VISIBLE_DEVICES``.
+        limits: with ``{"db": 2}``, it starts only while fewer than 2 tasks with the limit ``db`` run in the cluster.
+        grace_ms: the time between SIGTERM and SIGKILL when it is stopped, at most 10 minutes; 0 means that of the node.
     """
 
     kind: str
@@ -141,6 +147,19 @@ class Submission(Record):
     inherit_env: tuple[str, ...] = ()
     complete_output: bool = False
     inputs: tuple[str, ...] = ()
+    cpus: int = 0
+    mem: str = ""
+    gpus: float = 0
+    limits: Mapping[str, int] = field(default_factory=dict)
+    grace_ms: int = 0
+
+
+class Needs(Record):
+    """The memory, the GPUs (in thousandths) and the limits of a task, as the cluster counts them."""
+
+    memory_mib: int = 0
+    milli_gpus: int = 0
+    limits: Mapping[str, int] = field(default_factory=dict)
 
 
 class GraphEdge(Record):
@@ -218,6 +237,7 @@ class Attempt(Record, kw_only=True):
         extra_slots: the other slots of a task that needs several.
         exit_status: how its program ended, as a shell shows it: 128 + N after signal N, and 126 or 127 if it could not
             be started. None if it has not ended, was not a program, or ended in a way that no node knows.
+        gpus: the names of the GPUs of the node that it has, wholly or in part.
     """
 
     number: int
@@ -234,6 +254,7 @@ class Attempt(Record, kw_only=True):
     reserved: bool = False
     extra_slots: tuple[int, ...] = ()
     exit_status: int | None = None
+    gpus: tuple[str, ...] = ()
 
 
 class TaskResult(Record):
@@ -281,6 +302,7 @@ class Task(Answer):
         values: its values, if it is part of an array that was made with `ArrayRange.each`.
         changed_index: the log index of its last change.
         hidden: it belongs to another owner, so the cluster has left out its arguments, files, result and reasons.
+        needs: what it needs besides slots, or None.
         read: how fresh this answer is; None for the task of a `Change`.
     """
 
@@ -319,6 +341,8 @@ class Task(Answer):
     values: tuple[Value, ...] = ()
     inputs: tuple[str, ...] = ()
     hidden: bool = False
+    needs: Needs | None = None
+    grace_ms: int = 0
     read: ReadInfo | None = None
 
     @property

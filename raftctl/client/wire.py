@@ -18,14 +18,17 @@ from raftctl.client.placeholders import refuse_mistakes, used_in
 from raftd.codec.mirror import Mirror
 from raftd.pb import admin_pb2
 from raftd.pb import scheduler_pb2 as pb
+from raftd.scheduler.model import Needs
+from raftd.scheduler.resources import new_needs
 
 # The module `surroundings` adds the environment to the message in another way, so that its values are not in the log.
 _SUBMISSION = Mirror(
     m.Submission,
     pb.Submission,
-    only_record=["env", "cwd", "inherit_env"],
-    only_message=["env", "request_age_ms", "program", "path_parts"],
+    only_record=["env", "cwd", "inherit_env", "cpus", "mem", "gpus", "limits"],
+    only_message=["env", "request_age_ms", "program", "path_parts", "needs"],
 )
+_NEEDS = Mirror(Needs, pb.Needs)
 _ARRAY = Mirror(m.ArrayRange, pb.Array)
 _GRAPH = Mirror(m.Graph, pb.Graph, only_message=["request_age_ms"])
 _TASK = Mirror(m.Task, pb.Task, only_record=["read"])
@@ -73,7 +76,7 @@ def submission_to_wire(submission: m.Submission) -> pb.Submission:
     if not isinstance(submission, m.Submission):
         raise not_a_submission(submission)
     try:
-        message = _SUBMISSION.to_message(submission)
+        message = _to_message(submission)
     except _UNFIT as error:
         raise _unfit(submission, error) from error
     for argument in submission.args:
@@ -86,6 +89,23 @@ def submission_to_wire(submission: m.Submission) -> pb.Submission:
         of_shell = any(f"${{{name}}}" in text for name in submission.array.names if name for text in texts)
         message.path_parts = of_shell or any(part for _, part in used.values())
     return message
+
+
+def _to_message(submission: m.Submission) -> pb.Submission:
+    message = _SUBMISSION.to_message(submission)
+    _add_needs(submission, message)
+    return message
+
+
+def _add_needs(submission: m.Submission, message: pb.Submission) -> None:
+    if submission.cpus:
+        if submission.slots not in (1, submission.cpus):
+            raise InvalidRequest("cpus is another name for slots, and they differ", "leave out one of them")
+        message.slots = submission.cpus
+    if submission.mem or submission.gpus or submission.limits:
+        # With str, mem=8 gets the error that asks for a unit.
+        needs = new_needs(str(submission.mem or ""), submission.gpus, submission.limits)
+        message.needs.CopyFrom(_NEEDS.to_message(needs))
 
 
 def not_a_submission(given: object, *others: object) -> TypeError:
@@ -122,7 +142,7 @@ def _unfit(submission: m.Submission, error: Exception) -> InvalidRequest:
     for field in fields(submission):
         value = getattr(submission, field.name)
         try:
-            _SUBMISSION.to_message(replace(m.Submission(""), **{field.name: value}))
+            _to_message(replace(m.Submission(""), **{field.name: value}))
         except _UNFIT as found:
             text = reprlib.repr(value)
             if isinstance(found, UnicodeError):
@@ -141,7 +161,10 @@ def graph_to_wire(graph: m.Graph) -> pb.Graph:
         InvalidRequest: a value cannot be sent.
     """
     try:
-        return _GRAPH.to_message(graph)
+        message = _GRAPH.to_message(graph)
+        for task, sent in zip(graph.tasks, message.tasks, strict=True):
+            _add_needs(task.submission, sent.submission)
+        return message
     except _UNFIT:
         for task in graph.tasks:
             submission_to_wire(task.submission)

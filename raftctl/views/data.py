@@ -99,6 +99,7 @@ def task(found: Task) -> Data:
         "reason": found.reason or None,
         "run_timeout_ms": found.run_timeout_ms or None,
         "queue_timeout_ms": found.queue_timeout_ms or None,
+        "grace_ms": found.grace_ms or None,
         "stale": found.read.stale if found.read is not None else None,
     }
 

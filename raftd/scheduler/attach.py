@@ -144,6 +144,9 @@ class Assignment(Message):
         payload_ref: the payload, if it is a blob. The leader replaces it by the bytes before it sends the assignment.
         is_last: whether the task has no retry left, so that it does not run again if this attempt fails.
         access_token: with it, the task can use the cluster until this attempt ends.
+        gpus: the names of the GPUs that the attempt may use; empty if the task has asked for none.
+        memory_bytes: the attempt fails if it uses more; 0 if the task has asked for no memory.
+        grace_ms: the time between SIGTERM and SIGKILL; 0 means that of the node.
     """
 
     task_id: TaskId
@@ -167,6 +170,9 @@ class Assignment(Message):
     complete_output: bool = False
     is_last: bool = False
     access_token: str = ""
+    gpus: tuple[str, ...] = ()
+    memory_bytes: int = 0
+    grace_ms: int = 0
 
 
 class Welcome(Message):

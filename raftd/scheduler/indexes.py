@@ -23,7 +23,9 @@ from raftd.scheduler.model import (
     Eligibility,
     Health,
     Job,
+    Needs,
     Node,
+    Record,
     Task,
     TaskSpec,
     TaskState,
@@ -36,13 +38,20 @@ _LOAD_UNIT = 1 << 16
 _MAX_ORDER = 1 << 62
 _ENDS = (TaskState.SUCCEEDED, TaskState.FAILED, TaskState.CANCELLED)
 
-TaskClass = tuple[str, tuple[tuple[str, str], ...], int]
-"""The kind, required labels and number of slots of a task: everything that decides which nodes can run it."""
+
+class TaskClass(Record):
+    """Everything that decides where and when a task can start. Each class has a queue of its own."""
+
+    kind: str
+    require: tuple[tuple[str, str], ...] = ()
+    slots: int = 1
+    needs: Needs | None = None
+    owner: str = ""
 
 
 def class_of(spec: TaskSpec) -> TaskClass:
-    """Return what decides which nodes can run a task: its kind, required labels and number of slots."""
-    return spec.kind, spec.require, spec.slots
+    """Return the class of the tasks with this spec."""
+    return TaskClass(spec.kind, spec.require, spec.slots, spec.needs, spec.owner)
 
 
 def task_key(order: int, task_id: int) -> int:

@@ -2,13 +2,16 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from itertools import pairwise
 from math import prod
+from typing import TypeVar
 
+from raftd.errors import InvalidRequest
 from raftd.scheduler.indexes import input_sizes
 from raftd.scheduler.model import (
     MAX_DURATION_MS,
+    MAX_GRACE_MS,
     MAX_KIND_CHARS,
     MAX_LABELS,
     MAX_SLOTS,
@@ -18,8 +21,11 @@ from raftd.scheduler.model import (
     encode,
 )
 from raftd.scheduler.replies import Refused
+from raftd.scheduler.resources import check_needs
 from raftd.scheduler.state import State
 from raftd.scheduler.values import placeholders
+
+T = TypeVar("T")
 
 MAX_PRIORITY = (1 << 31) - 1
 MAX_RETRIES = 1_000_000
@@ -65,6 +71,17 @@ def refuse_spec(spec: TaskSpec, settings: Settings) -> Refused | None:
             "invalid_request",
             f"a task can require at most {MAX_LABELS} labels, and no label name may be empty",
         )
+    if not 0 <= spec.grace_ms <= MAX_GRACE_MS:
+        return Refused("invalid_request", "the grace of a task is at most 10 minutes", "--grace 2m")
+    return None if spec.needs is None else refusal_of(check_needs, spec.needs)
+
+
+def refusal_of(check: Callable[[T], None], value: T) -> Refused | None:
+    """Return the error of a check that clients also use as a refusal; None if the value is valid."""
+    try:
+        check(value)
+    except InvalidRequest as error:
+        return Refused("invalid_request", error.message, error.try_)
     return None
 
 

@@ -38,6 +38,12 @@ INLINE_PAYLOAD_BYTES = 4_096
 MAX_SLOTS = 1_024
 """The maximum number of slots of one node, and of slots that one task may need."""
 
+WHOLE_GPU = 1_000
+"""Shares of a GPU are counted in thousandths."""
+
+MAX_GRACE_MS = 600_000
+"""The longest time between SIGTERM and SIGKILL that a task may ask for."""
+
 MAX_LABELS = 64
 """The maximum number of labels of one node, and of labels that one task may require."""
 
@@ -230,6 +236,21 @@ class Backoff(Record):
     max_ms: int = 60_000
 
 
+class Needs(Record):
+    """What a task needs besides slots. ``resources`` has the valid values.
+
+    Attributes:
+        memory_mib: memory of its node.
+        milli_gpus: GPUs of its node, in thousandths: whole GPUs, or a share of one.
+        limits: (name, n), sorted by name. The task starts only while fewer than n tasks with this name in their limits
+            run in the whole cluster.
+    """
+
+    memory_mib: int = 0
+    milli_gpus: int = 0
+    limits: tuple[tuple[str, int], ...] = ()
+
+
 class TaskSpec(SparseRecord):
     """What to run and how. All tasks of an array share one spec.
 
@@ -260,6 +281,8 @@ class TaskSpec(SparseRecord):
         received: the files for ``inputs``, as soon as the earlier tasks have ended.
         path_parts: whether ``{.}`` and the other ``values.PARTS`` are replaced, and ``${NAME}`` is not. Version
             0.2.0 did the opposite, and tasks from its backups keep their meaning.
+        needs: memory, GPUs and limits; None if it needs only slots.
+        grace_ms: the time between SIGTERM and SIGKILL when an attempt is stopped; 0 means that of the node.
     """
 
     kind: str
@@ -285,6 +308,8 @@ class TaskSpec(SparseRecord):
     inputs: tuple[str, ...] = ()
     received: tuple[ReceivedFile, ...] = ()
     path_parts: bool = False
+    needs: Needs | None = None
+    grace_ms: int = 0
 
 
 class Dependency(Record):
@@ -430,6 +455,7 @@ class Attempt(Record):
         exit_status: how its program ended, as a shell shows it: 128 + N after signal N, and 126 or 127 if it could not
             be started. None if it was not a program, or if its status is unknown.
         seal: with it, members check its access token (``raftd.security.attempt_tokens``). Empty after its end.
+        gpus: the names of the GPUs of the node that it has, wholly or in part.
     """
 
     number: int
@@ -446,6 +472,7 @@ class Attempt(Record):
     extra_slots: tuple[int, ...] = ()
     exit_status: int | None = None
     seal: bytes = b""
+    gpus: tuple[str, ...] = ()
 
     @property
     def slots(self) -> tuple[int, ...]:

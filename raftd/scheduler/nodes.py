@@ -23,6 +23,7 @@ from raftd.scheduler.commands import (
     SetLabels,
     SetWaiting,
 )
+from raftd.scheduler.limits import refusal_of
 from raftd.scheduler.model import (
     MAX_KIND_CHARS,
     MAX_LABELS,
@@ -45,6 +46,7 @@ from raftd.scheduler.replies import (
     Reply,
     WaitingChanged,
 )
+from raftd.scheduler.resources import check_labels
 from raftd.scheduler.state import ApplyContext, NodeSlots, State
 
 OUT_OF_MEMORY_WINDOW_MS = 60_000
@@ -193,6 +195,8 @@ def set_labels(ctx: ApplyContext, command: SetLabels) -> Reply:
             "invalid_request",
             f"a label needs a name; name and value have at most {MAX_TEXT_CHARS} characters each",
         )
+    if refusal := refusal_of(check_labels, command.set):
+        return refusal
     labels = {**dict(node.operator_labels), **dict(command.set)}
     for name in command.remove:
         labels.pop(name, None)

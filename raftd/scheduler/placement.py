@@ -120,7 +120,7 @@ class Ranking:
         if name in avoided:
             others = {node.name for node in self._known(wanted) if self.has_room(node.name, wanted)} - avoided
             name = min(others, key=lambda other: (self.rank(other), other), default=name)
-        slots = self._free_slots(name)[: wanted[2]]
+        slots = self._free_slots(name)[: wanted.slots]
         self._mine.setdefault(name, set()).update(slots)
         self.touched.append(name)
         return name, self._state.nodes[name].incarnation, slots[0], tuple(slots[1:])
@@ -138,7 +138,7 @@ class Ranking:
         fitting = [node for node in self._known(wanted) if self._fits(node, wanted)]
         if fitting:
             node = min(fitting, key=lambda node: (-len(self._free_slots(node.name)), node.name))
-            self.held = Held(node.name, task_id, wanted[2])
+            self.held = Held(node.name, task_id, wanted.slots)
 
     def is_touched(self, name: str) -> bool:
         """Return whether something is being placed on this node."""
@@ -156,11 +156,11 @@ class Ranking:
             node is not None
             and (self.held is None or name != self.held.node)
             and self._fits(node, wanted)
-            and len(self._free_slots(name)) >= wanted[2]
+            and len(self._free_slots(name)) >= wanted.slots
         )
 
     def _best(self, wanted: TaskClass) -> str | None:
-        if any(label not in self._state.indexes.labelled for label in wanted[1]):
+        if any(label not in self._state.indexes.labelled for label in wanted.require):
             return None  # the task requires a label that no node has, so do not look at the nodes
         candidates = self._candidates.get(wanted)
         if candidates is None:
@@ -168,10 +168,10 @@ class Ranking:
         return candidates.best()
 
     def _untouched(self, wanted: TaskClass) -> Iterator[tuple[int, str]]:
-        if wanted[1]:
+        if wanted.require:
             names = (node.name for node in self._known(wanted) if self.has_room(node.name, wanted))
             return iter(sorted((self.rank(name), name) for name in names))
-        groups = [ranked for kinds, ranked in self._state.indexes.free.items() if wanted[0] in kinds]
+        groups = [ranked for kinds, ranked in self._state.indexes.free.items() if wanted.kind in kinds]
         if self._sign > 0:
             return merge(*groups)
         return ((-load, name) for load, name in merge(*map(reversed, groups), reverse=True))
@@ -179,12 +179,12 @@ class Ranking:
     def _known(self, wanted: TaskClass) -> Iterable[Node]:
         """Return all nodes that could ever run a task of this class, and possibly some others."""
         nodes, labelled = self._state.nodes, self._state.indexes.labelled
-        if not wanted[1]:
+        if not wanted.require:
             return nodes.values()
-        return [nodes[name] for name in min((labelled.get(label, {}) for label in wanted[1]), key=len)]
+        return [nodes[name] for name in min((labelled.get(label, {}) for label in wanted.require), key=len)]
 
     def _fits(self, node: Node, wanted: TaskClass) -> bool:
-        kind, require, slots = wanted
+        kind, require, slots = wanted.kind, wanted.require, wanted.slots
         return (
             node.is_ready
             and node.slots >= slots

@@ -301,7 +301,9 @@ def _placements(
     classes = [
         wanted
         for wanted in {**state.indexes.queue, **due}
-        if wanted[2] > 1 or ranking.offers(wanted) or (reservable is not None and reservable.serves(wanted))
+        if wanted.slots > 1
+        or ranking.offers(wanted)
+        or (reservable is not None and reservable.serves(wanted))
     ]
     streams = {wanted: merge(state.indexes.queue.get(wanted, ()), due.get(wanted, ())) for wanted in classes}
     # ``heads`` has the first task of each class. The smallest key is the next task of the whole queue.
@@ -330,10 +332,10 @@ def _place(
     returned_by = {attempt.node for attempt in task.attempts if attempt.outcome is AttemptOutcome.NOT_STARTED}
     place = ranking.take(wanted, returned_by)
     if place is not None:
-        if reservable is not None and wanted[2] == 1:
+        if reservable is not None and wanted.slots == 1:
             reservable.placed(place[0], place[2], wanted)
         return Occupy(task.id, *place)
-    if wanted[2] > 1:
+    if wanted.slots > 1:
         ranking.hold(wanted, task.id)
         if reservable is not None and ranking.held is not None:
             reservable.close(ranking.held.node)
@@ -386,7 +388,7 @@ def place_new_tasks(
     full = {wanted for wanted in state.indexes.queue if _waits(view, wanted)}
     # A queued task may need several slots. Keep free slots for it, or new tasks would take them one by one. As in
     # ``plan``, only one task gets this: the first one that some node could run. ``hold`` ignores the tasks after it.
-    heads = [(next(iter(state.indexes.queue[wanted])), wanted) for wanted in full if wanted[2] > 1]
+    heads = [(next(iter(state.indexes.queue[wanted])), wanted) for wanted in full if wanted.slots > 1]
     for key, wanted in sorted(heads):
         ranking.hold(wanted, task_of(key))
     commands: list[OccupyNew] = []

@@ -28,6 +28,7 @@ from raftd.scheduler.model import (
 )
 from raftd.scheduler.placement import Held
 from raftd.scheduler.planner import InFlight, Observations, PlanningView, held_slots
+from raftd.scheduler.resources import MIB
 from raftd.scheduler.returned_files import files_of
 from raftd.scheduler.state import BLOB_BUCKETS, State, reserved_on
 from raftd.scheduler.values import fill_all, task_args
@@ -298,6 +299,9 @@ def assignment(task: Task, access_token: str = "") -> Assignment:
         complete_output=spec.complete_output,
         is_last=task.failures >= spec.retries,
         access_token=access_token,
+        gpus=attempt.gpus,
+        memory_bytes=spec.needs.memory_mib * MIB if spec.needs else 0,
+        grace_ms=spec.grace_ms,
     )
 
 
@@ -513,7 +517,7 @@ def _ahead(state: State, task: Task, silent: frozenset[str]) -> int:
 def _verdict(node: Node, wanted: TaskClass, silent: frozenset[str], held: Held | None) -> Verdict:
     reasons = _unfit(node, wanted, silent)
     fits = not reasons
-    needed, free = wanted[2], node.slots_free
+    needed, free = wanted.slots, node.slots_free
     if fits and free < needed:
         some = f"{free} of its {node.slots} slots {'is' if free == 1 else 'are'} free, {needed} are needed"
         reasons.append(some if free else "all its slots are busy")
@@ -524,7 +528,7 @@ def _verdict(node: Node, wanted: TaskClass, silent: frozenset[str], held: Held |
 
 def _unfit(node: Node, wanted: TaskClass, silent: frozenset[str]) -> list[str]:
     """Return why a node could not run tasks of this class even if all its slots were free."""
-    kind, require, slots = wanted
+    kind, require, slots = wanted.kind, wanted.require, wanted.slots
     reasons: list[str] = []
     if node.health is not Health.UP:
         reasons.append(f"it is {node.health.name.lower()}")

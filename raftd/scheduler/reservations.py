@@ -202,7 +202,7 @@ class ReservableSlots:
     def placed(self, name: str, slot: int, wanted: TaskClass) -> None:
         """Allow reservations on a slot on which this plan has just placed a task."""
         state = self._state
-        run_us = self.run_times.short_us(wanted[0])
+        run_us = self.run_times.short_us(wanted.kind)
         if run_us is not None and state.settings.reserve_depth:
             self._add(state.nodes[name], [(run_us, name, slot)])
             self._lengths[name, slot] = 0
@@ -222,7 +222,7 @@ class ReservableSlots:
         if run_us is None or not _may_reserve(task):
             if task.spec.require:
                 self._closed.update(
-                    name for name in self._state.nodes if self._state.indexes.has_labels(name, wanted[1])
+                    name for name in self._state.nodes if self._state.indexes.has_labels(name, wanted.require)
                 )
             else:
                 self._closed_kinds.update(self._offering(wanted))
@@ -251,7 +251,7 @@ class ReservableSlots:
             ranked.add(place)
 
     def _offering(self, wanted: TaskClass) -> list[Kinds]:
-        return [kinds for kinds in self._ranked if wanted[0] in kinds]
+        return [kinds for kinds in self._ranked if wanted.kind in kinds]
 
     def _first(self, kinds: Kinds, wanted: TaskClass) -> Place | None:
         if kinds in self._closed_kinds:
@@ -261,7 +261,7 @@ class ReservableSlots:
             if (
                 name not in self._excluded
                 and name not in self._closed
-                and self._state.indexes.has_labels(name, wanted[1])
+                and self._state.indexes.has_labels(name, wanted.require)
                 and not _overdue(self._state, self._state.nodes[name], slot, self._now_ms)
             ):
                 return place
@@ -339,7 +339,7 @@ def _idle_slots(state: State, wanted: TaskClass, excluded: AbstractSet[str]) -> 
     return sum(
         state.nodes[name].slots_free
         for kinds, ranked in state.indexes.free.items()
-        if wanted[0] in kinds
+        if wanted.kind in kinds
         for _, name in ranked
-        if name not in excluded and state.indexes.has_labels(name, wanted[1])
+        if name not in excluded and state.indexes.has_labels(name, wanted.require)
     )

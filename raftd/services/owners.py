@@ -25,14 +25,16 @@ from raftd.services.serving_member import ServingMember
 _LIMITED = (Role.SUBMITTER, Role.ATTEMPT)
 
 _SHOWN = {
-    TaskSpec: ("kind", "name", "owner", "priority", "require", "slots", "retries", "run_timeout_ms"),
+    TaskSpec: (
+        "kind", "name", "owner", "priority", "require", "slots", "retries", "run_timeout_ms", "needs", "grace_ms",
+    ),
     Task: (
         "id", "state", "job_id", "array_index", "submitted_at_ms", "not_before_ms", "finished_at_ms", "failures",
         "crashes", "returns", "changed_index", "after",
     ),
     Attempt: (
         "number", "node", "slot", "extra_slots", "incarnation", "token", "occupied_at_ms", "started_at_ms",
-        "ended_at_ms", "outcome", "stopping",
+        "ended_at_ms", "outcome", "stopping", "gpus",
     ),
 }  # fmt: skip
 """The fields of other owners' tasks that are shown. Arguments can contain digests, and reasons can quote output."""

@@ -14,7 +14,8 @@ EXAMPLES = {
     "sbatch -p gpu --wrap 'python train.py'": "run -d PROGRAM",
     "nohup ./prog": "run -d PROGRAM",
     "srun --time=01:30:00 ./prog": "run --run-timeout 1h30m PROGRAM",
-    "srun -c 4 ./prog": "run --slots 4 PROGRAM",
+    "srun -c 4 ./prog": "run --cpus 4 PROGRAM",
+    "srun --gres gpu:1 ./prog": "run --gpus 1 PROGRAM",
     "run --rm -it python:3.12 python train.py": "run PROGRAM",
     "parallel -j 4 convert {} small/{} :::: files.txt": "run --each-line FILE --at-once 4 PROGRAM {}",
     "xargs -n 2 mv": "run --each-line FILE --at-once 4 PROGRAM {}",
@@ -53,8 +54,6 @@ CORRECTIONS = {
 
 NOTHING = {
     "srun -N 2 ./prog": "run --help",
-    "srun --gpus 1 ./prog": "run --help",
-    "run --mem 4G ./prog": "run --help",
     "cron '0 3 * * *' ./prog": "--help",
     "fill n1": "--help",
 }

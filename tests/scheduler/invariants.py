@@ -354,7 +354,7 @@ def indexes_derived(state: State, tasks: Tasks) -> None:
     for ended_state, ended in fresh.ended.items():
         _same(f"ended, {ended_state.name}", kept.ended[ended_state], ended)
     for mine, theirs, name in ((kept.queue, fresh.queue, "queue"),):
-        _require(sorted(mine) == sorted(theirs), "IndexesDerived", "{}: {}", name, sorted(mine))
+        _require(mine.keys() == theirs.keys(), "IndexesDerived", "{}: {}", name, list(mine))
         for wanted, keys in mine.items():
             _same(f"{name} of {wanted}", keys, theirs[wanted])
     _require(sorted(kept.free) == sorted(fresh.free), "IndexesDerived", "free: {}", sorted(kept.free))

@@ -35,7 +35,7 @@ def refuse_misunderstood(asked: Invocation, kind: str, args: Sequence[str]) -> N
     if number is not None and number.isdecimal() and number not in cluster_names():
         asked.cluster = None  # otherwise, `-c` would be added to the suggestion
         raise UsageError(
-            f"-c names a cluster, and there is no cluster {number!r}", example_for(["run", "--cpus"])
+            f"-c names a cluster, and there is no cluster {number!r}", example_for(["run", "--cpus-per-task"])
         )
     program = args[0] if kind == "shell" and args else kind
     if is_assignment(program):

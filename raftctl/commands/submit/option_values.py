@@ -2,12 +2,15 @@
 
 import itertools
 import re
+from collections.abc import Iterable
 from pathlib import Path
 
 from raftctl.base.durations import parse_duration_ms
 from raftctl.cli.input_files import read_file, read_stdin
-from raftctl.client.models import ArrayRange, Backoff
+from raftctl.client.models import ArrayRange, Backoff, Submission
 from raftctl.errors import UsageError
+from raftd.errors import InvalidRequest
+from raftd.scheduler.resources import new_needs
 
 _INDEXES = r"(?a)(\d{1,18})(?:-(\d{1,18})(?::(\d{1,18}))?)?"
 _MAX_INDEXES = 1_000_000
@@ -89,3 +92,26 @@ def backoff(text: str | None) -> Backoff | None:
 def duration_ms(text: str) -> int:
     """Read ``5m``. An empty text is 0, which means no limit or no delay."""
     return parse_duration_ms(text) if text else 0
+
+
+def grace_ms(text: str) -> int:
+    """Read ``2m``. An empty text is 0, which means the grace of the node. So ``0s`` becomes the shortest time."""
+    return max(1, parse_duration_ms(text)) if text else 0
+
+
+def limits(texts: Iterable[str]) -> dict[str, int]:
+    """Read limits such as ``db=2``."""
+    found: dict[str, int] = {}
+    for text in texts:
+        name, _, most = text.partition("=")
+        if not re.fullmatch(r"[0-9]{1,18}", most) or found.setdefault(name, int(most)) != int(most):
+            raise UsageError(f"--limit {text!r} needs a name and one number of tasks", "--limit db=2")
+    return found
+
+
+def check_resources(submission: Submission) -> None:
+    """Raise UsageError for wrong memory, GPUs or limits, before any file of the task is stored."""
+    try:
+        new_needs(submission.mem, submission.gpus, submission.limits)
+    except InvalidRequest as error:
+        raise UsageError(error.message, error.try_) from None

@@ -10,7 +10,14 @@ from raftctl.commands.submit.arrays import array_for
 from raftctl.commands.submit.earlier_work import EarlierWork
 from raftctl.commands.submit.files import with_files
 from raftctl.commands.submit.misunderstood import refuse_misunderstood
-from raftctl.commands.submit.option_values import backoff, duration_ms, pair
+from raftctl.commands.submit.option_values import (
+    backoff,
+    check_resources,
+    duration_ms,
+    grace_ms,
+    limits,
+    pair,
+)
 from raftctl.commands.submit.task_options import TaskOptions
 from raftctl.errors import UsageError
 
@@ -41,6 +48,10 @@ async def new_submission(
         delay_ms=duration_ms(options.delay),
         require=dict(pair("--require", text) for text in options.require or ()),
         slots=options.slots,
+        mem=options.mem,
+        gpus=options.gpus,
+        limits=limits(options.limit or ()),
+        grace_ms=grace_ms(options.grace),
         after=await earlier.dependencies(options.after or ()),
         array=array_for(asked, options, args),
         request_id=options.request_id or new_request_id(),
@@ -48,13 +59,14 @@ async def new_submission(
         cwd=options.cwd or "",
         inherit_env=tuple(options.inherit_env or ()),
     )
+    check_resources(submission)
     return await with_files(asked, client, earlier, submission, options)
 
 
 def _check_numbers(options: TaskOptions) -> None:
     """Check that the numbers fit into a request. With typer's own check, the help would show limits like 4294967295."""
     for option, value, least, most in (
-        ("--slots", options.slots, 1, _MAX_COUNT),
+        ("--cpus (--slots)", options.slots, 1, _MAX_COUNT),
         ("--retries", options.retries, 0, _MAX_COUNT),
         ("--at-once", options.at_once, 0, _MAX_COUNT),
         ("--max-failures", options.max_failures, 0, _MAX_COUNT),

@@ -18,7 +18,14 @@ from msgspec.structs import replace
 
 from raftctl.client.models import ArrayRange, Graph, GraphEdge, GraphTask, Submission
 from raftctl.commands.submit.earlier_work import EarlierWork, split_condition
-from raftctl.commands.submit.option_values import array_range, backoff, content, duration_ms
+from raftctl.commands.submit.option_values import (
+    array_range,
+    backoff,
+    check_resources,
+    content,
+    duration_ms,
+    grace_ms,
+)
 from raftctl.errors import CliError, UsageError
 
 _EXAMPLE = '{"kind": "sleep", "args": ["1"], "retries": 2}'
@@ -43,6 +50,8 @@ class _Written(Struct):
     run_timeout: str = ""
     queue_timeout: str = ""
     delay: str = ""
+    grace: str = ""
+    mem: str | int = ""
     after: tuple[_Word, ...] = ()
     array: str | int | list[str | int] | None = None
     each: (
@@ -186,11 +195,14 @@ async def _task(document: Any, positions: Mapping[str, int], earlier: EarlierWor
         run_timeout_ms=duration_ms(written.run_timeout),
         queue_timeout_ms=duration_ms(written.queue_timeout),
         delay_ms=duration_ms(written.delay),
+        grace_ms=grace_ms(written.grace),
+        mem=str(written.mem),
         after=await earlier.dependencies(others),
         inputs=tuple(inputs),
         array=_array(written),
         request_id=written.request_id,
     )
+    check_resources(submission)
     return GraphTask(submission, tuple(edges))
 
 

@@ -21,7 +21,20 @@ class TaskOptions(Record, kw_only=True):
     """The values of the options. Each field declares an option, and the help lists them in this order."""
 
     name: Annotated[str, _option("--name", "NAME", "A name for lists, and for commands such as logs.")] = ""
-    slots: Annotated[int, _option("--slots", "N", "Occupy N slots (cores) of one node instead of one.")] = 1
+    slots: Annotated[
+        int,
+        typer.Option(
+            "--cpus", "--slots", metavar="N", help="Occupy N slots (cores) of one node.", show_default=False
+        ),
+    ] = 1
+    mem: Annotated[
+        str, _option("--mem", "8G", "Keep this much memory for the task; it fails if it uses more.")
+    ] = ""
+    gpus: Annotated[float, _option("--gpus", "N", "Get N GPUs, in CUDA_VISIBLE_DEVICES; 0.5 shares one.")] = 0
+    limit: Annotated[
+        list[str] | None,
+        _option("--limit", "NAME=N", "Start only while fewer than N tasks with this limit run; repeatable."),
+    ] = None
     require: Annotated[
         list[str] | None, _option("--require", "K=V", "Run only on nodes with this label; repeatable.")
     ] = None
@@ -113,6 +126,9 @@ class TaskOptions(Record, kw_only=True):
     delay: Annotated[str, _option("--delay", "10s", "Wait at least this long before starting.")] = ""
     run_timeout: Annotated[
         str, _option("--run-timeout", "5m", "Stop an attempt that runs longer than this.")
+    ] = ""
+    grace: Annotated[
+        str, _option("--grace", "2m", "When the task is stopped, wait this long between SIGTERM and SIGKILL.")
     ] = ""
     queue_timeout: Annotated[
         str, _option("--queue-timeout", "1h", "Fail if the task waits longer than this.")
