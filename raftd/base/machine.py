@@ -1,0 +1,153 @@
+"""What this process may use of its machine: cores, memory and GPUs.
+
+A container (a cgroup), an allocation of Slurm or a variable may allow less than the machine has. The lowest limit
+counts. Files and variables that do not exist set no limit, so this also works on macOS.
+"""
+
+import logging
+import math
+import os
+import re
+import shutil
+import subprocess
+import threading
+from collections.abc import Iterator, Mapping
+from itertools import takewhile
+from pathlib import Path
+
+from raftd.base.addresses import MAX_TEXT_CHARS
+
+log = logging.getLogger(__name__)
+
+NVIDIA, AMD = "CUDA_VISIBLE_DEVICES", "ROCR_VISIBLE_DEVICES"
+
+DRIVER_TIMEOUT_S = 10.0
+
+_DRIVERS = {
+    NVIDIA: ("nvidia-smi", "--query-gpu=index", "--format=csv,noheader"),
+    AMD: ("rocm-smi", "--showid", "--csv"),
+}
+"""The commands that print a line for each GPU. It begins with ``0`` or ``card0``."""
+
+_JOB_IDS = ("SLURM_JOB_ID", "PBS_JOBID", "LSB_JOBID")
+_GPU_NAME = re.compile(r"[0-9]+|(GPU|MIG)-[\w/-]+", re.ASCII)
+
+
+def cores(root: Path = Path("/")) -> int:
+    """Return how many cores this process may use. A part of a core counts as one. Tests pass another ``root``."""
+    limits = [len(os.sched_getaffinity(0)) if hasattr(os, "sched_getaffinity") else os.cpu_count() or 1]
+    for group in _cgroups(root):
+        match _numbers(group / "cpu.max", group / "cpu.cfs_quota_us", group / "cpu.cfs_period_us"):
+            case [quota_us, period_us]:
+                limits.append(math.ceil(quota_us / period_us))
+    return min(filter(None, (*limits, _slurm_cores())))
+
+
+def memory_mib(root: Path = Path("/")) -> int:
+    """Return how much memory this process and its children may use."""
+    limits = [os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE")]
+    for group in _cgroups(root):
+        limits += _numbers(group / "memory.max", group / "memory.high", group / "memory.limit_in_bytes")
+    of_slurm = (
+        _variable("SLURM_MEM_PER_NODE")
+        or _variable("SLURM_MEM_PER_CPU") * _slurm_cores()
+        or _variable("SLURM_MEM_PER_GPU") * _variable("SLURM_GPUS_ON_NODE")
+    )
+    return min(min(limits) >> 20, of_slurm or 1 << 64)
+
+
+def gpu_variable() -> str:
+    """Return the variable that chooses the GPUs of a process on this machine: ``NVIDIA`` or ``AMD``."""
+    given = [name for name in _DRIVERS if name in os.environ]
+    if len(given) == 1:  # Slurm sets both, whatever the vendor is
+        return given[0]
+    return next((name for name, command in _DRIVERS.items() if shutil.which(command[0])), NVIDIA)
+
+
+def gpus() -> tuple[str, ...]:
+    """Return the GPUs that this process may use, as ``gpu_variable`` names them. This may run the driver's program."""
+    variable = gpu_variable()
+    if variable in os.environ:
+        # Like the drivers, ignore the list from its first invalid name on, such as -1 or Slurm's NoDevFiles.
+        names = takewhile(_GPU_NAME.fullmatch, map(str.strip, os.environ[variable].split(",")))
+        return tuple(dict.fromkeys(names))
+    if any(name in os.environ for name in _JOB_IDS):
+        return ()  # an allocation with GPUs has the variable; the driver would list those of other jobs
+    return _ask_driver(_DRIVERS[variable])
+
+
+def with_offers(labels: Mapping[str, str]) -> dict[str, str]:
+    """Return the labels of a node, with ``mem`` and ``gpus`` of this machine unless they are given."""
+    found = {"mem": f"{memory_mib()}M", **labels}
+    if "gpus" not in labels and (names := gpus()):
+        found["gpus"] = _gpu_label(names)
+    return found
+
+
+def _gpu_label(names: tuple[str, ...]) -> str:
+    text = ",".join(names)
+    if len(text) > MAX_TEXT_CHARS:  # seven UUIDs are too long for a label, but CUDA accepts their beginnings
+        text = re.sub(r"(-[0-9a-f]{4}){3}-[0-9a-f]{12}", "", text)
+    if len(text) > MAX_TEXT_CHARS:
+        text = text[: MAX_TEXT_CHARS + 1].rpartition(",")[0]
+        log.warning(
+            "the names of %d GPUs are too long for a label; only these are offered: %s", len(names), text
+        )
+    return text
+
+
+def _ask_driver(command: tuple[str, ...]) -> tuple[str, ...]:
+    if shutil.which(command[0]) is None:
+        return ()
+    try:
+        process = subprocess.Popen(
+            command, stdin=subprocess.DEVNULL, stdout=subprocess.PIPE, stderr=subprocess.STDOUT
+        )
+        said = process.communicate(timeout=DRIVER_TIMEOUT_S)[0].decode(errors="replace")
+    except OSError as error:
+        problem = f"cannot be started: {error.strerror}"
+    except subprocess.TimeoutExpired:
+        process.kill()
+        # Do not wait here: a process that hangs in the driver does not even end after SIGKILL.
+        threading.Thread(target=process.communicate, daemon=True).start()
+        problem = f"has not answered in {DRIVER_TIMEOUT_S:g} s"
+    else:
+        names = re.findall(r"^(?:card)?([0-9]+)\b", said, re.MULTILINE)
+        if names and not process.returncode:
+            return tuple(dict.fromkeys(names))
+        problem = f"has ended with status {process.returncode} and said {said.strip()[:200]!r}"
+    log.warning("no GPU is offered: %s %s; to name the GPUs, set %s=0,1", command[0], problem, gpu_variable())
+    return ()
+
+
+def _slurm_cores() -> int:
+    return _variable("SLURM_CPUS_ON_NODE") or _variable("SLURM_CPUS_PER_TASK")
+
+
+def _variable(name: str) -> int:
+    """Return the number in an environment variable, or 0."""
+    text = os.environ.get(name, "")
+    return int(text) if text.isdecimal() else 0
+
+
+def _cgroups(root: Path) -> Iterator[Path]:
+    """Return the directories of this process's cgroups (versions 1 and 2) and of their parents.
+
+    Some may not exist: a container can have its own cgroup at the top, and still be told the path on the host.
+    """
+    for line in _read(root / "proc/self/cgroup").splitlines():
+        _, controllers, path = line.split(":", 2)
+        own = Path(path.lstrip("/"))
+        yield from (root / "sys/fs/cgroup" / controllers / one for one in (own, *own.parents))
+
+
+def _numbers(*files: Path) -> list[int]:
+    """Return the numbers in files of a cgroup, without ``max`` and ``-1``, which mean that there is no limit."""
+    return [int(word) for file in files for word in _read(file).split() if word.isdecimal()]
+
+
+def _read(file: Path) -> str:
+    try:
+        return os.fsdecode(file.read_bytes())
+    except (FileNotFoundError, PermissionError):
+        return ""
