@@ -107,10 +107,18 @@ FORBIDDEN_SUFFIXES = ("_millis", "_msec", "_msecs", "_sec", "_secs", "_seconds",
 FORBIDDEN_MODULES = {"utils.py", "util.py", "helpers.py", "misc.py", "common.py"}
 
 
+def contrib_files() -> list[Path]:
+    """Return the files in contrib/, except those that Python and pip leave there."""
+    generated = re.compile(r"/(build|__pycache__|[^/]+\.egg-info)/")
+    files = (path for path in (ROOT / "contrib").rglob("*") if path.is_file())
+    return sorted(path for path in files if not generated.search(name_of(path)))
+
+
 @cache
 def python_files() -> tuple[Path, ...]:
     """Return all modules except generated ones."""
-    found = [path for top in (*PACKAGES, "contrib", "tests") for path in (ROOT / top).rglob("*.py")]
+    found = [path for top in (*PACKAGES, "tests") for path in (ROOT / top).rglob("*.py")]
+    found += [path for path in contrib_files() if path.suffix == ".py"]
     return tuple(
         sorted(path for path in found if "_pb2" not in path.name and "__pycache__" not in path.parts)
     )
@@ -121,10 +129,9 @@ def text_files() -> tuple[Path, ...]:
     """Return all texts except generated ones: code, scripts, protos, documents, settings."""
     scripts = [path for path in (ROOT / "scripts").iterdir() if path.is_file()]
     documents = [*ROOT.glob("*.md"), *(ROOT / "docs").rglob("*.md"), *(ROOT / "protos").glob("*.proto")]
-    contrib = [path for path in (ROOT / "contrib").rglob("*") if path.is_file() and ".py" not in path.suffix]
     return (
         *python_files(),
-        *sorted(contrib),
+        *(path for path in contrib_files() if path.suffix != ".py"),
         *sorted(scripts),
         ROOT / ".ci" / "run",
         *sorted(documents),

@@ -366,6 +366,7 @@ class AsyncClient(Caller, FileTransfers):
         job_id: str = "",
         name: str = "",
         owner: str = "",
+        task_ids: Sequence[str] | None = None,
         limit: int | None = None,
         newest_first: bool = False,
         stale: bool = False,
@@ -377,11 +378,15 @@ class AsyncClient(Caller, FileTransfers):
             job_id: only tasks of this job.
             name: only tasks with this name.
             owner: only tasks of this owner.
+            task_ids: only these tasks. Those that do not exist are left out.
             limit: at most this many.
             newest_first: the latest first; otherwise the oldest.
             stale: as in `task`.
         """
+        if task_ids is not None and not task_ids:
+            return  # in the request, no ids would mean all tasks
         request = pb.ListRequest(
+            task_ids=task_ids,
             states=[wire.state_to_wire(state) for state in states],
             job_id=job_id,
             name=name,

@@ -2090,6 +2090,7 @@ class ListRequest(_message.Message):
     NEWEST_FIRST_FIELD_NUMBER: _builtins.int
     NAME_FIELD_NUMBER: _builtins.int
     OWNER_FIELD_NUMBER: _builtins.int
+    TASK_IDS_FIELD_NUMBER: _builtins.int
     job_id: _builtins.str
     page_size: _builtins.int
     """default 100, at most 1000; a page with large tasks can have fewer"""
@@ -2104,6 +2105,10 @@ class ListRequest(_message.Message):
     def states(self) -> _containers.RepeatedScalarFieldContainer[Global___TaskState.ValueType]: ...
     @_builtins.property
     def options(self) -> Global___ReadOptions: ...
+    @_builtins.property
+    def task_ids(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """only these tasks, as far as they have records; empty = all"""
+
     def __init__(
         self,
         *,
@@ -2115,10 +2120,11 @@ class ListRequest(_message.Message):
         newest_first: _builtins.bool = ...,
         name: _builtins.str = ...,
         owner: _builtins.str = ...,
+        task_ids: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["options", b"options"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["job_id", b"job_id", "name", b"name", "newest_first", b"newest_first", "options", b"options", "owner", b"owner", "page_size", b"page_size", "page_token", b"page_token", "states", b"states"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["job_id", b"job_id", "name", b"name", "newest_first", b"newest_first", "options", b"options", "owner", b"owner", "page_size", b"page_size", "page_token", b"page_token", "states", b"states", "task_ids", b"task_ids"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

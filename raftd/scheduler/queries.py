@@ -177,6 +177,7 @@ def task_page(
     job_id: int | None = None,
     name: str = "",
     owner: str = "",
+    task_ids: Collection[int] = (),
     newest_first: bool = False,
 ) -> TaskPage:
     """Return the next page of tasks, in the order of their ids.
@@ -187,6 +188,7 @@ def task_page(
         states: only tasks in these states; empty means all.
         job_id: only tasks of this job.
         name, owner: only tasks with this name, and of this owner; empty means all.
+        task_ids: only these tasks; empty means all.
         newest_first: in descending order.
     """
     ids = range(1, state.next_task_id)
@@ -197,7 +199,7 @@ def task_page(
         ids = found.task_ids
     ids = _rest(ids, after, newest_first)
     tasks: list[Task] = []
-    for scanned, candidate in enumerate(_candidates(state, ids, states, newest_first)):
+    for scanned, candidate in enumerate(_candidates(state, ids, task_ids, states, newest_first)):
         if candidate.id not in ids:
             break
         if len(tasks) == limit or scanned == MAX_SCANNED:
@@ -321,12 +323,16 @@ def assignments(
 
 
 def _candidates(
-    state: State, ids: range, states: Collection[TaskState], newest_first: bool
+    state: State, ids: range, named: Collection[int], states: Collection[TaskState], newest_first: bool
 ) -> Iterator[Task]:
     """Return at least those tasks with these ids that are in one of these states, in the order of the page.
 
-    The caller must check the states, because tasks in other states may be included.
+    The caller must check the states, because tasks in other states may be included. If ``named`` is not empty,
+    return no other tasks than these.
     """
+    if named:
+        found = [task_id for task_id in named if task_id in ids and task_id in state.tasks]
+        return (state.tasks[task_id] for task_id in sorted(found, reverse=newest_first))
     if states and all(wanted is TaskState.RUNNING for wanted in states):
         running = [task_id for node in state.nodes.values() for task_id in node.occupants if task_id in ids]
         return (state.tasks[task_id] for task_id in sorted(running, reverse=newest_first))

@@ -489,6 +489,22 @@ def test_lists_come_page_by_page(cluster: Cluster, monkeypatch: pytest.MonkeyPat
     with_client(cluster, use)
 
 
+def test_tasks_are_listed_by_their_ids_in_one_call(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("raftctl.client.async_client.PAGE_COUNT", 2)
+
+    async def use(client: AsyncClient) -> None:
+        async def listed(*ids: str) -> list[str]:
+            return [task.task_id async for task in client.tasks(task_ids=ids)]
+
+        await client.submit_many([NOOP] * 9)
+        assert await listed("t7", "t2", "t7", "t99") == ["t2", "t7"]
+        assert await listed() == []
+        assert sum(asked(cluster, "List").values()) == 1
+        assert await listed("t9", "t1", "t5") == ["t1", "t5", "t9"]
+
+    with_client(cluster, use)
+
+
 def test_each_error_code_keeps_its_exit_code() -> None:
     theirs = [
         kind
