@@ -72,6 +72,7 @@ class Call(Struct, eq=False):
         request_id: the id of the submission; empty until it is sent.
         stored_bytes: how many bytes the cluster must store for this call, and for no earlier one.
         kept: objects that must exist until the call has ended.
+        has_missed_blob: whether the cluster has refused it once because it lacked a blob.
     """
 
     future: Future[Any]
@@ -83,6 +84,7 @@ class Call(Struct, eq=False):
     request_id: str = ""
     stored_bytes: int = 0
     kept: object = None
+    has_missed_blob: bool = False
 
     def digests(self) -> Iterator[str]:
         """Yield the digests of all blobs that the task reads."""
@@ -417,7 +419,7 @@ class CallCore:
                 self._do(Answer(request, answer))
 
     def _take_reply(self, reply: pb.SubmitReply) -> Call | None:
-        """Handle the reply to a call. If the cluster has no room for the call now, return it."""
+        """Handle the reply to a call. If the call must be sent again later, return it."""
         call = self._sent.get(reply.request_id)
         if call is None or call.stage is not Stage.SENT:
             return None
@@ -434,6 +436,10 @@ class CallCore:
         if isinstance(error, errors.Unavailable):
             self._do(Leave(error))
         elif error.retryable:
+            return call
+        elif isinstance(error, errors.BlobNotFound) and not call.has_missed_blob:
+            # If this process was paused just before it sent the call, the cluster has deleted its unused blobs.
+            call.has_missed_blob = True
             return call
         else:
             self._fail(call, error)

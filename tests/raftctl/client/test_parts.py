@@ -12,6 +12,7 @@ import pytest
 
 from raftctl.client.parts import pickle_call
 from raftctl.client.sync_client import Client
+from raftd.errors import BlobNotFound
 from raftd.scheduler.commands import ForgetBlobs
 from raftd.scheduler.file_names import INLINE_BYTES
 from raftd.scheduler.model import MAX_FILES
@@ -161,6 +162,16 @@ def test_a_call_whose_blobs_were_deleted_while_it_waited_is_sent_again(
     client.calls.shared_blobs._stored_at_s.clear()  # as if much time had passed
     del node.always["Submit"]
     assert future.result(DEADLINE_S) == 3
+
+
+def test_a_call_whose_blobs_were_deleted_on_its_way_is_sent_again_but_only_once(
+    cluster: Cluster, client: Client
+) -> None:
+    node = cluster.nodes["n1"]
+    node.failures["Submit"].append(Failure("blob_not_found"))
+    assert client.call(pick, TABLE, 3).result(DEADLINE_S) == 3
+    node.always["Submit"] = Failure("blob_not_found")
+    assert isinstance(client.call(pick, TABLE, 4).exception(DEADLINE_S), BlobNotFound)
 
 
 def test_a_warning_names_the_function_with_large_calls(
