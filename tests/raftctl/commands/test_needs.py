@@ -1,0 +1,63 @@
+"""The options ``--cpus``, ``--mem``, ``--gpus``, ``--limit`` and ``--grace``, on their way to the cluster."""
+
+import json
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from raftctl import Client, Submission
+from raftctl.client.errors import InvalidRequest
+from raftctl.client.models import Graph, GraphTask, Needs
+from tests.raftctl.commands.conftest import Shell
+from tests.raftctl.harness.cluster import Cluster
+
+OPTIONS = ("--cpus", "2", "--mem", "8.1G", "--gpus", "0.5", "--limit", "db=2", "--grace", "2m")
+KEYS = {"kind": "noop", "cpus": 2, "mem": "8.1G", "gpus": 0.5, "limits": {"db": 2}, "grace": "2m"}
+NEEDS = {"memory_mib": 9 * 1024, "milli_gpus": 500, "limits": {"db": 2}}
+
+
+def test_options_and_files_say_the_same(shell: Shell, tmp_path: Path) -> None:
+    (tmp_path / "task").write_text(json.dumps(KEYS))
+    (tmp_path / "graph").write_text(json.dumps({"tasks": [KEYS]}))
+    shell("submit", *OPTIONS, "noop")
+    shell("submit", "--file", str(tmp_path / "task"))
+    shell("submit", "--file", str(tmp_path / "graph"))
+    tasks = shell("task", "list", "-o", "json").value
+    assert [(one["slots"], one["needs"], one["grace_ms"]) for one in tasks] == [(2, NEEDS, 120_000)] * 3
+
+
+@pytest.mark.parametrize(
+    "typed",
+    [
+        "--mem 8", "--mem 8X", "--mem 0G", "--mem 9999T", "--gpus 1.5", "--gpus -1", "--gpus nan", "--gpus 0.0001",
+        "--limit db", "--limit db=0", "--limit =1", "--limit db=1 --limit db=2", "--grace 11m",
+    ],
+)  # fmt: skip
+def test_a_wrong_value_is_refused_with_an_example(shell: Shell, typed: str) -> None:
+    answer = shell("submit", *typed.split(), "noop")
+    assert answer.code == 2
+    assert "\ntry: " in answer.err
+    assert shell("task", "list", "-o", "json").value == []
+
+
+@pytest.fixture
+def client(cluster: Cluster) -> Iterator[Client]:
+    with Client(cluster.endpoints) as made:
+        yield made
+
+
+def test_the_sdk_has_the_same_options(client: Client) -> None:
+    submission = Submission("noop", cpus=2, mem="1G", gpus=2, limits={"db": 1})
+    accepted = client.submit(submission), client.submit_graph(Graph((GraphTask(submission),)))
+    for task in map(client.task, (accepted[0].task_id, *accepted[1].task_ids)):
+        assert (task.slots, task.needs) == (2, Needs(1024, 2000, {"db": 1}))
+
+
+@pytest.mark.parametrize(
+    "wrong", [{"mem": 8}, {"gpus": "1"}, {"limits": {"db": 0.5}}, {"limits": "db=1"}, {"cpus": 2, "slots": 3}]
+)
+def test_the_sdk_refuses_wrong_values(client: Client, wrong: dict[str, Any]) -> None:
+    with pytest.raises(InvalidRequest):
+        client.submit(Submission("noop", **wrong))
