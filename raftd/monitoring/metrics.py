@@ -199,8 +199,8 @@ class MemberMetrics:
             counts = queries.counts(state)
             tasks = {"pending": counts.pending, "running": counts.running}
             ready: Counter[str] = Counter()
-            for (kind, _, _), keys in state.indexes.queue.items():
-                ready[kind] += len(keys)
+            for wanted, keys in state.indexes.queue.items():
+                ready[wanted.kind] += len(keys)
             queued = shown_kinds(state.kinds, ready)
             found = Counter(node.health for node in state.nodes.values())
             nodes = {health.name.lower(): found[health] for health in Health}
