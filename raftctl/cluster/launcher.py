@@ -10,7 +10,7 @@ import shutil
 import signal
 import time
 from collections.abc import AsyncIterator, Callable, Collection, Iterable, Sequence
-from contextlib import AbstractAsyncContextManager, ExitStack, asynccontextmanager, suppress
+from contextlib import AbstractAsyncContextManager, ExitStack, asynccontextmanager, closing, suppress
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -22,39 +22,27 @@ from raftctl.client.errors import WaitTimedOut
 from raftctl.client.polling import Wait
 from raftctl.cluster import cuts, join_files, ports
 from raftctl.cluster.join_files import Backup
+from raftctl.cluster.machines import STATE_AFTER, Machines, ThisMachine
 from raftctl.cluster.membership import LEADER, NotAdded
 from raftctl.cluster.request import DEFAULT_SIZE, MAX_SIZE, MAX_WORKERS, UpRequest
 from raftctl.cluster.start_errors import NotReady, NotStarted, StartFailed, last_lines
 from raftctl.cluster.starting import Outcome, Starting, Until
 from raftctl.discovery import slow_elections
 from raftctl.discovery.choice import NAME
-from raftctl.discovery.cluster_files import MARK_VARIABLE, BrokenState, ClusterDirectory
+from raftctl.discovery.cluster_files import BrokenState, ClusterDirectory
 from raftctl.discovery.cluster_record import HOST, ClusterRecord, NodeRecord
 from raftctl.discovery.locks import Busy, exclusive
 from raftctl.discovery.process import (
-    ProcessIdentity,
     ProcessState,
-    marked_with,
-    send_signal,
-    state_of,
-    wait_gone,
 )
 from raftctl.errors import CliError, UsageError, reported_error_try
 from raftd.errors import ExitCode
 
 TIMEOUT_S = 60.0
 CREATE_ATTEMPTS = 3
-STOP_GRACE_S = 15.0
-LEFTOVER_GRACE_S = 5.0
-SIGNAL_TIMEOUT_S = 10.0
 PORT_TIMEOUT_S = 1.0
 
 _AGAIN = "fix the cause, then run the same command again"
-_STATE_AFTER: dict[int, ProcessState] = {
-    signal.SIGKILL: ProcessState.GONE,
-    signal.SIGSTOP: ProcessState.PAUSED,
-    signal.SIGCONT: ProcessState.RUNNING,
-}
 
 
 def _ignore(_: str) -> None:
@@ -173,15 +161,16 @@ class Launcher:
 
     async def _start(self, record: ClusterRecord, names: Sequence[str], until: Until) -> Outcome:
         record.check_names(names)
-        self.directory.check_here(names)
-        paused = [name for name in names if self.directory.state(name) is ProcessState.PAUSED]
-        resumed = await self.signal(paused, signal.SIGCONT) if paused else []
-        if resumed:
-            self.note(f"resumed {', '.join(resumed)}")
-        if record.complete:
-            record = await self._with_free_ports(record, names)
-        starting = Starting(self.directory, record, Wait(self.timeout_s, self.progress), moved=self.moved)
-        return await starting.run(names, until, resumed)
+        async with self._machines(record, names) as machines:
+            paused = [name for name in names if self.directory.state(name) is ProcessState.PAUSED]
+            if resumed := await machines.signal(paused, signal.SIGCONT):
+                self.note(f"resumed {', '.join(resumed)}")
+            if record.complete:
+                record = await self._with_free_ports(record, names)
+            starting = Starting(
+                self.directory, record, machines, Wait(self.timeout_s, self.progress), self.moved
+            )
+            return await starting.run(names, until, resumed)
 
     async def _with_free_ports(self, record: ClusterRecord, names: Iterable[str]) -> ClusterRecord:
         """Give a new port to each of these nodes that is down, if another program uses its port.
@@ -256,45 +245,24 @@ class Launcher:
         Raises:
             CliError: a node cannot be paused or resumed, because it is down (exit code 4).
         """
-        record, wanted, targets = self.directory.require(), _STATE_AFTER[number], {}
+        record = self.directory.require()
         record.check_names(names)
-        for name in names:
-            if (process := self.directory.running(name)) is not None:
-                targets[name] = process
-            elif wanted is not ProcessState.GONE:
-                raise CliError(f"{name} is down", f"raftctl node start {name}", ExitCode.UNAVAILABLE)
-        changed = [
-            name for name, one in targets.items() if state_of(one) is not wanted and send_signal(one, number)
-        ]
-        await _until_state([targets[name] for name in changed], wanted, SIGNAL_TIMEOUT_S)
-        return changed
+        async with self._machines(record, names) as machines:
+            states = {name: self.directory.state(name) for name in names}
+            down = [name for name in names if states[name] is ProcessState.GONE]
+            if down and number != signal.SIGKILL:
+                raise CliError(f"{down[0]} is down", f"raftctl node start {down[0]}", ExitCode.UNAVAILABLE)
+            left = [name for name in names if states[name] is not STATE_AFTER[number]]
+            return await machines.signal(left, number)
 
     async def stop(self, names: Sequence[str] | None = None) -> list[str]:
         """Stop these nodes, or all, and keep their data. Return the names of those that ran."""
         async with self._locked():
             record = self.directory.require(may_be_old=names is None)
             record.check_names(names or ())
-            return await self._stop(record, record.names if names is None else names)
-
-    async def _stop(self, record: ClusterRecord | None, names: Collection[str]) -> list[str]:
-        """Stop nodes, and the processes that stopped nodes have left behind. `record` is None if it is damaged."""
-        directory = self.directory
-        directory.check_here(names)
-        ending = {name: process for name in names if (process := directory.running(name)) is not None}
-        others = [name for name in directory.processes() if name not in ending and directory.running(name)]
-        if ending:
-            self.progress(f"stopping {', '.join(ending)}")
-        for process in ending.values():
-            # With SIGTERM, a leader first transfers its leadership. That would only cost time if all nodes stop.
-            send_signal(process, signal.SIGTERM if others else signal.SIGQUIT)
-            send_signal(process, signal.SIGCONT)  # a paused process would not handle the signal
-        await _kill_after(ending.values(), STOP_GRACE_S)
-        for name in ending:
-            directory.forget_process(name)
-        if record is not None:
-            marks = [directory.mark(record, name) for name in record.names if name not in others]
-            await _kill_after(marked_with(MARK_VARIABLE, marks), LEFTOVER_GRACE_S)
-        return list(ending)
+            names = record.names if names is None else names
+            async with self._machines(record, names) as machines:
+                return await machines.stop(names)
 
     async def down(self, *, purge: bool = False) -> bool:
         """Stop the cluster and delete its files. Return False if there was no such cluster.
@@ -316,7 +284,9 @@ class Launcher:
 
     async def _delete(self, record: ClusterRecord | None) -> None:
         if self.directory.exists():
-            await self._stop(record, self.directory.processes())
+            names = self.directory.processes()
+            async with self._machines(record, names) as machines:
+                await machines.stop(names)
             self._note_mount_points(self.directory.remove())
 
     def _note_mount_points(self, paths: Iterable[Path]) -> None:
@@ -405,7 +375,8 @@ class Launcher:
             record = directory.require()
             if name not in record.names:
                 return None
-            await self._stop(record, [name])
+            async with self._machines(record, [name]) as machines:
+                await machines.stop([name])
             if not keep_data:  # delete the files first: on a full disk, this makes room for the new record
                 self._note_mount_points(directory.remove(name))
             directory.write(record.without_node(name))
@@ -414,7 +385,16 @@ class Launcher:
             cuts.write(directory)
         return directory.node(name) if keep_data else None
 
-    # --- the lock -----------------------------------------------------------------------------------------------------
+    # --- the machines and the lock ------------------------------------------------------------------------------------
+
+    @asynccontextmanager
+    async def _machines(
+        self, record: ClusterRecord | None, names: Collection[str]
+    ) -> AsyncIterator[Machines]:
+        """Yield the machines of the cluster. In the block, `directory` knows the states of these nodes."""
+        with closing(ThisMachine(self.directory, record, self.progress)) as machines:
+            await machines.look(names)
+            yield machines
 
     @asynccontextmanager
     async def _locked(self, suffix: str = "") -> AsyncIterator[None]:
@@ -442,27 +422,6 @@ def _suggest_repetition(failure: BaseException) -> None:
         failure.try_ = "run the same command again, with a longer --timeout"
     elif isinstance(failure, StartFailed):
         failure.try_ = reported_error_try(failure.message) or _AGAIN
-
-
-async def _until_state(
-    processes: Collection[ProcessIdentity], wanted: ProcessState, timeout_s: float
-) -> None:
-    """Wait until each process is in this state or has ended, but at most `timeout_s`."""
-
-    async def lacks() -> str:
-        left = [one for one in wait_gone(processes, 0) if state_of(one) is not wanted]
-        return f"{len(left)} processes are left" if left else ""
-
-    with suppress(WaitTimedOut):
-        await Wait(timeout_s).until(lacks)
-
-
-async def _kill_after(processes: Collection[ProcessIdentity], grace_s: float) -> None:
-    """Wait until these processes have ended. Kill those that still run after `grace_s`."""
-    await _until_state(processes, ProcessState.GONE, grace_s)
-    for process in processes:
-        send_signal(process, signal.SIGKILL)
-    await _until_state(processes, ProcessState.GONE, SIGNAL_TIMEOUT_S)
 
 
 def _name_to_add(

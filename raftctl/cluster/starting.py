@@ -4,7 +4,6 @@ Each round of the wait looks at the processes first, and starts what is missing.
 earlier command has come, or whether a node was about to end when this one began.
 """
 
-import subprocess
 import time
 from collections.abc import Sequence
 from dataclasses import dataclass, field
@@ -14,16 +13,12 @@ from raftctl.client.async_client import AsyncClient
 from raftctl.client.errors import WaitTimedOut
 from raftctl.client.polling import Wait
 from raftctl.client.routing.survey import leading
-from raftctl.cluster import join_files, spawn, start_errors
-from raftctl.cluster.ports import is_listening
+from raftctl.cluster import join_files, start_errors
+from raftctl.cluster.machines import Launch, Machines
 from raftctl.cluster.readiness import NOT_STARTED, SILENT, ask_nodes, not_serving, sentence, why_not_ready
 from raftctl.cluster.start_errors import NotReady, StartFailed
 from raftctl.discovery.cluster_files import ClusterDirectory
 from raftctl.discovery.cluster_record import ClusterRecord, NodeRecord
-from raftctl.discovery.process import identify, is_ending
-
-WORKERS_AT_ONCE = 4
-"""Dozens of workers that load Python at the same time would delay the election of a leader."""
 
 EXCUSE_AFTER_S = 2.0
 """After this time, stop waiting for nodes that fault injection has cut off: they may never become ready."""
@@ -66,14 +61,14 @@ class Starting:
     """
 
     def __init__(
-        self, directory: ClusterDirectory, record: ClusterRecord, wait: Wait, *, moved: bool
+        self, directory: ClusterDirectory, record: ClusterRecord, machines: Machines, wait: Wait, moved: bool
     ) -> None:
         self._directory = directory
         self._record = record
+        self._machines = machines
         self._wait = wait
         self._moved = moved
-        self._processes: dict[str, subprocess.Popen[bytes]] = {}
-        self._loading: list[NodeRecord] = []  # workers that were started, and do not listen yet
+        self._started: set[str] = set()
         self._failures: dict[str, StartFailed] = {}
         self._outcome = Outcome()
         self._index = 0  # the last log entry that the nodes must have applied; 0: not known yet
@@ -88,22 +83,15 @@ class Starting:
         members = [node for node in map(record.node, names) if not node.worker]
         workers = [node for node in map(record.node, names) if node.worker]
         join_files.refresh_invitation(directory, record)
-        try:
-            async with AsyncClient(directory.endpoints(record), timeout_s=self._wait.left_s) as client:
-                if workers and not directory.invitation_file.exists():
-                    await self._wait_for(client, members, Until.SERVING)
-                    await join_files.invite_workers(directory, record, client)
-                await self._wait_for(client, members + workers, until)
-        finally:
-            for process in self._processes.values():
-                if process.poll() is None:
-                    process.returncode = 0  # the node continues alone; otherwise Popen would warn about that
-        started = {*resumed, *self._processes} - failures.keys()
+        async with AsyncClient(directory.endpoints(record), timeout_s=self._wait.left_s) as client:
+            if workers and not directory.invitation_file.exists():
+                await self._wait_for(client, members, Until.SERVING)
+                await join_files.invite_workers(directory, record, client)
+            await self._wait_for(client, members + workers, until)
+        started = {*resumed, *self._started} - failures.keys()
         self._outcome.started = [name for name in record.names if name in started]
         self._outcome.failures = [failures[name] for name in record.names if name in failures]
         return self._outcome
-
-    # --- waiting ------------------------------------------------------------------------------------------------------
 
     async def _wait_for(self, client: AsyncClient, nodes: Sequence[NodeRecord], until: Until) -> None:
         record, missing = self._record, dict[str, str]()
@@ -111,7 +99,7 @@ class Starting:
 
         async def lacks() -> str:
             nonlocal missing
-            waiting = self._launch(nodes)
+            waiting = await self._launch(nodes)
             left = [node for node in nodes if node.name not in self._failures]
             self._outcome = Outcome()  # forget the leader and the cuts of the last round
             if waiting or until is Until.LAUNCHED:
@@ -153,58 +141,17 @@ class Starting:
             self._outcome.cut_off = {name: missing.pop(name) for name in list(missing) if name in cut}
         return missing
 
-    # --- the processes ------------------------------------------------------------------------------------------------
-
-    def _launch(self, nodes: Sequence[NodeRecord]) -> list[str]:
-        """Start the nodes that are down, each at most once, and note failures. Return those that must still wait."""
-        self._loading = [
-            node for node in self._loading if node.name not in self._failures and not is_listening(node.port)
-        ]
+    async def _launch(self, nodes: Sequence[NodeRecord]) -> list[str]:
+        """Start the nodes that are down and have not failed, and note failures. Return those that must still wait."""
         waiting = []
-        for node in nodes:
-            if node.name in self._failures:
-                continue
-            try:
-                if node.name in self._processes:
-                    self._check_runs(node.name)
-                elif (process := self._directory.running(node.name)) is not None:
-                    if is_ending(process):  # it was just killed, and still has its ports and its lock
-                        waiting.append(node.name)
-                elif node.worker and len(self._loading) >= WORKERS_AT_ONCE:
-                    waiting.append(node.name)
-                else:
-                    self._spawn(node)
-            except StartFailed as failure:
-                if not self._record.complete:
-                    raise
-                self._failures[node.name] = failure
+        left = [node for node in nodes if node.name not in self._failures]
+        for name, result in (await self._machines.launch(self._record, left, moved=self._moved)).items():
+            if isinstance(result, StartFailed):
+                self._failures[name] = result
+            elif result is Launch.WAITING:
+                waiting.append(name)
+            else:
+                self._started.add(name)
+        if self._failures and not self._record.complete:
+            raise next(iter(self._failures.values()))
         return waiting
-
-    def _spawn(self, node: NodeRecord) -> None:
-        """Start the process of a node, and write its ``pid.json``. Raises StartFailed."""
-        directory, record, name = self._directory, self._record, node.name
-        # Do not leave this to raftd. If no other member knows an earlier start, its join file lets it begin again,
-        # empty or from the old backup. That is always so in a cluster with a single member.
-        if record.complete and node in record.members and not directory.has_store(name):
-            raise start_errors.lost_store(directory, record, name)
-        run = spawn.raftd()["run", *spawn.run_options(directory, record, node), *["--moved"] * self._moved]
-        environment = spawn.node_environment(directory.mark(record, name))
-        try:
-            process = spawn.spawn(run, directory.join_file(node), directory.node(name), environment)
-            self._processes[name] = process
-            if (identity := identify(process.pid)) is not None:
-                directory.write_process(name, identity)
-        except OSError as error:
-            if name in self._processes:  # the disk is full, for example: then the node cannot work either
-                self._processes[name].kill()
-                self._processes[name].wait()
-            raise start_errors.not_spawned(name, error) from error
-        if node.worker:
-            self._loading.append(node)
-
-    def _check_runs(self, name: str) -> None:
-        """Raise StartFailed if the process that was started for a node has ended."""
-        code = self._processes[name].poll()
-        # A killed command may have started this node, too. Then only the process that was second to its lock has ended.
-        if code is not None and self._directory.running(name) is None:
-            raise start_errors.ended_early(self._directory, name, code)

@@ -14,7 +14,7 @@ from pathlib import Path
 import pytest
 from msgspec.structs import replace
 
-from raftctl.cluster import launcher, ports
+from raftctl.cluster import machines, ports
 from raftctl.discovery.cluster_files import MARK_VARIABLE, ClusterDirectory
 from raftctl.discovery.cluster_record import ClusterRecord
 from raftctl.discovery.locks import exclusive, trying
@@ -86,8 +86,8 @@ def test_processes_that_ignore_signals_and_those_of_ended_nodes_are_killed(
     start: Start,
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(launcher, "STOP_GRACE_S", 0.1)
-    monkeypatch.setattr(launcher, "LEFTOVER_GRACE_S", 0.1)
+    monkeypatch.setattr(machines, "STOP_GRACE_S", 0.1)
+    monkeypatch.setattr(machines, "LEFTOVER_GRACE_S", 0.1)
     deaf, left, bystander = start(), start(**{MARK_VARIABLE: directory.mark(stopped, "n2")}), start()
     directory.write_process("n1", deaf)
     directory.write_process("n3", replace(bystander, started="0"))  # n3 had this pid before
@@ -113,7 +113,7 @@ def test_a_copy_of_a_cluster_does_not_control_the_original(
 def test_a_damaged_cluster_is_deleted_only_with_purge(
     raftctl: Raftctl, directory: ClusterDirectory, start: Start, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(launcher, "STOP_GRACE_S", 0.1)
+    monkeypatch.setattr(machines, "STOP_GRACE_S", 0.1)
     directory.write_process("n1", node := start())
     (directory.path / "cluster.json").write_text("{")
     assert states(raftctl) == ["broken"]

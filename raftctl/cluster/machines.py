@@ -1,0 +1,193 @@
+"""`Machines`: how the launcher starts, signals and stops the processes of nodes. `ThisMachine` does so here."""
+
+import signal
+import subprocess
+from collections.abc import Callable, Collection, Mapping, Sequence
+from contextlib import suppress
+from enum import Enum
+from typing import Protocol
+
+from raftctl.client.errors import WaitTimedOut
+from raftctl.client.polling import Wait
+from raftctl.cluster import spawn, start_errors
+from raftctl.cluster.ports import is_listening
+from raftctl.cluster.start_errors import StartFailed
+from raftctl.discovery.cluster_files import MARK_VARIABLE, ClusterDirectory
+from raftctl.discovery.cluster_record import ClusterRecord, NodeRecord
+from raftctl.discovery.process import (
+    ProcessIdentity,
+    ProcessState,
+    identify,
+    is_ending,
+    marked_with,
+    send_signal,
+    state_of,
+    wait_gone,
+)
+
+STOP_GRACE_S = 15.0
+LEFTOVER_GRACE_S = 5.0
+SIGNAL_TIMEOUT_S = 10.0
+
+WORKERS_AT_ONCE = 4
+"""Dozens of workers that load Python at the same time would delay the election of a leader."""
+
+STATE_AFTER: dict[int, ProcessState] = {
+    signal.SIGKILL: ProcessState.GONE,
+    signal.SIGSTOP: ProcessState.PAUSED,
+    signal.SIGCONT: ProcessState.RUNNING,
+}
+
+
+class Launch(Enum):
+    """What `Machines.launch` has done with a node."""
+
+    STARTED = "it has a new process"
+    WAITING = "a later call will start it"
+
+
+class Machines(Protocol):
+    """The machines on which the nodes of one cluster run, for one step of the launcher."""
+
+    async def look(self, names: Collection[str]) -> None:
+        """Find out the states of these nodes, for `ClusterDirectory.state`."""
+
+    async def launch(
+        self, record: ClusterRecord, nodes: Sequence[NodeRecord], *, moved: bool
+    ) -> Mapping[str, Launch | StartFailed]:
+        """Start the nodes that are down, each at most once. Call this again and again: it also notices failed starts.
+
+        Nodes that already run are not in the result.
+        """
+
+    async def signal(self, names: Sequence[str], number: int) -> list[str]:
+        """Send a signal of STATE_AFTER to nodes, and wait for its effect. Return the nodes that have got it."""
+
+    async def stop(self, names: Collection[str]) -> list[str]:
+        """Stop nodes, and the processes that stopped nodes have left behind. Return the nodes that ran."""
+
+    def close(self) -> None:
+        """Release what this object holds. The nodes continue to run."""
+
+
+class ThisMachine:
+    """The `Machines` of a local cluster. `record` is None if it is damaged."""
+
+    def __init__(
+        self, directory: ClusterDirectory, record: ClusterRecord | None, progress: Callable[[str], None]
+    ) -> None:
+        self._directory = directory
+        self._record = record
+        self._progress = progress
+        self._processes: dict[str, subprocess.Popen[bytes]] = {}
+        self._loading: list[NodeRecord] = []  # workers that were started, and do not listen yet
+
+    async def look(self, names: Collection[str]) -> None:
+        """See `Machines`. Raises CliError if one of the nodes runs on another machine that has the same files."""
+        self._directory.check_here(names)
+
+    async def launch(
+        self, record: ClusterRecord, nodes: Sequence[NodeRecord], *, moved: bool
+    ) -> Mapping[str, Launch | StartFailed]:
+        """See `Machines`."""
+        self._loading = [node for node in self._loading if node in nodes and not is_listening(node.port)]
+        results: dict[str, Launch | StartFailed] = {}
+        for node in nodes:
+            try:
+                if node.name in self._processes:
+                    self._check_runs(node.name)
+                elif (process := self._directory.running(node.name)) is not None:
+                    if is_ending(process):  # it was just killed, and still has its ports and its lock
+                        results[node.name] = Launch.WAITING
+                elif node.worker and len(self._loading) >= WORKERS_AT_ONCE:
+                    results[node.name] = Launch.WAITING
+                else:
+                    self._spawn(record, node, moved)
+                    results[node.name] = Launch.STARTED
+            except StartFailed as failure:
+                results[node.name] = failure
+        return results
+
+    def _spawn(self, record: ClusterRecord, node: NodeRecord, moved: bool) -> None:
+        """Start the process of a node, and write its ``pid.json``. Raises StartFailed."""
+        directory, name = self._directory, node.name
+        # Do not leave this to raftd. If no other member knows an earlier start, its join file lets it begin again,
+        # empty or from the old backup. That is always so in a cluster with a single member.
+        if record.complete and node in record.members and not directory.has_store(name):
+            raise start_errors.lost_store(directory, record, name)
+        run = spawn.raftd()["run", *spawn.run_options(directory, record, node), *["--moved"] * moved]
+        environment = spawn.node_environment(directory.mark(record, name))
+        try:
+            process = spawn.spawn(run, directory.join_file(node), directory.node(name), environment)
+            self._processes[name] = process
+            if (identity := identify(process.pid)) is not None:
+                directory.write_process(name, identity)
+        except OSError as error:
+            if name in self._processes:  # the disk is full, for example: then the node cannot work either
+                self._processes[name].kill()
+                self._processes[name].wait()
+            raise start_errors.not_spawned(name, error) from error
+        if node.worker:
+            self._loading.append(node)
+
+    def _check_runs(self, name: str) -> None:
+        """Raise StartFailed if the process that was started for a node has ended."""
+        code = self._processes[name].poll()
+        # A killed command may have started this node, too. Then only the process that was second to its lock has ended.
+        if code is not None and self._directory.running(name) is None:
+            raise start_errors.ended_early(self._directory, name, code)
+
+    async def signal(self, names: Sequence[str], number: int) -> list[str]:
+        """See `Machines`."""
+        running = {name: self._directory.running(name) for name in names}
+        changed = {
+            name: process for name, process in running.items() if process and send_signal(process, number)
+        }
+        await _until_state(changed.values(), STATE_AFTER[number], SIGNAL_TIMEOUT_S)
+        return list(changed)
+
+    async def stop(self, names: Collection[str]) -> list[str]:
+        """See `Machines`."""
+        directory, record = self._directory, self._record
+        ending = {name: process for name in names if (process := directory.running(name)) is not None}
+        others = [name for name in directory.processes() if name not in ending and directory.running(name)]
+        if ending:
+            self._progress(f"stopping {', '.join(ending)}")
+        for process in ending.values():
+            # With SIGTERM, a leader first transfers its leadership. That would only cost time if all nodes stop.
+            send_signal(process, signal.SIGTERM if others else signal.SIGQUIT)
+            send_signal(process, signal.SIGCONT)  # a paused process would not handle the signal
+        await _kill_after(ending.values(), STOP_GRACE_S)
+        for name in ending:
+            directory.forget_process(name)
+        if record is not None:
+            marks = [directory.mark(record, name) for name in record.names if name not in others]
+            await _kill_after(marked_with(MARK_VARIABLE, marks), LEFTOVER_GRACE_S)
+        return list(ending)
+
+    def close(self) -> None:
+        """See `Machines`."""
+        for process in self._processes.values():
+            if process.poll() is None:
+                process.returncode = 0  # the node continues alone; otherwise Popen would warn about that
+
+
+async def _until_state(
+    processes: Collection[ProcessIdentity], wanted: ProcessState, timeout_s: float
+) -> None:
+    """Wait until each process is in this state or has ended, but at most `timeout_s`."""
+
+    async def lacks() -> str:
+        left = [one for one in wait_gone(processes, 0) if state_of(one) is not wanted]
+        return f"{len(left)} processes are left" if left else ""
+
+    with suppress(WaitTimedOut):
+        await Wait(timeout_s).until(lacks)
+
+
+async def _kill_after(processes: Collection[ProcessIdentity], grace_s: float) -> None:
+    """Wait until these processes have ended. Kill those that still run after `grace_s`."""
+    await _until_state(processes, ProcessState.GONE, grace_s)
+    for process in processes:
+        send_signal(process, signal.SIGKILL)
+    await _until_state(processes, ProcessState.GONE, SIGNAL_TIMEOUT_S)
