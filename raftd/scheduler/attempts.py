@@ -32,6 +32,7 @@ from raftd.scheduler.model import (
     Eligibility,
     FencingToken,
     Health,
+    Needs,
     Node,
     Settings,
     StopReason,
@@ -51,6 +52,7 @@ from raftd.scheduler.replies import (
     Vacated,
     no_task,
 )
+from raftd.scheduler.room import room_of
 from raftd.scheduler.state import ApplyContext, NodeSlots, State
 
 # --- state changes, and what the end of an attempt costs its task ----------------------------------------------------
@@ -267,6 +269,9 @@ def occupy(ctx: ApplyContext, command: Occupy) -> Reply:
         refusal = _refuse_reservation(state, slots, command.slot)
         if refusal is not None:
             return refusal
+    gpus = () if task.spec.needs is None else _pick_gpus(state, slots, task.spec.needs, waits=waits)
+    if isinstance(gpus, Refused):
+        return gpus
     state.token_counter += 1
     attempt = Attempt(
         number=task.attempts[-1].number + 1 if task.attempts else 1,
@@ -277,6 +282,7 @@ def occupy(ctx: ApplyContext, command: Occupy) -> Reply:
         occupied_at_ms=0 if waits else ctx.now_ms,
         extra_slots=command.extra_slots,
         seal=command.seal,
+        gpus=gpus,
     )
     kept = task.attempts[-(state.settings.max_attempts_kept - 1) :] if task.attempts else ()
     placed = replace(
@@ -498,6 +504,20 @@ def _refuse_reservation(state: State, slots: NodeSlots, slot: int) -> Refused | 
             f"slot {slot} of node {name!r} already has {depth} reserved attempts, which is the limit"
         )
     return None
+
+
+def _pick_gpus(state: State, slots: NodeSlots, needs: Needs, *, waits: bool) -> tuple[str, ...] | Refused:
+    """Return the GPUs for a new attempt, or which of its needs are not met now."""
+    if waits:
+        # The executor starts a reserved attempt without asking, so nothing could be checked at that time.
+        return _refuse_for_now("a task that needs memory, GPUs or a limit cannot be reserved")
+    for name, most in needs.limits:
+        if len(state.indexes.limits[name].running) >= most:
+            return _refuse_for_now(f"the limit {name}={most} is reached")
+    gpus = room_of(state, slots.node, slots.executing).pick(needs)
+    if gpus is None:
+        return _refuse_for_now(f"node {slots.node.name!r} has too little free memory or too few free GPUs")
+    return gpus
 
 
 def _refuse_for_now(message: str) -> Refused:

@@ -11,6 +11,7 @@ from __future__ import annotations
 
 from bisect import bisect_left, bisect_right, insort
 from collections.abc import Iterable, Iterator
+from dataclasses import dataclass, field
 from heapq import merge
 from typing import Any, Generic, Literal, Protocol, TypeVar
 
@@ -158,6 +159,20 @@ def input_sizes(spec: TaskSpec) -> tuple[int, int]:
     return memory_bytes, blob_bytes
 
 
+@dataclass(slots=True)
+class Limit:
+    """The tasks that have not ended and have a limit with the same name (``Needs.limits``).
+
+    Attributes:
+        most: how many of them may run at the same time. It is the same in all of them.
+        running: the ids of those that run.
+    """
+
+    most: int
+    task_count: int = 0
+    running: set[int] = field(default_factory=set)
+
+
 class Indexes:
     """Sorted indexes and counts of tasks and nodes.
 
@@ -180,6 +195,7 @@ class Indexes:
         clients: for each client, its tasks that have not ended and must be cancelled when the client is gone.
         blob_users: for each blob (``blob_key``), how many tasks, jobs and names refer to it, if there are any.
         inputs: the total size of the inputs of all tasks that have not ended.
+        limits: the named limits of the tasks that have not ended.
     """
 
     __slots__ = (
@@ -193,6 +209,7 @@ class Indexes:
         "free",
         "inputs",
         "labelled",
+        "limits",
         "now_ms",
         "queue",
         "queue_deadlines",
@@ -217,6 +234,7 @@ class Indexes:
         self.blob_users: dict[int, int] = {}
         self.inputs = InputSizes()
         self.clients: dict[str, set[int]] = {}
+        self.limits: dict[str, Limit] = {}
         self.now_ms = 0
         self._ageing_ms = ageing_ms
         self._counts = [0] * (max(TaskState) + 1)
@@ -259,6 +277,8 @@ class Indexes:
         state = task.state
         if task.spec.client and not state.terminal:
             self.clients.setdefault(task.spec.client, set()).add(task.id)
+        if task.spec.needs is not None and not state.terminal:
+            self._count_limits(task, task.spec.needs, +1)
         self._counts[state] += 1
         if state is TaskState.PENDING:
             if task.after:
@@ -278,6 +298,8 @@ class Indexes:
         state = task.state
         if task.spec.client and not state.terminal:
             self._remove_from_client(task)
+        if task.spec.needs is not None and not state.terminal:
+            self._count_limits(task, task.spec.needs, -1)
         self._counts[state] -= 1
         if state is TaskState.PENDING:
             if task.after:
@@ -291,6 +313,15 @@ class Indexes:
                 self.run_deadlines.remove(task_key(deadline_ms, task.id))
         elif state.terminal:
             self.ended[state].remove(task_key(task.finished_at_ms, task.id))
+
+    def _count_limits(self, task: Task, needs: Needs, by: Literal[1, -1]) -> None:
+        for name, most in needs.limits:
+            limit = self.limits.setdefault(name, Limit(most))
+            limit.task_count += by
+            if task.state is TaskState.RUNNING:
+                limit.running ^= {task.id}
+            if not limit.task_count:
+                del self.limits[name]
 
     def _remove_from_client(self, task: Task) -> None:
         tasks = self.clients[task.spec.client]
@@ -365,10 +396,6 @@ class Indexes:
                 del self.free[node.kinds]
         elif _is_unready(node):
             self.unready.remove(_unready_key(node))
-
-    def has_labels(self, name: str, labels: Iterable[tuple[str, str]]) -> bool:
-        """Return whether the node with this name has all of these labels."""
-        return all(name in self.labelled.get(label, ()) for label in labels)
 
     def relabel(self, old: Node | None, new: Node | None) -> None:
         """Update the index of labels. Labels rarely change, so ``add_node`` does not do this."""

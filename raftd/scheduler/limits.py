@@ -31,6 +31,8 @@ MAX_PRIORITY = (1 << 31) - 1
 MAX_RETRIES = 1_000_000
 MAX_ARRAY_INDEX = 1 << 53
 MAX_PARAMETERS = 32
+MAX_LIMIT_NAMES = 1_000
+"""How many different named limits the unfinished tasks may have. Each plan visits all of them."""
 
 
 def refuse_spec(spec: TaskSpec, settings: Settings) -> Refused | None:
@@ -99,6 +101,28 @@ def refuse_kind(state: State, kind: str) -> Refused | None:
     offered = ", ".join(sorted(state.kinds)) or "none yet"
     return Refused(
         "unknown_kind", f"no node has ever offered tasks of kind {kind!r}", f"the kinds are: {offered}"
+    )
+
+
+def refuse_named_limits(state: State, specs: Iterable[TaskSpec]) -> Refused | None:
+    """Return why the named limits of new tasks do not agree with those of unfinished tasks or each other, or None."""
+    known, new = state.indexes.limits, dict[str, int]()
+    for spec in specs:
+        for name, most in () if spec.needs is None else spec.needs.limits:
+            other = known[name].most if name in known else new.setdefault(name, most)
+            if other != most:
+                return Refused(
+                    "invalid_request",
+                    f"the limit {name}={most} differs from {name}={other}, which tasks have that have not ended",
+                    f"--limit {name}={other}, or wait for these tasks or cancel them",
+                )
+    if len(known) + len(new) <= MAX_LIMIT_NAMES:
+        return None
+    return Refused(
+        "invalid_request",
+        f"the tasks that have not ended would have {len(known) + len(new)} different limits; "
+        f"at most {MAX_LIMIT_NAMES} are allowed",
+        "let tasks share limits, or wait until some of them have ended",
     )
 
 

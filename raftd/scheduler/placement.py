@@ -17,6 +17,7 @@ from heapq import heappop, heappush, merge
 
 from raftd.scheduler.indexes import TaskClass, load_of
 from raftd.scheduler.model import Node, Placement
+from raftd.scheduler.room import can_run
 from raftd.scheduler.state import State
 
 Place = tuple[str, int, int, tuple[int, ...]]
@@ -184,14 +185,7 @@ class Ranking:
         return [nodes[name] for name in min((labelled.get(label, {}) for label in wanted.require), key=len)]
 
     def _fits(self, node: Node, wanted: TaskClass) -> bool:
-        kind, require, slots = wanted.kind, wanted.require, wanted.slots
-        return (
-            node.is_ready
-            and node.slots >= slots
-            and node.name not in self.excluded
-            and kind in node.kinds
-            and self._state.indexes.has_labels(node.name, require)
-        )
+        return node.name not in self.excluded and can_run(node, wanted)
 
     def _free_slots(self, name: str) -> list[int]:
         taken = self._taken.get(name, ())

@@ -19,7 +19,6 @@ from raftd.scheduler.model import (
     BlobRecord,
     Condition,
     Dependency,
-    Eligibility,
     Health,
     Job,
     Node,
@@ -30,6 +29,7 @@ from raftd.scheduler.placement import Held
 from raftd.scheduler.planner import InFlight, Observations, PlanningView, held_slots
 from raftd.scheduler.resources import MIB
 from raftd.scheduler.returned_files import files_of
+from raftd.scheduler.room import why_unfit
 from raftd.scheduler.state import BLOB_BUCKETS, State, reserved_on
 from raftd.scheduler.values import fill_all, task_args
 
@@ -533,25 +533,6 @@ def _verdict(node: Node, wanted: TaskClass, silent: frozenset[str], held: Held |
 
 
 def _unfit(node: Node, wanted: TaskClass, silent: frozenset[str]) -> list[str]:
-    """Return why a node could not run tasks of this class even if all its slots were free."""
-    kind, require, slots = wanted.kind, wanted.require, wanted.slots
-    reasons: list[str] = []
-    if node.health is not Health.UP:
-        reasons.append(f"it is {node.health.name.lower()}")
-    elif node.name in silent:
-        reasons.append("it has no working connection to the leader")
-    if node.eligibility is not Eligibility.READY:
-        reasons.append(f"it is {node.eligibility.name.lower()}")
-    if kind not in node.kinds:
-        reasons.append(f"it does not offer tasks of kind {kind}")
-    labels = dict(node.all_labels) if require else {}
-    for name, value in require:
-        if name not in labels:
-            reasons.append(f"label {name}={value} is missing")
-        elif labels[name] != value:
-            reasons.append(f"label {name} is {labels[name]}, not {value}")
-    if not node.slots:
-        reasons.append("it has no slots")
-    elif node.slots < slots:
-        reasons.append(f"it has {node.slots} slot{'s' * (node.slots != 1)}, {slots} are needed")
-    return reasons
+    """Return ``why_unfit``, and that a node is silent."""
+    is_silent = node.health is Health.UP and node.name in silent
+    return [*["it has no working connection to the leader"] * is_silent, *why_unfit(node, wanted)]

@@ -26,6 +26,7 @@ from raftd.scheduler.replies import (
     TaskChanged,
     WaitingChanged,
 )
+from raftd.scheduler.room import can_run
 from raftd.scheduler.state import State, reserved_on
 
 MAX_WAIT_US = 200_000
@@ -221,9 +222,7 @@ class ReservableSlots:
         run_us = self.run_times.short_us(task.spec.kind)
         if run_us is None or not _may_reserve(task):
             if task.spec.require:
-                self._closed.update(
-                    name for name in self._state.nodes if self._state.indexes.has_labels(name, wanted.require)
-                )
+                self._closed.update(name for name, node in self._state.nodes.items() if can_run(node, wanted))
             else:
                 self._closed_kinds.update(self._offering(wanted))
             return None
@@ -261,7 +260,7 @@ class ReservableSlots:
             if (
                 name not in self._excluded
                 and name not in self._closed
-                and self._state.indexes.has_labels(name, wanted.require)
+                and can_run(self._state.nodes[name], wanted)
                 and not _overdue(self._state, self._state.nodes[name], slot, self._now_ms)
             ):
                 return place
@@ -341,5 +340,5 @@ def _idle_slots(state: State, wanted: TaskClass, excluded: AbstractSet[str]) -> 
         for kinds, ranked in state.indexes.free.items()
         if wanted.kind in kinds
         for _, name in ranked
-        if name not in excluded and state.indexes.has_labels(name, wanted.require)
+        if name not in excluded and can_run(state.nodes[name], wanted)
     )

@@ -27,6 +27,7 @@ from raftd.scheduler.limits import (
     refuse_inputs,
     refuse_kind,
     refuse_max_failures,
+    refuse_named_limits,
     refuse_priority,
     refuse_queue,
     refuse_spec,
@@ -151,7 +152,7 @@ def _refuse_submit(state: State, command: Submit) -> Refused | None:
     if after_count or waiting:
         refusal = refuse_dependencies(after_count, settings)
         refusal = refusal or refuse_edges(state, created * after_count + waiting)
-    refusal = refusal or refuse_inputs_of(spec, settings, count)
+    refusal = refusal or refuse_inputs_of(spec, settings, count) or refuse_named_limits(state, (spec,))
     values_bytes = 0 if array is None else array.values_bytes
     return refusal or refuse_queue(state, count) or refuse_inputs(state, (spec,), values_bytes)
 
@@ -226,7 +227,8 @@ def _refuse_graph(state: State, command: SubmitGraph) -> Refused | None:
     if refusal is None:
         edges = sum(map(_count_dependencies, tasks))
         refusal = refuse_edges(state, edges) or refuse_queue(state, len(tasks))
-        refusal = refusal or refuse_inputs(state, [task.spec for task in tasks])
+        specs = [task.spec for task in tasks]
+        refusal = refusal or refuse_inputs(state, specs) or refuse_named_limits(state, specs)
     if refusal is not None:
         return refusal
     cycle = find_cycle([[edge.position for edge in task.after] for task in tasks])
@@ -409,7 +411,11 @@ def _refuse_old_inputs(state: State, task: ArrayTask) -> Refused | None:
             f"{INLINE_PAYLOAD_BYTES} bytes",
             "submit the task again",
         )
-    return refuse_files(state, spec.files) or refuse_inputs(state, (spec,))
+    return (
+        refuse_files(state, spec.files)
+        or refuse_inputs(state, (spec,))
+        or refuse_named_limits(state, (spec,))
+    )
 
 
 def _ended_part(state: State, large: LargeArray, *, failed_only: bool) -> ArraySpec | Refused:
