@@ -137,7 +137,8 @@ class Host:
         foreign = ("RAFTCTL_", "RAFTD_", "XDG_")
         kept = {key: value for key, value in os.environ.items() if not key.startswith(foreign)}
         programs = os.pathsep.join((str(Path(sys.executable).parent), kept["PATH"]))
-        return {**kept, "HOME": str(self.home), "PATH": programs, "NO_COLOR": "1"}
+        # All hosts are one machine, so their nodes must not have a slot for each core.
+        return {**kept, "HOME": str(self.home), "PATH": programs, "NO_COLOR": "1", "RAFTD_SLOTS": "1"}
 
     def _command(self, line: str) -> list[str]:
         # `nsenter` stays between the test and the program and returns its exit code. So it must ignore the signals

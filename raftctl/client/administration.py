@@ -14,6 +14,7 @@ from raftctl.client.routing.connections import Pick, Req, Res
 from raftctl.client.sender import Sender
 from raftd.backup.archive import Checked
 from raftd.pb import admin_pb2 as admin
+from raftd.scheduler.resources import check_labels
 
 
 class Administration:
@@ -264,6 +265,7 @@ class Administration:
         A node can also have labels from its own settings. A label that is set here overrides the node's own label with
         the same name. If it is removed here, the node's own label is used again.
         """
+        check_labels((set_ or {}).items())
         request = admin.SetLabelsRequest(node=node, set=dict(set_ or {}), remove=list(remove))
         return dict((await self._sender.call_once(lambda s: s.admin.SetLabels, request, timeout_s)).labels)
 

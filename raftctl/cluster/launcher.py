@@ -20,7 +20,7 @@ from raftctl.base.durations import iso
 from raftctl.client.async_client import AsyncClient
 from raftctl.client.errors import WaitTimedOut
 from raftctl.client.polling import Wait
-from raftctl.cluster import cuts, join_files, ports
+from raftctl.cluster import cuts, join_files, ports, shares
 from raftctl.cluster.join_files import Backup
 from raftctl.cluster.machines import STATE_AFTER, Machines, ThisMachine
 from raftctl.cluster.membership import LEADER, NotAdded
@@ -383,6 +383,10 @@ class Launcher:
             if not (node := record.node(name)).worker:
                 directory.join_file(node).unlink(missing_ok=True)
             cuts.write(directory)
+            if shares.has_share(directory, name):
+                self.note(
+                    f"the next node that starts gets the memory and GPUs of {name}: raftctl node restart NODE"
+                )
         return directory.node(name) if keep_data else None
 
     # --- the machines and the lock ------------------------------------------------------------------------------------

@@ -48,7 +48,8 @@ class LocalCluster:
 
         Args:
             nodes: the number of nodes.
-            slots: how many tasks a node runs at once; None means 1. With 0, only workers that are added run tasks.
+            slots: how many tasks a node runs at once; None means 1, or all cores for a single node. With 0, only
+                workers that are added run tasks.
             allow: which of the kinds ``python`` and ``shell`` to allow; None means both.
             timeout_s: how long to wait until it is ready, in seconds.
 

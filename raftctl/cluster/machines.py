@@ -9,7 +9,7 @@ from typing import Protocol
 
 from raftctl.client.errors import WaitTimedOut
 from raftctl.client.polling import Wait
-from raftctl.cluster import spawn, start_errors
+from raftctl.cluster import shares, spawn, start_errors
 from raftctl.cluster.ports import is_listening
 from raftctl.cluster.start_errors import StartFailed
 from raftctl.discovery.cluster_files import MARK_VARIABLE, ClusterDirectory
@@ -79,6 +79,7 @@ class ThisMachine:
         self._directory = directory
         self._record = record
         self._progress = progress
+        self._labels: dict[str, dict[str, str]] = {}
         self._processes: dict[str, subprocess.Popen[bytes]] = {}
         self._loading: list[NodeRecord] = []  # workers that were started, and do not listen yet
 
@@ -90,6 +91,8 @@ class ThisMachine:
         self, record: ClusterRecord, nodes: Sequence[NodeRecord], *, moved: bool
     ) -> Mapping[str, Launch | StartFailed]:
         """See `Machines`."""
+        if not self._labels:
+            self._labels = shares.node_labels(self._directory, record, [node.name for node in nodes])
         self._loading = [node for node in self._loading if node in nodes and not is_listening(node.port)]
         results: dict[str, Launch | StartFailed] = {}
         for node in nodes:
@@ -115,7 +118,8 @@ class ThisMachine:
         # empty or from the old backup. That is always so in a cluster with a single member.
         if record.complete and node in record.members and not directory.has_store(name):
             raise start_errors.lost_store(directory, record, name)
-        run = spawn.raftd()["run", *spawn.run_options(directory, record, node), *["--moved"] * moved]
+        labels = [f"--label={key}={value}" for key, value in self._labels[name].items()]
+        run = spawn.raftd()["run", *spawn.run_options(directory, record, node), *labels, *["--moved"] * moved]
         environment = spawn.node_environment(directory.mark(record, name))
         try:
             process = spawn.spawn(run, directory.join_file(node), directory.node(name), environment)

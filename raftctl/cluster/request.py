@@ -13,6 +13,7 @@ from raftctl.cluster.join_files import Backup
 from raftctl.discovery.cluster_files import OldCluster
 from raftctl.discovery.cluster_record import DEFAULT_ALLOW, ClusterOptions, ClusterRecord
 from raftctl.errors import CliError, UsageError
+from raftd.base.config import default_slots
 from raftd.base.reading import decode, read_small
 from raftd.errors import ExitCode
 
@@ -67,7 +68,10 @@ class UpRequest:
             raise UsageError(f"{self.config} is not valid TOML, or has a wrong value: {error}") from None
         digest = None if self.config is None else hashlib.sha256(text).hexdigest()
         allow = _kinds(settings.allow) if self.allow is None else ()
-        return self.changed(ClusterOptions(settings.slots, allow, config=digest, slow=self.slow))
+        slots = settings.slots
+        if slots is None:
+            slots = default_slots() if self.size == 1 and not self.workers else 1
+        return self.changed(ClusterOptions(slots, allow, config=digest, slow=self.slow))
 
     def changed(self, options: ClusterOptions) -> ClusterOptions:
         """Return these options with the changes that ``cluster restart`` can make.
@@ -109,7 +113,7 @@ class UpRequest:
 class _Settings(msgspec.Struct):
     """The keys of a settings file that are also options of a cluster. The nodes check the others."""
 
-    slots: int = 1
+    slots: int | None = None
     allow: str | tuple[str, ...] = DEFAULT_ALLOW
 
 

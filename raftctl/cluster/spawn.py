@@ -62,13 +62,12 @@ def spawn(
 def run_options(directory: ClusterDirectory, record: ClusterRecord, node: NodeRecord) -> list[str]:
     """Return the options of ``raftd run`` for a node of a local cluster."""
     options = record.options
-    slots = max(options.slots, 1) if node.worker else options.slots  # a worker without slots would be useless
     words = [
         f"--name={node.name}",
         f"--listen={node.address}",
         f"--advertise={node.address}",
         "--one-machine",
-        f"--slots={slots}",
+        f"--slots={record.slots_of(node)}",
         # If no kind is allowed, pass an empty one: without any --allow, the settings file would decide.
         *(f"--allow={kind}" for kind in options.allow or ("",)),
     ]

@@ -167,6 +167,11 @@ class ClusterDirectory:
         """Return the file with the cuts between nodes, which all nodes read. It exists only while something is cut."""
         return self.path / "cuts.json"
 
+    @property
+    def shares_file(self) -> Path:
+        """Return the file that says which memory and GPUs each node has (`raftctl.cluster.shares`)."""
+        return self.path / "shares.json"
+
     def node(self, name: str) -> Path:
         """Return the directory of a node."""
         return self.path / name
@@ -268,7 +273,7 @@ class ClusterDirectory:
 
     def write(self, record: ClusterRecord) -> None:
         """Replace ``cluster.json``."""
-        _write_json(self._record_file, record)
+        write_json(self._record_file, record)
 
     def create(self, record: ClusterRecord) -> None:
         """Create the directories of a new cluster, and its record.
@@ -345,7 +350,7 @@ class ClusterDirectory:
         process = NodeProcess(
             identity.pid, identity.started, iso(1000 * time.time()), self.inode, os.uname().nodename
         )
-        _write_json(self._pid_file(name), process)
+        write_json(self._pid_file(name), process)
 
     def wake_command(self, name: str) -> str:
         """Return the command for a node that does not answer: resume it, start it, or replace it if it is lost."""
@@ -511,7 +516,8 @@ def cluster_names() -> tuple[str, ...]:
     return tuple(sorted(name for name in found if re.fullmatch(_CLUSTER_DIRECTORY, name)))
 
 
-def _write_json(path: Path, value: Record) -> None:
+def write_json(path: Path, value: Record) -> None:
+    """Replace a file by a record as JSON."""
     replace_file(path, json.dumps(msgspec.to_builtins(value), indent=2) + "\n")
 
 

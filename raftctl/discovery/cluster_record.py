@@ -136,6 +136,10 @@ class ClusterRecord(Record, forbid_unknown_fields=True):
         """Return the workers: nodes that run tasks and have no log."""
         return tuple(node for node in self.nodes if node.worker)
 
+    def slots_of(self, node: NodeRecord) -> int:
+        """Return how many slots a node gets when it starts. A worker without slots would be useless."""
+        return max(self.options.slots, 1) if node.worker else self.options.slots
+
     def has_quorum_without(self, lost: Collection[str]) -> bool:
         """Return whether the other members are still a majority if these nodes are lost."""
         left = sum(node.name not in lost for node in self.members)

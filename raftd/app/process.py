@@ -16,12 +16,16 @@ import sys
 import threading
 from typing import TYPE_CHECKING
 
+from msgspec.structs import replace
+
 from raftd.app.founding import open_member, open_worker
 from raftd.app.parts import Fatal
+from raftd.base import machine
 from raftd.base.config import Config
 from raftd.base.descriptors import raise_limit
 from raftd.errors import (
     ConfigError,
+    InvalidRequest,
     NameTaken,
     OldCopy,
     RaftdError,
@@ -31,6 +35,7 @@ from raftd.errors import (
     UnknownFormat,
 )
 from raftd.monitoring.json_log import JsonFormatter
+from raftd.scheduler.resources import check_labels
 from raftd.security.join_file import WORKER, JoinFile
 from raftd.slot.kernel import leave_out_sleep
 from raftd.storage.directory import DataDirectory, WorkerDirectory
@@ -58,6 +63,7 @@ def serve(config: Config, joined: JoinFile, *, moved: bool = False) -> int:
         RaftdError: the node cannot start.
     """
     formatter = _start_logging(config)
+    config = _with_offers(config)
     raise_limit()
     if config.one_machine:
         leave_out_sleep()
@@ -74,6 +80,16 @@ def serve(config: Config, joined: JoinFile, *, moved: bool = False) -> int:
         except RaftdError as error:
             log.error("%s", error.message)
             raise
+
+
+def _with_offers(config: Config) -> Config:
+    """Add the labels with which a node offers its memory and GPUs. Raises ConfigError if given ones are invalid."""
+    labels = machine.with_offers(config.labels)
+    try:
+        check_labels(labels.items())
+    except InvalidRequest as error:
+        raise ConfigError(error.message, try_=error.try_) from None
+    return replace(config, labels=labels)
 
 
 def build(

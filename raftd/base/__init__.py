@@ -1,4 +1,4 @@
-"""What several packages need: the settings, addresses, numbers of formats, files, and pauses.
+"""What several packages need: the settings, addresses, the machine, numbers of formats, files, and pauses.
 
 Nothing here knows about Raft or tasks. A module that only one package uses belongs in that package.
 

@@ -12,11 +12,12 @@ import re
 import sys
 from collections.abc import Mapping
 from pathlib import Path
-from typing import Annotated, Any, Literal, get_args, get_origin
+from typing import Annotated, Any, Literal, cast, get_args, get_origin
 
 import msgspec
 from msgspec import Meta
 
+from raftd.base import machine
 from raftd.base.addresses import DEFAULT_PORT, MAX_PORT, MAX_TEXT_CHARS, node_port, split_address
 from raftd.base.reading import decode, read_small
 from raftd.errors import ConfigError
@@ -25,6 +26,8 @@ ENVIRONMENT_PREFIX = "RAFTD_"
 
 MAX_LABELS = 64
 """The limit in ``raftd.scheduler.nodes``. It is checked here for the same reason as ``MAX_TEXT_CHARS``."""
+
+MAX_SLOTS = 1024
 
 LINUX_ONLY = ("task_cpu_ms", "task_memory_bytes", "task_processes")
 
@@ -40,6 +43,11 @@ _KIB, _MIB, _GIB = 1 << 10, 1 << 20, 1 << 30
 
 _BOOLEANS = {"yes": True, "on": True, "no": False, "off": False}
 """Words that are accepted beside true, false, 1 and 0."""
+
+
+def default_slots() -> int:
+    """Return how many slots a node has that has the machine to itself."""
+    return min(machine.cores(), MAX_SLOTS)
 
 
 class Config(msgspec.Struct, frozen=True):
@@ -59,8 +67,9 @@ class Config(msgspec.Struct, frozen=True):
     )
     advertise: Annotated[str, Meta(description="HOST:PORT that others call, if it is not --listen.")] = ""
     slots: Annotated[
-        int, Meta(ge=0, le=1024, description="How many tasks run at the same time; 0 for none.")
-    ] = 1
+        int,
+        Meta(ge=0, le=MAX_SLOTS, description="How many tasks run at once; 0 for none. [default: all cores]"),
+    ] = msgspec.field(default_factory=default_slots)
     allow: Annotated[
         tuple[str, ...],
         Meta(description="Allow a kind of task that is off by default: shell, python or all."),
@@ -230,16 +239,15 @@ class Setting:
             return _BOOLEANS.get(value.lower(), value)
         if not self.repeatable or isinstance(value, Mapping):
             return value
-        words = _split_words(value) if isinstance(value, str) else msgspec.convert(value, list[str])
+        if isinstance(value, str):  # a comma before a GPU belongs to the value: gpus=0,1
+            words = re.split(r"\s+|,(?![0-9]+(?:[\s,]|$)|GPU-|MIG-)", value)
+        else:
+            words = msgspec.convert(value, list[str])
         if get_origin(self.type) is tuple:
-            return _split_words(" ".join(words))
+            return " ".join(words).replace(",", " ").split()
         pairs = [word.partition("=") for word in words if word]
         valid = all(key and equals for key, equals, _ in pairs)
         return {key: text for key, _, text in pairs} if valid else value
-
-
-def _split_words(text: str) -> list[str]:
-    return text.replace(",", " ").split()
 
 
 def _to_path(_: type, value: object) -> Path:
@@ -406,6 +414,13 @@ def load(
     return config
 
 
+def labels_in(file: Path) -> dict[str, str]:
+    """Return the labels in a settings file. Raises ConfigError."""
+    return cast(
+        "dict[str, str]", SETTINGS["labels"].parse(f"{file}: labels", _read_file(file).get("labels", {}))
+    )
+
+
 def _suggest(key: str) -> str:
     """Return a hint for an unknown setting: the most similar name, if there is one."""
     close = difflib.get_close_matches(key.lower().replace("-", "_"), SETTINGS, n=1, cutoff=0.75)
@@ -450,9 +465,10 @@ def _check(config: Config, sources: Mapping[str, str]) -> None:
             f"({config.election_ticks} ticks of {config.tick_ms} ms); otherwise no election could succeed"
         )
     texts = (*config.labels.keys(), *config.labels.values())
-    if len(config.labels) > MAX_LABELS or any(len(text) > MAX_TEXT_CHARS for text in texts):
+    if len({*config.labels, "mem", "gpus"}) > MAX_LABELS or any(len(text) > MAX_TEXT_CHARS for text in texts):
         raise ConfigError(
-            f"{sources['labels']}: at most {MAX_LABELS} labels, of at most {MAX_TEXT_CHARS} characters each"
+            f"{sources['labels']}: at most {MAX_LABELS} labels, of at most {MAX_TEXT_CHARS} characters each; "
+            "mem and gpus always count"
         )
     if config.metrics and not split_address(config.metrics)[1]:
         raise ConfigError(f"{sources['metrics']} = {config.metrics} needs a fixed port")

@@ -4,11 +4,9 @@ A container (a cgroup), an allocation of Slurm or a variable may allow less than
 counts. Files and variables that do not exist set no limit, so this also works on macOS.
 """
 
-import logging
 import math
 import os
 import re
-import shutil
 import subprocess
 import threading
 from collections.abc import Iterator, Mapping
@@ -16,8 +14,6 @@ from itertools import takewhile
 from pathlib import Path
 
 from raftd.base.addresses import MAX_TEXT_CHARS
-
-log = logging.getLogger(__name__)
 
 NVIDIA, AMD = "CUDA_VISIBLE_DEVICES", "ROCR_VISIBLE_DEVICES"
 
@@ -30,7 +26,7 @@ _DRIVERS = {
 """The commands that print a line for each GPU. It begins with ``0`` or ``card0``."""
 
 _JOB_IDS = ("SLURM_JOB_ID", "PBS_JOBID", "LSB_JOBID")
-_GPU_NAME = re.compile(r"[0-9]+|(GPU|MIG)-[\w/-]+", re.ASCII)
+_GPU_NAME = re.compile(r"0|[1-9][0-9]{0,3}|(GPU|MIG)-[\w/-]+", re.ASCII)
 
 
 def cores(root: Path = Path("/")) -> int:
@@ -61,7 +57,7 @@ def gpu_variable() -> str:
     given = [name for name in _DRIVERS if name in os.environ]
     if len(given) == 1:  # Slurm sets both, whatever the vendor is
         return given[0]
-    return next((name for name, command in _DRIVERS.items() if shutil.which(command[0])), NVIDIA)
+    return next((name for name, command in _DRIVERS.items() if _is_installed(command[0])), NVIDIA)
 
 
 def gpus() -> tuple[str, ...]:
@@ -90,14 +86,12 @@ def _gpu_label(names: tuple[str, ...]) -> str:
         text = re.sub(r"(-[0-9a-f]{4}){3}-[0-9a-f]{12}", "", text)
     if len(text) > MAX_TEXT_CHARS:
         text = text[: MAX_TEXT_CHARS + 1].rpartition(",")[0]
-        log.warning(
-            "the names of %d GPUs are too long for a label; only these are offered: %s", len(names), text
-        )
+        _warn("the names of %d GPUs are too long for a label; only these are offered: %s", len(names), text)
     return text
 
 
 def _ask_driver(command: tuple[str, ...]) -> tuple[str, ...]:
-    if shutil.which(command[0]) is None:
+    if not _is_installed(command[0]):
         return ()
     try:
         process = subprocess.Popen(
@@ -116,8 +110,20 @@ def _ask_driver(command: tuple[str, ...]) -> tuple[str, ...]:
         if names and not process.returncode:
             return tuple(dict.fromkeys(names))
         problem = f"has ended with status {process.returncode} and said {said.strip()[:200]!r}"
-    log.warning("no GPU is offered: %s %s; to name the GPUs, set %s=0,1", command[0], problem, gpu_variable())
+    _warn("no GPU is offered: %s %s; to name the GPUs, set %s=0,1", command[0], problem, gpu_variable())
     return ()
+
+
+def _is_installed(program: str) -> bool:
+    import shutil  # late, like logging: each slot imports this module, and needs only `cores`
+
+    return shutil.which(program) is not None
+
+
+def _warn(text: str, *values: object) -> None:
+    import logging
+
+    logging.getLogger(__name__).warning(text, *values)
 
 
 def _slurm_cores() -> int:

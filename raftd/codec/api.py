@@ -41,6 +41,7 @@ from raftd.scheduler.replies import (
     TaskChanged,
 )
 from raftd.scheduler.request_ids import as_chosen, graph_digest, request_digest, retry_digest
+from raftd.scheduler.resources import GPUS_LABEL, MEMORY_LABEL
 from raftd.scheduler.values import fill_all, task_args, task_title
 
 TOKEN = Mirror(FencingToken, pb.FencingToken)
@@ -379,7 +380,8 @@ def encode_explanation(explanation: Explanation, read: pb.ReadInfo, dates: Dates
 
 def _node_words(node: Node) -> str:
     """Return the properties of a node that an operator can change, such as ``cordoned, gpu=yes zone=a``."""
-    labels = " ".join(f"{name}={value}" for name, value in node.all_labels)
+    hidden = {MEMORY_LABEL, GPUS_LABEL} - dict(node.operator_labels).keys()  # every node has them
+    labels = " ".join(f"{name}={value}" for name, value in node.all_labels if name not in hidden)
     return f"{node.eligibility.name.lower()}, {labels or 'no labels'}"
 
 

@@ -16,6 +16,7 @@ from functools import cache
 
 from msgspec.structs import replace
 
+from raftd.base import machine
 from raftd.scheduler.file_names import PROJECT
 from raftd.slot import kernel
 from raftd.slot.frames import RunRequest
@@ -63,6 +64,7 @@ class Machine:
     """Divides the cores of this machine among the slots of all nodes on it."""
 
     def __init__(self) -> None:
+        self._core_count = machine.cores()
         self._slot_count = 0
         self._count_again_ms = 0
 
@@ -72,12 +74,7 @@ class Machine:
         if now_ms >= self._count_again_ms:
             self._slot_count = max(1, kernel.count_slots())
             self._count_again_ms = now_ms + _COUNT_EVERY_MS
-        return max(1, core_count() * slots // self._slot_count)
-
-
-def core_count() -> int:
-    """Return how many cores this process may use."""
-    return len(os.sched_getaffinity(0)) if hasattr(os, "sched_getaffinity") else os.cpu_count() or 1
+        return max(1, self._core_count * slots // self._slot_count)
 
 
 @cache

@@ -34,7 +34,7 @@ async def main(directory: Path, listen: str, entries: int) -> None:
     """Write this many entries, and print the figures that the module docstring lists."""
     proposals.MAX_CLIENT_COMMANDS = 1  # each command is a log entry of its own
     (joined,) = join_file.prepare("growth", [listen], allow=())
-    config = Config(directory, listen=listen, join_file=directory.with_suffix(".join"))
+    config = Config(directory, listen=listen, slots=1, join_file=directory.with_suffix(".join"))
     join_file.write(config.join_file, joined, replace=True)
     create_founder_dir(directory, joined.name, joined.cluster_id, joined.members, config.segment_bytes)
     server = MemberServer(config, DataDirectory.open(str(directory)), _end)

@@ -12,6 +12,7 @@ from typing import Any
 import pytest
 
 from raftd.app import cli, founding, process
+from raftd.base import machine
 from raftd.base.config import SETTINGS, Config
 from raftd.errors import (
     ConfigError,
@@ -92,6 +93,26 @@ def test_the_first_start_creates_the_directory_that_later_starts_open(
     assert segment.stat().st_size == 65536
 
 
+def test_a_node_offers_its_machine_unless_its_settings_say_otherwise(
+    raftd: Raftd, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    configs = []
+
+    async def serve(config: Config, directory: DataDirectory) -> int:
+        configs.append((config.slots, config.labels))
+        directory.close()
+        return 0
+
+    monkeypatch.setattr(process, "_serve", serve)
+    monkeypatch.setattr(machine, "cores", lambda: 128)
+    monkeypatch.setattr(machine, "memory_mib", lambda: 4000)
+    monkeypatch.setattr(machine, "gpus", lambda: ("2", "3"))
+    raftd(*node(tmp_path))
+    monkeypatch.setenv("RAFTD_LABELS", "gpus=0,1,mem=2G")
+    raftd(*node(tmp_path), "--slots", "0")
+    assert configs == [(128, {"mem": "4000M", "gpus": "2,3"}), (0, {"mem": "2G", "gpus": "0,1"})]
+
+
 def test_every_founder_gets_the_same_first_entry(tmp_path: Path) -> None:
     members = ("n1=1@127.0.0.1:1", "n2=ff@127.0.0.1:2", "n3=3@[::1]:3")
     entries = []
@@ -170,6 +191,7 @@ def test_a_directory_that_cannot_be_created_exits_3(raftd: Raftd, tmp_path: Path
     [
         ("--slots", "-1"),
         ("--slots", "many"),
+        ("--label", "mem=lots"),
         ("--advertise", "0.0.0.0:7411"),
         ("--no-such-flag",),
         ("--config", "none.toml"),

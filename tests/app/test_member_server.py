@@ -65,6 +65,7 @@ def founded(path: Path, founders: int, **changes: Any) -> Config:
     create_founder_dir(path / "data", "n1", "c1", members, SEGMENT_BYTES)
     file = write_join_file(path / "n1.join", CLUSTER, "n1", members)
     listen = f"127.0.0.1:{ports[0]}"
+    changes.setdefault("slots", 1)
     return Config(path / "data", listen=listen, join_file=file, segment_bytes=SEGMENT_BYTES, **changes)
 
 
@@ -207,6 +208,7 @@ def joined(path: Path, number: int, cluster_id: int = CLUSTER, **changes: Any) -
     name, listen = f"n{number}", f"127.0.0.1:{free_ports(1)[0]}"
     create_joining_dir(path / name, Identity(cluster_id, number, name), SEGMENT_BYTES)
     file = write_join_file(path / f"{name}.join", cluster_id, name, ["n1=1@127.0.0.1:1"], address=listen)
+    changes.setdefault("slots", 1)
     return Config(path / name, listen=listen, join_file=file, segment_bytes=SEGMENT_BYTES, **changes)
 
 

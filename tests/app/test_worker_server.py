@@ -44,6 +44,7 @@ def worker_config(path: Path, join: str, name: str = "w1", **changes: Any) -> Co
     """Return the settings of a new worker for the member with the address ``join``."""
     create_worker_dir(path / name, name, CLUSTER)
     file = write_join_file(path / f"{name}.join", CLUSTER, "workers", [f"n1=1@{join}"], role=WORKER)
+    changes.setdefault("slots", 1)
     return Config(path / name, join_file=file, listen=f"127.0.0.1:{free_port()}", slot_nice=0, **changes)
 
 

@@ -83,6 +83,7 @@ class Cluster:
             "RAFTCTL_CLUSTER": self.name,
             "PYTHONPATH": os.pathsep.join(map(str, (ROOT, *self.extra_path))),
             "NO_COLOR": "1",
+            "RAFTD_SLOTS": "1",  # for nodes that a test starts itself; they would have a slot for each core
         }
 
     @property

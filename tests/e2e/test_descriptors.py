@@ -20,7 +20,7 @@ def test_many_connections_leave_descriptors_for_the_log(
     made = cluster(0)
     config = tmp_path / "raftd.toml"
     config.write_text("segment_bytes = 65536\n")
-    up = [sys.executable, "-m", "raftctl", "cluster", "up", "-n", "1", "--config", str(config)]
+    up = [sys.executable, "-m", "raftctl", "cluster", "up", "-n", "1", "--slots=1", "--config", str(config)]
     limited = ["sh", "-c", f'ulimit -n {LIMIT} && exec "$@"', "sh", *up]
     subprocess.run(limited, check=True, capture_output=True, cwd=made.home, env=made.environment, timeout=60)
     pid = made.pid("n1")

@@ -328,7 +328,7 @@ class Rig(AbstractAsyncContextManager["Rig"]):
         self.store = FakeStore(directory)
         self.incarnations = Incarnations()
         self.fatal: list[BaseException] = []
-        settings.setdefault("slot_nice", 0)
+        settings = {"slots": 1, "slot_nice": 0, **settings}
         of_node = {key: settings.pop(key) for key in SETTINGS if key in settings}
         of_node |= {f"task_{key}": value for key, value in structs.asdict(limits).items()}
         values: dict[str, Any] = {

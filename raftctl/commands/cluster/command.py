@@ -55,7 +55,7 @@ Slots = Annotated[
         metavar="N",
         min=0,
         max=1024,
-        help="Tasks that a node runs at once; 1 at first. With 0, workers keep 1.",
+        help="Tasks that a node runs at once; at first 1, or all cores with -n 1. With 0, workers keep 1.",
     ),
 ]
 Allow = Annotated[
@@ -114,6 +114,8 @@ async def up(
     wait: Wait = True,
 ) -> None:
     """Create a cluster, or start its nodes that are down.
+
+    The nodes divide the memory and the GPUs of this machine. With -n 1, one node has all of them, and all cores.
 
     Examples:
       raftctl cluster up -n 5

@@ -19,6 +19,7 @@ from raftctl.cluster.membership import all_named, named
 from raftctl.commands.node.names import Node, Nodes, check_leader_is_meant
 from raftctl.discovery.cluster_files import ClusterDirectory
 from raftctl.errors import CliError, UsageError
+from raftd.scheduler.resources import GPUS_LABEL, MEMORY_LABEL
 
 DRAIN_POLL_S = 0.25
 """The pause between two looks at a draining node. It may take hours, and the leader answers each look."""
@@ -144,10 +145,12 @@ async def label(
     """Set or remove labels of a node.
 
     `submit --require gpu=yes` runs a task only on nodes with this label. Labels survive restarts.
+    The labels mem and gpus correct what a node offers to `--mem` and `--gpus`.
 
     Examples:
       raftctl node label n3 gpu=yes zone=a
       raftctl node label n3 gpu-
+      raftctl node label n3 mem=60G gpus=0,1
     """
     set_: dict[str, str] = {}
     remove: list[str] = []
@@ -164,7 +167,8 @@ async def label(
             )
     name = await named(client, node)
     after = await client.admin.set_labels(name, set_=set_, remove=remove)
-    shown = " ".join(f"{key}={value}" for key, value in sorted(after.items())) or "no labels"
+    hidden = {MEMORY_LABEL, GPUS_LABEL} - {*set_, *remove}  # every node has them
+    shown = " ".join(f"{key}={after[key]}" for key in sorted(after.keys() - hidden)) or "no labels"
     output.emit(asked, {"node": name, "labels": after}, [name], lambda: f"{name}: {printable(shown)}")
 
 

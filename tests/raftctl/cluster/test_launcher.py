@@ -110,6 +110,7 @@ def test_a_rolling_restart_ends_with_the_leader_and_stops_at_a_failure(
     raftctl: Raftctl, directory: ClusterDirectory, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("NO_COLOR", "1")
+    monkeypatch.setenv("CUDA_VISIBLE_DEVICES", "4,5,6")
     with on_terminal(monkeypatch) as terminal:
         raftctl("cluster up -n 1 --workers 1")
     assert re.fullmatch(r"c: 1 node and 1 worker up in \S+ s, n1 leads", terminal.screen()[0]), (
@@ -119,6 +120,7 @@ def test_a_rolling_restart_ends_with_the_leader_and_stops_at_a_failure(
     before = directory.processes()
     assert raftctl("cluster restart --rolling -o json").value["started"] == ["w1", "n1"]
     assert not any(map(is_alive, before.values()))
+    assert [row["labels"]["gpus"] for row in raftctl("node list -o json").value] == ["4,6", "5"]
     leader = directory.running("n1")
     (directory.data("w1") / "identity.json").write_text("damaged")
     raftctl("cluster restart --rolling", ExitCode.DEGRADED)

@@ -11,6 +11,7 @@ from raftctl.cluster.spawn import run_options
 from raftctl.discovery.cluster_files import ClusterDirectory
 from raftctl.discovery.cluster_record import ClusterOptions, ClusterRecord, NodeRecord
 from raftctl.errors import CliError, UsageError
+from raftd.base import machine
 from raftd.errors import ExitCode
 
 RECORD = ClusterRecord("c", "c" * 16, "now", ClusterOptions(), (NodeRecord("n1", "1" * 16, 4001),), True)
@@ -20,6 +21,17 @@ def test_without_slots_on_members_each_worker_has_one(directory: ClusterDirector
     record = replace(RECORD, options=UpRequest(slots=0).options())
     assert "--slots=0" in run_options(directory, record, NodeRecord("n1", "01", 4001))
     assert "--slots=1" in run_options(directory, record, NodeRecord("w1", "", 4003, worker=True))
+
+
+def test_only_a_single_node_gets_all_cores(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(machine, "cores", lambda: 128)
+    requests = (
+        UpRequest(size=1),
+        UpRequest(size=1, slots=0),
+        UpRequest(size=1, workers=1),
+        UpRequest(size=5),
+    )
+    assert [request.options().slots for request in requests] == [128, 0, 1, 1]
 
 
 def test_programs_and_functions_are_allowed_unless_the_user_says_otherwise() -> None:

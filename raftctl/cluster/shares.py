@@ -1,0 +1,99 @@
+"""How the nodes of a local cluster divide the memory and the GPUs of the machine, so that nothing is offered twice.
+
+A share changes only while its node is down, because running tasks may use all of it. So a node that is added gets only
+what no other node has. If no node runs, the machine is divided anew.
+"""
+
+from collections.abc import Collection, Mapping
+
+from raftctl.base.record import Record
+from raftctl.discovery.cluster_files import BrokenState, ClusterDirectory, write_json
+from raftctl.discovery.cluster_record import ClusterRecord
+from raftd.base import machine
+from raftd.base.config import labels_in
+from raftd.base.reading import decode, read_small
+from raftd.scheduler import resources
+from raftd.scheduler.resources import GPUS_LABEL, MEMORY_LABEL
+
+
+class Share(Record):
+    """A part of the memory of the machine, and the names of some of its GPUs."""
+
+    memory_mib: int = 0
+    gpus: tuple[str, ...] = ()
+
+
+class Shares(Record):
+    """The contents of ``shares.json``.
+
+    Attributes:
+        whole: what the cluster has. It is stored because a later command may see other GPUs, or other names for them.
+        nodes: the shares by the names of the nodes.
+    """
+
+    whole: Share
+    nodes: Mapping[str, Share]
+
+
+def node_labels(
+    directory: ClusterDirectory, record: ClusterRecord, starting: Collection[str]
+) -> dict[str, dict[str, str]]:
+    """Give shares to the nodes that are about to start, and return the labels of each node. Hold the cluster's lock.
+
+    Raises:
+        BrokenState: the shares of the running nodes cannot be read.
+        RaftdError: the settings file has invalid labels.
+    """
+    # Pass on the labels of the settings file, because `--label` replaces all of them.
+    given = labels_in(directory.config_file) if record.options.config is not None else {}
+    down = {name for name in record.names if directory.running(name) is None}
+    before = None if down == set(record.names) else _read(directory)
+    shares = divide(before or Shares(_whole(given), {}), record, down, starting)
+    if shares != before:
+        write_json(directory.shares_file, shares)
+    return {
+        name: given | {MEMORY_LABEL: f"{share.memory_mib}M", GPUS_LABEL: ",".join(share.gpus)}
+        for name, share in shares.nodes.items()
+    }
+
+
+def divide(before: Shares, record: ClusterRecord, down: Collection[str], starting: Collection[str]) -> Shares:
+    """Divide what the other nodes do not have among those that start, and those that have never had a share."""
+    replaced = {node.replaces for node in record.nodes}
+    shares, takers = {}, []
+    for node in record.nodes:
+        name, shares[node.name] = node.name, Share()
+        is_free = name in down and (name in starting or name in replaced)
+        if name in before.nodes and not is_free:
+            shares[name] = before.nodes[name]
+        elif record.slots_of(node) and name not in replaced:
+            takers.append(name)
+    memory_mib = before.whole.memory_mib - sum(share.memory_mib for share in shares.values())
+    gpus = tuple(gpu for gpu in before.whole.gpus if all(gpu not in share.gpus for share in shares.values()))
+    for position, name in enumerate(takers):
+        shares[name] = Share(memory_mib // len(takers), gpus[position :: len(takers)])
+    return Shares(before.whole, shares)
+
+
+def has_share(directory: ClusterDirectory, name: str) -> bool:
+    """Return whether a node has got memory or GPUs. Raises BrokenState."""
+    shares = _read(directory)
+    return shares is not None and shares.nodes.get(name, Share()) != Share()
+
+
+def _read(directory: ClusterDirectory) -> Shares | None:
+    """Return the shares; None if an earlier version has started the nodes, which then offer nothing."""
+    try:
+        return decode(read_small(directory.shares_file), Shares)
+    except FileNotFoundError:
+        return None
+    except (OSError, ValueError) as error:
+        problem = f"{directory.shares_file} cannot be read: {error}"
+        raise BrokenState(problem, f"raftctl cluster restart {directory.name}") from None
+
+
+def _whole(given: Mapping[str, str]) -> Share:
+    labels = machine.with_offers(given)
+    resources.check_labels(labels.items())
+    memory_mib = resources.parse_memory_mib(labels[MEMORY_LABEL])
+    return Share(memory_mib, resources.parse_gpus(labels.get(GPUS_LABEL, "")))

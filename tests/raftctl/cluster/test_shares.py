@@ -1,0 +1,93 @@
+"""How the nodes of a local cluster divide the memory and the GPUs of their machine."""
+
+import os
+
+import pytest
+from hypothesis import given
+from hypothesis import strategies as st
+from msgspec.structs import replace
+
+from raftctl.cluster.shares import Share, Shares, divide, node_labels
+from raftctl.discovery.cluster_files import BrokenState, ClusterDirectory
+from raftctl.discovery.cluster_record import ClusterOptions, ClusterRecord, NodeRecord
+from raftctl.discovery.process import identify
+from raftd.base import machine
+
+WHOLE = Share(9000, ("0", "1", "2", "3"))
+NAMES = ("n1", "n2", "n3")
+THREE = ClusterRecord("c", "c", "now", ClusterOptions(), tuple(NodeRecord(one, "", 1) for one in NAMES), True)
+FIRST = divide(Shares(WHOLE, {}), THREE, NAMES, NAMES)
+
+
+def test_nodes_with_slots_get_equal_shares() -> None:
+    assert FIRST.nodes == {
+        "n1": Share(3000, ("0", "3")),
+        "n2": Share(3000, ("1",)),
+        "n3": Share(3000, ("2",)),
+    }
+    record = replace(THREE, options=ClusterOptions(slots=0)).with_node(NodeRecord("w1", "", 1, worker=True))
+    shares = divide(Shares(WHOLE, {}), record, record.names, record.names)
+    assert shares.nodes == dict.fromkeys(NAMES, Share()) | {"w1": WHOLE}
+
+
+def test_a_node_that_starts_gets_what_no_other_node_has() -> None:
+    new = NodeRecord("n4", "", 1)
+    assert divide(FIRST, THREE.with_node(new), {"n2", "n4"}, ["n4"]).nodes["n4"] == Share()
+    assert divide(FIRST, THREE.without_node("n2"), {"n3"}, ["n3"]).nodes["n3"] == Share(6000, ("1", "2"))
+    replacing = THREE.with_node(replace(new, replaces="n2"))
+    assert divide(FIRST, replacing, {"n4"}, ["n4"]).nodes["n4"] == Share()
+    assert divide(FIRST, replacing, {"n2", "n4"}, ["n4"]).nodes["n4"] == FIRST.nodes["n2"]
+
+
+def test_a_rolling_restart_of_nodes_without_shares_divides_equally() -> None:
+    shares = Shares(WHOLE, {})
+    for name in reversed(NAMES):
+        shares = divide(shares, THREE, {name}, NAMES)
+    assert shares == FIRST
+
+
+@given(st.lists(st.tuples(st.sampled_from(["start", "stop", "remove", "replace"]), st.integers(1, 5))))
+def test_running_nodes_keep_their_shares_and_nothing_is_given_twice(steps: list[tuple[str, int]]) -> None:
+    record, shares, running = THREE, FIRST, dict(FIRST.nodes)
+    for step, number in steps:
+        name = f"n{number}"
+        if step in ("stop", "remove"):
+            running.pop(name, None)
+            record = record.without_node(name) if step == "remove" else record
+            continue
+        if name not in record.names:
+            record = record.with_node(NodeRecord(name, "", 1, replaces="n1" * (step == "replace")))
+        shares = divide(shares, record, {*record.names} - running.keys(), [name])
+        running.setdefault(name, shares.nodes[name])
+        assert running.items() <= shares.nodes.items()
+        gpus = [gpu for share in shares.nodes.values() for gpu in share.gpus]
+        assert len(gpus) == len(set(gpus))
+        assert sum(share.memory_mib for share in shares.nodes.values()) <= WHOLE.memory_mib
+
+
+def test_the_machine_is_looked_at_again_only_if_no_node_runs(
+    directory: ClusterDirectory, stopped: ClusterRecord, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def gpus() -> list[str]:
+        return [labels["gpus"] for labels in node_labels(directory, stopped, stopped.names).values()]
+
+    monkeypatch.setattr(machine, "gpus", lambda: ("0", "1"))
+    assert gpus() == ["0", "1", "", ""]
+    monkeypatch.setattr(machine, "gpus", lambda: ("GPU-a", "GPU-b"))
+    process = identify(os.getpid())
+    assert process is not None
+    directory.write_process("n1", process)
+    assert gpus() == ["0", "1", "", ""]
+    directory.shares_file.write_text("damaged")
+    with pytest.raises(BrokenState):
+        gpus()
+    directory.forget_process("n1")
+    assert gpus() == ["GPU-a", "GPU-b", "", ""]
+
+
+def test_the_labels_of_the_settings_file_are_kept_or_divided(
+    directory: ClusterDirectory, stopped: ClusterRecord
+) -> None:
+    directory.config_file.write_text('labels = { zone = "a", mem = "8G", gpus = "5,6" }')
+    record = replace(stopped, options=ClusterOptions(config="digest"))
+    assert node_labels(directory, record, record.names)["n2"] == {"zone": "a", "mem": "2048M", "gpus": "6"}
