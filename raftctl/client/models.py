@@ -498,6 +498,11 @@ class NodeRow(Record):
         """Whether the node was removed from the cluster. Its record disappears when its lease has ended."""
         return self.role == "removed"
 
+    @property
+    def is_missing(self) -> bool:
+        """Whether the node should be up, and is not. That excludes a worker that has stopped in good order."""
+        return self.health not in ("up", "stopped") and not self.is_removed
+
 
 class Quorum(Record):
     """The number of voters, how many of them are up, and whether that is a majority."""
@@ -545,7 +550,8 @@ class Change(Record):
     Attributes:
         index: the index of the log entry that made the change.
         change: submitted, running, succeeded, failed, cancelled, retrying, stopping, node_up, node_updated,
-            node_unreachable, node_lost, node_removed, leader, job_submitted, job_stopping or job_finished.
+            node_unreachable, node_lost, node_stopped, node_removed, leader, job_submitted, job_stopping or
+            job_finished.
         task: the task after the change; None for a change of a node or job.
         by: who has caused it: a person, a user or a task such as ``t17``. Empty if the cluster itself did.
     """

@@ -60,6 +60,8 @@ def places(view: ClusterView) -> Places:
 
 def _gone(view: ClusterView, node: NodeRow) -> tuple[str, ...]:
     """Return why a node counts as down or unreachable; empty if it is healthy."""
+    if node.health == "stopped":
+        return ("stopped",)
     reasons = [] if node.health == "up" else [node.health or "unknown"]
     info = view.infos.get(node.name)
     if info is None:

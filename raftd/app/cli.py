@@ -43,7 +43,7 @@ MOVED_HELP = (
     "Accept a data directory that was copied while its node was stopped. Never start the original again."
 )
 
-COMMON_SETTINGS = 10
+COMMON_SETTINGS = 12
 """``raftd run --help`` shows this many settings: the first fields of ``Config``."""
 
 GC_THRESHOLD = 20_000
@@ -128,10 +128,11 @@ def run(
 ) -> None:
     """Run a node until SIGTERM or Ctrl-C.
 
-    Only --join-file is necessary. The first start creates the data directory, below
-    ~/.local/state/raftd unless --data-dir names another. It waits until all members are up.
+    Only --join-file is necessary. The first start of a member creates its data directory, below
+    ~/.local/state/raftd unless --data-dir names another. It waits until all members are up. A worker without
+    --data-dir has a temporary directory, and leaves the cluster when it ends.
 
-    --help shows the ten settings that people change first, and --help-all shows all. Each setting is also an
+    --help shows the settings that people change first, and --help-all shows all. Each setting is also an
     environment variable and a key of the --config file: --log-level is RAFTD_LOG_LEVEL and log_level. (--label and
     --peer are labels and peers there.) An option overrides a variable, which overrides the file.
 

@@ -48,6 +48,11 @@ def open_member(config: Config, joined: JoinFile, runner: asyncio.Runner, *, mov
             f"{config.join_file} is the join file of {joined.name}, not of {config.name}",
             try_="leave out --name: only workers can choose their names",
         )
+    if config.idle_timeout or config.time_limit:
+        raise ConfigError(
+            f"{joined.name} is a member, and only workers can end by themselves",
+            try_="leave out --idle-timeout and --time-limit",
+        )
     is_founder = not joined.address
     if not has_store(path):
         if is_founder:
@@ -83,7 +88,7 @@ def open_member(config: Config, joined: JoinFile, runner: asyncio.Runner, *, mov
     return directory
 
 
-def open_worker(config: Config, joined: JoinFile, runner: asyncio.Runner, *, moved: bool) -> WorkerDirectory:
+async def open_worker(config: Config, joined: JoinFile, *, moved: bool) -> WorkerDirectory:
     """Open the data directory of a worker. If it has no valid certificate, get one from a member."""
     path, cluster_id = str(config.data_dir), int(joined.cluster_id, 16)
     if not has_store(path):
@@ -91,7 +96,7 @@ def open_worker(config: Config, joined: JoinFile, runner: asyncio.Runner, *, mov
         log.info("created the data directory %s of worker %s, store id %016x", path, config.name, store_id)
     directory = WorkerDirectory.open(path, name=config.name, cluster_id=cluster_id, moved=moved)
     try:
-        runner.run(accept_invitation(path, joined))
+        await accept_invitation(path, joined)
     except BaseException:
         directory.close()
         raise

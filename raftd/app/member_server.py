@@ -224,13 +224,14 @@ class MemberServer:
                 metrics = MemberMetrics(member, self._storage, self._raft_events, self._measured)
                 parts.serve_metrics(member.executor, metrics.collect)
 
-    async def removed(self) -> None:
-        """Wait until this node was removed from the cluster and the other nodes know about the removal.
+    async def finished(self) -> str:
+        """Wait until this node was removed from the cluster and the other nodes know that. Return why it must stop.
 
         Raises:
             StoreRemoved: this node was removed before it started, or while it did not receive the log.
         """
         await self._own_membership.removed(self._directory.recovered.hard_state.commit)
+        return "this node was removed from the cluster"
 
     async def _confirm_removal(self) -> None:
         await self._own_membership.removal_noticed()

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import logging
 import time
-from collections.abc import AsyncIterator, Callable, Coroutine, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Sequence
 from contextlib import AsyncExitStack, asynccontextmanager
 from typing import TYPE_CHECKING
 
@@ -131,7 +131,7 @@ class Parts:
 
     async def serve(
         self, host: ServerHost, executor: Executor, members: Callable[[], Sequence[Member | MemberView]]
-    ) -> None:
+    ) -> OutputCopier:
         """Answer calls, and copy the output of this node's attempts to members."""
         self.started.push_async_callback(host.stop, SERVER_GRACE_S)
         await host.start()
@@ -142,10 +142,11 @@ class Parts:
         )
         self.started.push_async_callback(copier.finish)
         self.keep_running(copier.run())
+        return copier
 
-    async def execute(self, executor: Executor) -> None:
-        """Run the tasks that the leader sends."""
-        self.started.push_async_callback(executor.stop, self.config.stop_grace_ms)
+    async def execute(self, executor: Executor, leave: Callable[[], Awaitable[None]] | None = None) -> None:
+        """Run the tasks that the leader sends. ``leave``: see ``Executor.stop``."""
+        self.started.push_async_callback(executor.stop, self.config.stop_grace_ms, leave)
         await executor.start()
 
     def serve_metrics(self, executor: Executor, of_member: Callable[[], Metrics] = lambda: ()) -> None:

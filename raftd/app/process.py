@@ -18,6 +18,7 @@ from typing import TYPE_CHECKING
 
 from msgspec.structs import replace
 
+from raftd.app import worker_settings
 from raftd.app.founding import open_member, open_worker
 from raftd.app.parts import Fatal
 from raftd.base import machine
@@ -28,6 +29,7 @@ from raftd.errors import (
     InvalidRequest,
     NameTaken,
     OldCopy,
+    PortInUse,
     RaftdError,
     StorageError,
     StoreRemoved,
@@ -49,6 +51,8 @@ log = logging.getLogger("raftd")
 FATAL_EXIT_CODE = 1
 STORAGE_EXIT_CODE = 3
 
+WORKER_TRIES = 5
+
 
 def serve(config: Config, joined: JoinFile, *, moved: bool = False) -> int:
     """Run a node until its process is told to stop, and return the exit code.
@@ -62,7 +66,7 @@ def serve(config: Config, joined: JoinFile, *, moved: bool = False) -> int:
     Raises:
         RaftdError: the node cannot start.
     """
-    formatter = _start_logging(config)
+    _start_logging(config)
     config = _with_offers(config)
     raise_limit()
     if config.one_machine:
@@ -70,16 +74,41 @@ def serve(config: Config, joined: JoinFile, *, moved: bool = False) -> int:
     # Use one event loop for everything. gRPC may still have events for a loop that has been closed. In a second loop,
     # it would log them as errors.
     with asyncio.Runner() as runner:
-        open_directory = open_worker if joined.role == WORKER else open_member
-        directory = open_directory(config, joined, runner, moved=moved)
-        if isinstance(formatter, JsonFormatter):
-            formatter.node = directory.identity.name
-        gc.freeze()
+        if joined.role == WORKER:
+            running = _serve_worker(config, joined, moved)
+        else:
+            running = _serve(config, open_member(config, joined, runner, moved=moved))
         try:
-            return runner.run(_serve(config, directory))
+            runner.run(running)
         except RaftdError as error:
             log.error("%s", error.message)
             raise
+    return 0
+
+
+async def _serve_worker(given: Config, joined: JoinFile, moved: bool) -> None:
+    """Run a worker. Begin again if another worker has been faster to take its ports or its name."""
+    stop_requested = _watch_signals()  # before there is a directory to delete
+    name, ends_ms = given.name, worker_settings.ends_ms(given)
+    for tries_left in reversed(range(WORKER_TRIES)):
+        with worker_settings.for_start(replace(given, name=name, ends_ms=ends_ms)) as config:
+            opening = asyncio.ensure_future(open_worker(config, joined, moved=moved))
+            await asyncio.wait((stop_requested, opening), return_when=asyncio.FIRST_COMPLETED)
+            if opening.cancel():
+                await asyncio.wait((opening,))
+                return
+            try:
+                await _serve(config, opening.result(), stop_requested)
+            except PortInUse:
+                if not (config.any_port and tries_left):
+                    raise
+            except NameTaken as error:
+                if not (config.temporary and tries_left):
+                    raise
+                name = worker_settings.with_suffix(given.name)
+                log.info("%s, so this one is called %s", error.message, name)
+            else:
+                return
 
 
 def _with_offers(config: Config) -> Config:
@@ -106,7 +135,8 @@ def build(
     return MemberServer(config, directory, fatal)
 
 
-async def _serve(config: Config, directory: DataDirectory | WorkerDirectory) -> int:
+def _watch_signals() -> asyncio.Future[bool]:
+    """Return a future for the first signal to stop. Its result says whether the other nodes go on."""
     loop = asyncio.get_running_loop()
     stop_requested: asyncio.Future[bool] = loop.create_future()
 
@@ -116,20 +146,41 @@ async def _serve(config: Config, directory: DataDirectory | WorkerDirectory) -> 
 
     for number in (signal.SIGTERM, signal.SIGINT):
         loop.add_signal_handler(number, stop, True)
+    if signal.getsignal(signal.SIGHUP) is signal.SIG_DFL:  # `nohup` ignores it
+        loop.add_signal_handler(signal.SIGHUP, stop, True)
     # SIGQUIT means that all nodes stop. Then a leader does not transfer the leadership: the next leader stops as well.
     loop.add_signal_handler(signal.SIGQUIT, stop, False)
-    server = build(config, directory, end_process)
+    return stop_requested
+
+
+async def _serve(
+    config: Config,
+    directory: DataDirectory | WorkerDirectory,
+    stop_requested: asyncio.Future[bool] | None = None,
+) -> None:
+    stop_requested = stop_requested or _watch_signals()
+    for handler in logging.getLogger().handlers:
+        if isinstance(handler.formatter, JsonFormatter):
+            handler.formatter.node = directory.identity.name
+    gc.freeze()
+    try:
+        server = build(config, directory, end_process)
+    except BaseException:
+        directory.close()
+        raise
     await server.start()
-    removed = asyncio.ensure_future(server.removed())
-    await asyncio.wait((stop_requested, removed), return_when=asyncio.FIRST_COMPLETED)
-    log.info("stopping" if stop_requested.done() else "stopping: this node was removed from the cluster")
+    finished = asyncio.ensure_future(server.finished())
+    await asyncio.wait((stop_requested, finished), return_when=asyncio.FIRST_COMPLETED)
+    if stop_requested.done():
+        log.info("stopping")
+    elif finished.exception() is None:
+        log.info("stopping: %s", finished.result())
     await server.stop(hand_over=not stop_requested.done() or stop_requested.result())
-    if removed.done():
-        # If the node was removed while it was down, `removed` contains the exception StoreRemoved. Raise it here, so
-        # that the process exits with an error.
-        await removed
-    removed.cancel()
-    return 0
+    if finished.done():
+        # It may contain an exception, for example StoreRemoved if the node was removed while it was down. Raise it
+        # here, so that the process exits with an error.
+        await finished
+    finished.cancel()
 
 
 _ending = threading.Lock()
@@ -157,8 +208,8 @@ def end_process(error: BaseException) -> None:
     os._exit(STORAGE_EXIT_CODE if unusable else FATAL_EXIT_CODE)
 
 
-def _start_logging(config: Config) -> logging.Formatter:
-    """Write log messages as the settings say. Return what formats them."""
+def _start_logging(config: Config) -> None:
+    """Write log messages as the settings say."""
     handler: logging.Handler = logging.StreamHandler()
     if config.log_file is not None:
         try:
@@ -173,4 +224,3 @@ def _start_logging(config: Config) -> logging.Formatter:
     handler.setFormatter(formatter)
     logging.basicConfig(level=config.log_level.upper(), handlers=[handler])
     logging.captureWarnings(True)
-    return formatter

@@ -14,6 +14,8 @@ from functools import partial
 from raftd.app.credentials import accept_invitation, keep_renewed, renew_worker
 from raftd.app.parts import Fatal, Parts
 from raftd.base.config import Config
+from raftd.base.durations import format_duration
+from raftd.base.pauses import until_next_multiple_s
 from raftd.blobs.cluster import Blobs
 from raftd.errors import RaftdError
 from raftd.node.blob_directory import RemoteDirectory
@@ -22,12 +24,25 @@ from raftd.security.join_file import read
 from raftd.services.server import ServerHost, Services
 from raftd.services.serving import ServingNode
 from raftd.services.worker_calls import WorkerCalls
+from raftd.slot.kernel import boottime_ms
 from raftd.storage.directory import WorkerDirectory
 from raftd.storage.key_files import read_own, read_trusted
 from raftd.transport.admission import LogOnce
 from raftd.transport.discovery import Discovery
 from raftd.transport.member_calls import member_reports
 from raftd.transport.peer_blobs import GrpcPeerBlobs
+
+log = logging.getLogger(__name__)
+
+CHECK_S = 1.0
+"""How often to check the idle timeout and the time limit."""
+
+NO_LEADER_MS = 60_000
+"""A worker that finds no leader waits at least this long before its idle timeout ends it."""
+
+LAST_OUTPUT_S = 8.0
+"""How long a temporary worker that must stop waits for readers of its output, and then for the copies. Slurm and
+Kubernetes kill it 30 s after SIGTERM."""
 
 
 class WorkerServer:
@@ -44,7 +59,14 @@ class WorkerServer:
     def __init__(self, config: Config, directory: WorkerDirectory, fatal: Fatal) -> None:
         self._config = config
         self._directory = directory
-        self._parts = parts = Parts(config, directory, fatal)
+        loop = asyncio.get_running_loop()
+        self._failure: asyncio.Future[str] = loop.create_future()
+        self._hand_over = True
+
+        def fail(error: BaseException) -> None:
+            loop.call_soon_threadsafe(self._fail, error)
+
+        self._parts = parts = Parts(config, directory, fail if config.temporary else fatal)
         self._joined = read(config.join_file)
         self._token = self._joined.token
         """The token of the invitation in its certificate. The file may get another one."""
@@ -79,14 +101,91 @@ class WorkerServer:
                 keep_renewed(parts.local.encryption, self._renew_certificate),
                 self._follow_file(),
             )
-            await parts.serve(self._host, self.executor, self.members.members)
-            await parts.execute(self.executor)
+            self._copier = await parts.serve(self._host, self.executor, self.members.members)
+            await parts.execute(self.executor, self._leave)
             if self._config.metrics:
                 parts.serve_metrics(self.executor)
 
-    async def removed(self) -> None:
-        """Wait forever. A worker needs no such check: the leader tells its executor, which then ends the process."""
-        await asyncio.Event().wait()
+    async def finished(self) -> str:
+        """Wait until this worker must stop without a signal, and return why.
+
+        Raises:
+            Exception: why a temporary worker cannot continue. Other workers end their process at once.
+        """
+        waits = [self._failure]
+        if self._config.idle_timeout:
+            waits.append(asyncio.ensure_future(self._until_idle()))
+        if self._config.ends_ms:
+            waits.append(asyncio.ensure_future(self._until_time_limit()))
+        try:
+            done, _ = await asyncio.wait(waits, return_when=asyncio.FIRST_COMPLETED)
+            return (self._failure if self._failure.done() else done.pop()).result()
+        finally:
+            for wait in waits:
+                wait.cancel()
+
+    def _fail(self, error: BaseException) -> None:
+        """Stop in the usual way, so that the directory can be deleted. A worker has acknowledged nothing."""
+        if not self._failure.done():
+            self._failure.set_exception(error)
+
+    async def _until_time_limit(self) -> str:
+        while (left_ms := self._config.ends_ms - boottime_ms()) > 0:  # noqa: ASYNC110  # timers stop during sleep
+            await asyncio.sleep(min(left_ms / 1000, until_next_multiple_s(CHECK_S)))
+        return "its time limit is reached"
+
+    async def _until_idle(self) -> str:
+        attach, timeout_ms = self.executor.attach, self._config.idle_timeout
+        seen, since_ms = None, 0
+        while True:
+            # A worker without a leader has had no chance to get a task. Its time begins again when it finds one.
+            activity = attach.ended_count, bool(attach.attached_to)
+            if activity != seen or self._is_read or not attach.is_idle:
+                seen, since_ms = activity, boottime_ms()
+            elif boottime_ms() - since_ms >= max(timeout_ms, 0 if attach.attached_to else NO_LEADER_MS):
+                await self._copy_output()
+                if attach.is_idle and attach.ended_count == activity[0]:
+                    # In this turn of the loop: a task that arrives from now on must not begin.
+                    self.executor.slots.shut_down("", 0)
+                    return f"it has had no task for {format_duration(timeout_ms)}"
+            await asyncio.sleep(until_next_multiple_s(CHECK_S))
+
+    async def _copy_output(self) -> None:
+        """Wait until the members have all output. Keep no complete output for clients any more: it is not copied."""
+        for output in self.executor.logs.unread:
+            output.give_up()
+        await self._copier.until_on_majority()
+
+    async def _leave(self) -> None:
+        """Copy the output, and then tell the leader that this worker has stopped.
+
+        The order matters: members accept no output from a worker whose record was deleted.
+        """
+        if not self.executor.is_attaching:
+            return  # the cluster refuses this worker
+        if self._config.temporary:
+            await self._save_output()
+        else:
+            await self._copier.finish()
+        if self._hand_over:
+            await self.executor.give_up_lease()
+
+    async def _save_output(self) -> None:
+        """Give ``raftctl run`` and the members a last chance to get the output, before the directory is deleted."""
+        with suppress(TimeoutError):
+            async with asyncio.timeout(LAST_OUTPUT_S):
+                while self._is_read:  # noqa: ASYNC110  # this is rare and short
+                    await asyncio.sleep(CHECK_S / 10)
+        try:
+            async with asyncio.timeout(LAST_OUTPUT_S):
+                await self._copy_output()
+        except TimeoutError:
+            log.warning("the latest output of tasks is not on a majority of the members, and may be lost")
+
+    @property
+    def _is_read(self) -> bool:
+        """Whether ``raftctl run`` still needs output from this worker."""
+        return any(output.is_awaited for output in self.executor.logs.unread)
 
     def _addresses(self) -> Sequence[str]:
         """Read the join file again, and return its addresses. The search for the leader does this if a member fails.
@@ -122,6 +221,7 @@ class WorkerServer:
         """Stop all parts, within a bounded time, and report the outcome of stopped attempts if the leader answers.
 
         Args:
-            hand_over: has no effect, because a worker is never the leader.
+            hand_over: whether the other nodes go on. If not, there is no leader to wait for.
         """
+        self._hand_over = hand_over
         await self._parts.stop()

@@ -19,6 +19,7 @@ from msgspec import Meta
 
 from raftd.base import machine
 from raftd.base.addresses import DEFAULT_PORT, MAX_PORT, MAX_TEXT_CHARS, node_port, split_address
+from raftd.base.durations import parse_duration_ms
 from raftd.base.reading import decode, read_small
 from raftd.errors import ConfigError
 
@@ -50,14 +51,23 @@ def default_slots() -> int:
     return min(machine.cores(), MAX_SLOTS)
 
 
+class Duration(int):
+    """A time in milliseconds, which users write like ``5m``."""
+
+
 class Config(msgspec.Struct, frozen=True):
     """All settings of ``raftd run``.
 
     Each field with a ``Meta`` is a setting. The field ``tick_ms`` is the option ``--tick-ms``, the variable
     ``RAFTD_TICK_MS`` and the key ``tick_ms`` of the file; its description is the help text. ``raftd run --help`` shows
-    the first ten, so keep those that people change most often at the top.
+    the first twelve, so keep those that people change most often at the top.
 
     ``join_file`` is not a setting. That file says who the node is, and gives some settings other default values.
+
+    Attributes:
+        temporary: this is a worker without ``--data-dir``. Its directory is deleted at its end.
+        any_port: this is a worker without ``--listen`` and ``--advertise``. It takes other ports if its own are in use.
+        ends_ms: when this worker ends by itself (``raftd.slot.kernel.boottime_ms``); 0 means never.
     """
 
     data_dir: Annotated[Path, Meta(description="The directory for the node's log, blobs and output.")]
@@ -77,6 +87,12 @@ class Config(msgspec.Struct, frozen=True):
     labels: Annotated[
         Mapping[str, str], Meta(description="A label that tasks can require, as KEY=VALUE.", title="label")
     ] = {}
+    idle_timeout: Annotated[
+        Duration, Meta(description="End this worker when it has had no task for this long, such as 5m.")
+    ] = Duration()
+    time_limit: Annotated[
+        Duration, Meta(description="End this worker after this time, such as 1h. Slurm's limit counts, too.")
+    ] = Duration()
     log_file: Annotated[Path | None, Meta(description="Log to this file, not to stderr.")] = None
     log_level: Annotated[
         Literal["debug", "info", "warning", "error"], Meta(description="The lowest level that is logged.")
@@ -88,6 +104,9 @@ class Config(msgspec.Struct, frozen=True):
 
     # The node in its cluster.
     join_file: Path = Path()
+    temporary: bool = False
+    any_port: bool = False
+    ends_ms: int = 0
     peers: Annotated[
         tuple[str, ...],
         Meta(
@@ -219,6 +238,7 @@ class Setting:
         return {
             int: ("N", f"a whole number from {self._meta.ge} to {self._meta.le}"),
             bool: ("", "true or false"),
+            Duration: ("TIME", "a duration of at most a year, such as 90s, 5m or 1h30m"),
             Path: ("PATH", "a path"),
             Path | None: ("PATH", "a path"),
             tuple[str, ...]: ("TEXT", "a list of words"),
@@ -228,8 +248,8 @@ class Setting:
     def parse(self, source: str, value: object) -> object:
         """Convert and check a value. ``source`` names the option, variable or file that it came from, for the error."""
         try:
-            return msgspec.convert(self._split(value), self._field.type, strict=False, dec_hook=_to_path)
-        except msgspec.ValidationError:
+            return msgspec.convert(self._split(value), self._field.type, strict=False, dec_hook=_convert)
+        except (msgspec.ValidationError, ConfigError):
             shown = " ".join(value) if isinstance(value, tuple) else value  # the words of a repeated option
             raise ConfigError(f"{source} = {shown!r} must be {self.forms[1]}") from None
 
@@ -250,7 +270,9 @@ class Setting:
         return {key: text for key, _, text in pairs} if valid else value
 
 
-def _to_path(_: type, value: object) -> Path:
+def _convert(wanted: type, value: object) -> Path | Duration:
+    if wanted is Duration:
+        return Duration(parse_duration_ms(str(value)))
     if not isinstance(value, str | Path) or not value or "\0" in str(value):
         raise ValueError("not a path")  # msgspec turns it into a ValidationError
     return Path(os.path.expanduser(value))  # Path.expanduser raises RuntimeError for an unknown user
@@ -408,6 +430,10 @@ def load(
     for key, value in flags.items():
         if value not in (None, ()):
             take(key, value, SETTINGS[key].option)
+    if "data_dir" in values:
+        values["temporary"] = False
+    if "advertise" in values or sources["listen"] != "listen in the join file":
+        values["any_port"] = False
     values.setdefault("data_dir", nodes_dir / check_name(sources["name"], values["name"]))
     config = Config(**values)
     _check(config, sources)

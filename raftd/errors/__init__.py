@@ -11,6 +11,7 @@ imports no other module of the project.
     │   ├── InvalidArguments
     │   ├── PayloadTooLarge
     │   └── ConfigError               a flag, an environment variable or a settings file is wrong
+    │       └── PortInUse
     ├── NotFound                                                                             exit 3
     │   ├── TaskNotFound  JobNotFound  NodeNotFound
     │   ├── BlobNotFound
@@ -140,6 +141,12 @@ class ConfigError(InvalidRequest):
     """A setting is wrong, or two settings contradict each other; the message names the values and their sources."""
 
     code = "config"
+
+
+class PortInUse(ConfigError):
+    """Another process listens on a port of this node."""
+
+    code = "port_in_use"
 
 
 class NotFound(RaftdError):

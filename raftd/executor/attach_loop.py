@@ -81,6 +81,7 @@ class AttachLoop:
     Attributes:
         attached_to: the name of the leader that has accepted this executor; empty if there is none.
         last_error: why this node could not attach to the leader the last time; None after a success.
+        ended_count: how many attempts have ended here.
     """
 
     def __init__(
@@ -98,6 +99,7 @@ class AttachLoop:
         self.incarnation = incarnation
         self.attached_to: str = ""
         self.last_error: RaftdError | None = None
+        self.ended_count = 0
         self._config = config
         self._secret = secrets.token_bytes(SECRET_BYTES)
         self._next_incarnation = next_incarnation
@@ -114,6 +116,7 @@ class AttachLoop:
         self._report_due = False  # whether the next message must report ended attempts
         self._report_timer: asyncio.TimerHandle | None = None
         self._progressed = False
+        self._is_stopped = False
         self._wake = asyncio.Event()
         self._changed = asyncio.Event()  # set when an attempt has ended, or the leader has recorded its end
 
@@ -121,6 +124,11 @@ class AttachLoop:
     def lease_valid(self) -> bool:
         """Whether this node holds a lease, so that attempts may run."""
         return self._lease.valid
+
+    @property
+    def is_idle(self) -> bool:
+        """Whether this node has no attempts, and the leader has recorded the ends of all that it had."""
+        return self._attempts.is_empty and not self._unrecorded
 
     # --- called by the slots and the executor -----------------------------------------------------------------------
 
@@ -133,6 +141,7 @@ class AttachLoop:
                 few milliseconds and sent together: a log entry for each of them would cost all nodes much more.
         """
         self._changed.set()
+        self.ended_count += 1
         if ended is None:
             return
         self._unrecorded[ended.token] = ended
@@ -169,7 +178,12 @@ class AttachLoop:
         """
         self._attempts.shut_down(f"node {self._config.name} is shutting down", grace_ms)
         self._wake.set()
-        await self._wait_until(lambda: self._attempts.is_empty and not self._unrecorded)
+        await self._wait_until(lambda: self.is_idle)
+
+    def give_up_lease(self) -> None:
+        """Tell the leader that this worker has stopped, after ``leave``. ``run`` returns when that is recorded."""
+        self._is_stopped = True
+        self._wake.set()
 
     async def _wait_until(self, condition: Callable[[], bool]) -> None:
         while not condition():
@@ -179,7 +193,7 @@ class AttachLoop:
     # --- the loop ---------------------------------------------------------------------------------------------------
 
     async def run(self) -> None:
-        """Run until cancelled.
+        """Run until cancelled, or until the leader has answered ``give_up_lease``.
 
         Raises:
             OldCopy, StoreTwice: this data directory is an old copy, or there is a copy of it elsewhere.
@@ -198,6 +212,8 @@ class AttachLoop:
                 # which the cluster could no longer detect the copy.
                 raise
             except IncarnationLost as error:
+                if self._is_stopped:
+                    return
                 await self._replace_incarnation(error.message)
 
     async def _replace_incarnation(self, why: str) -> None:
@@ -309,6 +325,8 @@ class AttachLoop:
             pid=os.getpid(),
             start=config.start,
             secret=self._secret,
+            temporary=config.node.temporary,
+            left_ms=config.node.ends_ms and max(1, config.node.ends_ms - self._clock()),
         )
         try:
             async with asyncio.timeout(self._answer_timeout_ms / 1000):
@@ -331,7 +349,7 @@ class AttachLoop:
         """Report ended attempts as soon as the leader has room, and send heartbeats at regular intervals."""
         loop = asyncio.get_running_loop()
         beat_at = last_beat = loop.time() - self._config.progress_ms / 1000
-        leaving_sent = False
+        leaving_sent = stopped_sent = False
         waiting_sent: tuple[FencingToken, ...] | None = None  # None: not sent on this stream yet
         self._report_due = True
         while True:
@@ -343,14 +361,15 @@ class AttachLoop:
             if now >= beat_at:
                 heartbeat = Heartbeat(self._lease.next_heartbeat(), self._progress(), self._out_of_memory())
                 last_beat, beat_at = now, now + until_next_multiple_s(self._heartbeat_ms / 1000)
-            leaving, waits = self._attempts.is_closed, self._attempts.waiting()
-            must_send = heartbeat is not None or leaving != leaving_sent or waits != waiting_sent
+            leaving, stopped, waits = self._attempts.is_closed, self._is_stopped, self._attempts.waiting()
+            has_changed = (leaving, stopped, waits) != (leaving_sent, stopped_sent, waiting_sent)
+            must_send = heartbeat is not None or has_changed
             ended = self._unsent() if must_send or self._can_report else ()
             if must_send or ended:
                 clock_ms = self._clock() if ended else 0
                 waiting = Waiting(waits) if waits != waiting_sent else None
-                await stream.send(AttachUp(None, heartbeat, ended, leaving, clock_ms, waiting))
-                leaving_sent, waiting_sent = leaving, waits
+                await stream.send(AttachUp(None, heartbeat, ended, leaving, clock_ms, waiting, stopped))
+                leaving_sent, stopped_sent, waiting_sent = leaving, stopped, waits
                 continue
             try:
                 async with asyncio.timeout(max(beat_at - loop.time(), 0)):

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 from signal import Signals
 
 from raftd.errors import (
@@ -40,6 +40,9 @@ SIGNALS = ("INT", "TERM", "HUP", "QUIT", "USR1", "USR2")
 
 _END_RESERVE_MS = 1_000
 """The part of the shutdown time that is left for the last reports and for the supervisor's end."""
+
+_GIVE_UP_S = 3.0
+"""How long a worker that stops waits for a leader. This is enough for an election."""
 
 
 class Executor:
@@ -112,10 +115,13 @@ class Executor:
         self._attaching.add_done_callback(self._on_end)
         self._watching = asyncio.create_task(self._pool.stalls.run(), name="stalls")
 
-    async def stop(self, grace_ms: int) -> None:
+    async def stop(self, grace_ms: int, leave: Callable[[], Awaitable[None]] | None = None) -> None:
         """Stop all attempts, report their ends, and stop the supervisor, within about ``grace_ms``.
 
         Attempts get SIGTERM. They get SIGKILL early enough to leave one second for the reports.
+
+        Args:
+            leave: is awaited after the reports, while this node still has its lease. Its time is not limited here.
         """
         try:
             async with asyncio.timeout(grace_ms / 1000):
@@ -123,12 +129,29 @@ class Executor:
                 await self.attach.leave(kill_after_ms)
         except TimeoutError:
             log.warning("node %s stops before it could report the ends of all attempts", self.config.name)
+        if leave is not None:
+            await leave()
         for task in (self._attaching, self._watching):
             if task is not None:
                 task.cancel()
                 await asyncio.gather(task, return_exceptions=True)
         await self.supervisor.stop(_END_RESERVE_MS / 1000)
         self._pool.close()
+
+    @property
+    def is_attaching(self) -> bool:
+        """Whether this executor is connected to a leader, or is looking for one."""
+        return self._attaching is not None and not self._attaching.done()
+
+    async def give_up_lease(self) -> None:
+        """Tell the leader that this worker has stopped, and wait a short time until that is recorded."""
+        if self._attaching is not None and self.attach.is_idle:
+            self.attach.give_up_lease()
+            await asyncio.wait((self._attaching,), timeout=_GIVE_UP_S)
+        if self.is_attaching:
+            log.warning(
+                "no leader has recorded that %s has stopped, so it will count as lost", self.config.name
+            )
 
     def _on_end(self, attaching: asyncio.Task[None]) -> None:
         if attaching.cancelled() or (error := attaching.exception()) is None:

@@ -137,7 +137,8 @@ class Leadership:
         if not self.leases.active:
             return ()
         view = PlanningView(self._member.state, self._in_flight)
-        extra = tuple(map(self._completed, place_new_tasks(view, Observations(silent=self._silent()), batch)))
+        observations, now_ms = Observations(silent=self._silent()), self._member.cluster_clock.now_ms()
+        extra = tuple(map(self._completed, place_new_tasks(view, observations, batch, now_ms)))
         self._in_flight.proposed(extra)
         return extra
 

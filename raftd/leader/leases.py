@@ -8,7 +8,7 @@ from collections.abc import Iterable, Sequence
 from raftd.node.member import Member
 from raftd.scheduler.attach import AttemptLease, LeaseBook, LeasePolicy
 from raftd.scheduler.commands import NodeLost
-from raftd.scheduler.model import Attempt, FencingToken, Health, Node, NodeRole
+from raftd.scheduler.model import Attempt, FencingToken, Health, Node
 from raftd.scheduler.replies import Effect, NodeChange, NodeChanged
 from raftd.scheduler.state import State
 
@@ -159,18 +159,6 @@ class NodeLeases:
             return None
         return attempts
 
-    def depart(self, name: str, incarnation: int) -> None:
-        """End the lease of a worker that has shut down in good order, so that another one can use its name at once.
-
-        If the state still has attempts on the worker, it may not have killed them yet. Then its lease must run out.
-        """
-        node = self._member.state.nodes.get(name)
-        if self._book is None or node is None or node.role is not NodeRole.WORKER or node.task_ids:
-            return
-        if node.dismissal:
-            return  # it copies its last output after this stream has ended, and needs its record for that
-        self._book.expire((name, incarnation), self._member.clock.monotonic_ms())
-
     def _attempt_leases(self, name: str) -> tuple[AttemptLease, ...]:
         """Return the attempts on a node whose own lease is longer than that of the node.
 
@@ -201,7 +189,8 @@ class NodeLeases:
         if book is None:
             return
         key = (node.name, node.incarnation)
-        if effect.change is NodeChange.LOST:
+        if effect.change in (NodeChange.LOST, NodeChange.STOPPED):
+            self._incarnations.pop(node.name, None)
             book.forget(key)
             self._given_up.discard(key)
         elif effect.change is NodeChange.UNREACHABLE:

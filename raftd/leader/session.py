@@ -56,6 +56,7 @@ class Session:
     Attributes:
         hello: the executor's first message.
         invitation: the id of the invitation in its certificate; empty for a member.
+        ends_at_ms: the cluster time at which the worker ends by itself; 0 means never.
         registered: whether the node has registered in the replicated state with the incarnation (start number) in
             ``hello``. Before that, it receives no tasks.
         confirmed: whether the executor has answered the leader's first message (the Welcome), so both directions work.
@@ -74,6 +75,7 @@ class Session:
     def __init__(self, hello: Hello) -> None:
         self.hello = hello
         self.invitation = ""
+        self.ends_at_ms = 0
         self.registered = False
         self.confirmed = False
         self.leaving = False
@@ -255,6 +257,7 @@ def registration(hello: Hello) -> RegisterNode:
         labels=tuple(sorted(hello.labels.items())),
         kinds=tuple(sorted(hello.kinds)),
         address=hello.address,
+        temporary=hello.temporary,
     )
 
 

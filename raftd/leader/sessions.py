@@ -60,9 +60,9 @@ from raftd.scheduler.attach import (
     Waiting,
     Welcome,
 )
-from raftd.scheduler.commands import Command, ForgetNode, SetWaiting
+from raftd.scheduler.commands import Command, ForgetNode, NodeLost, SetWaiting
 from raftd.scheduler.file_names import STDIN
-from raftd.scheduler.model import FencingToken, Health
+from raftd.scheduler.model import MAX_DURATION_MS, FencingToken, Health
 from raftd.scheduler.model import Node as Executor
 from raftd.scheduler.nodes import still_leaving
 from raftd.scheduler.queries import assignments
@@ -84,6 +84,9 @@ COMMIT_TIMEOUT_S = 30.0
 PAYLOADS_TIMEOUT_S = 0.5
 MEMORY_NOTE_MS = 20_000
 """While an executor's machine is out of memory, the leader records that in the log at this interval."""
+TIME_LIMIT_DRIFT_MS = 1_000
+"""A worker registers again if its time limit is this much earlier or later than in its record. Cluster time stands
+still while there is no leader, and the worker's own time goes on."""
 
 
 class Sessions:
@@ -180,14 +183,10 @@ class Sessions:
                 task.cancel()
             if self._sessions.get(name) is session:
                 self._forget(name, session)
-                if session.leaving:
-                    self._leases.depart(name, session.hello.incarnation)
             self._report_attached()
 
     def on_effects(self, _index: int, effects: Sequence[Effect]) -> None:
         """Send the changes of an applied entry to the executors that they concern."""
-        if not self._sessions:
-            return
         starts: dict[Session, list[Assignment]] = {}
         stops: list[tuple[Session, Stop]] = []
         for effect in effects:
@@ -245,6 +244,8 @@ class Sessions:
         if before is not None:
             before.end(Unavailable("the executor has opened another stream"))
         self._sessions[hello.name] = session
+        if hello.left_ms:
+            session.ends_at_ms = self._member.cluster_clock.now_ms() + min(hello.left_ms, MAX_DURATION_MS)
         session.registered = self._is_registered(hello)
         session.last_heard_ms = self._member.clock.monotonic_ms()
         self._welcome(session)
@@ -287,6 +288,12 @@ class Sessions:
             )
         if hello.store_id in self._member.state.removed_stores:
             raise StoreRemoved(f"{hello.name}, store {hello.store_id:016x}, was removed from the cluster")
+        # A temporary worker can choose another name. So it need not wait for this one, and must not delete the cordon
+        # and the labels of a worker that is stopped.
+        stores = {one.store_id for one in self._member.state.members if one.name == hello.name}
+        node = self._member.state.nodes.get(hello.name)
+        if hello.temporary and (stores if node is None else {node.store_id}) - {hello.store_id}:
+            raise NameTaken(f"another node has the name {hello.name}", try_="choose another --name")
         # The registration checks name and store again, but that is too late. Before it, a new session replaces the old
         # session with the same name. So an executor with a wrong name would end the session of another executor.
         for member in self._member.state.members:
@@ -295,7 +302,6 @@ class Sessions:
                     f"{hello.name} with store {hello.store_id:016x} does not match the cluster's member "
                     f"{member.name} with store {member.store_id:016x}"
                 )
-        node = self._member.state.nodes.get(hello.name)
         if node is not None and node.store_id != hello.store_id and not _lost(node.health):
             raise self._name_in_use(node, hello)
         same = node is not None and node.store_id == hello.store_id
@@ -363,6 +369,10 @@ class Sessions:
             and node.slots == hello.slots
         )
 
+    def _has_other_time_limit(self, session: Session) -> bool:
+        node = self._known(session.hello)
+        return node is None or abs(node.ends_at_ms - session.ends_at_ms) >= TIME_LIMIT_DRIFT_MS
+
     def _desired(self, session: Session) -> tuple[Assignment, ...]:
         # A node that was unreachable must register again, but it keeps its attempts.
         known = self._known(session.hello) is not None
@@ -374,7 +384,7 @@ class Sessions:
             async for message in incoming:
                 session.last_heard_ms = received_ms = self._member.clock.monotonic_ms()
                 if not session.confirmed:
-                    if not session.registered:
+                    if not session.registered or self._has_other_time_limit(session):
                         await self._register(session)
                     session.confirmed = True
                     session.leaving = message.leaving
@@ -393,6 +403,10 @@ class Sessions:
                     self._spawn(session, self._renew(session, message.heartbeat, received_ms))
                     if message.heartbeat.out_of_memory:
                         self._note_memory(session, received_ms)
+                if message.stopped and session.leaving and session.hello.role == "worker":
+                    stopped = NodeLost(session.hello.name, session.hello.incarnation, stopped=True)
+                    await self._member.node.propose((stopped,), timeout=COMMIT_TIMEOUT_S)
+                    raise IncarnationLost(f"{session.hello.name} has stopped")
                 await session.room()
             session.end(Unavailable("the executor has closed its stream"))
         except Exception as error:
@@ -473,10 +487,11 @@ class Sessions:
             out_of_memory=out_of_memory,
             heard_ms=heard_ms,
             invitation=session.invitation,
+            ends_at_ms=session.ends_at_ms,
         )
         commands: tuple[Command, ...] = (command,)
         before = self._member.state.nodes.get(session.hello.name)
-        if before is not None and before.store_id != session.hello.store_id:
+        if before is not None and before.store_id != session.hello.store_id and not command.temporary:
             # The name belonged to a node that is lost now. If it has come back meanwhile, both commands are refused.
             commands = (ForgetNode(before.name), *commands)
         *_, reply = await self._member.node.propose(commands, timeout=COMMIT_TIMEOUT_S)
@@ -592,6 +607,9 @@ class Sessions:
 
     def _on_node(self, effect: NodeChanged) -> None:
         session = self._sessions.get(effect.node.name)
+        if effect.change is NodeChange.REMOVED:
+            self._heard_ms.pop(effect.node.name, None)
+            self._starts.pop((effect.node.store_id, effect.node.incarnation), None)
         if session is None or effect.change is NodeChange.REMOVED:
             return  # the session may belong to a new worker that has taken the name
         incarnation = session.hello.incarnation
@@ -600,7 +618,7 @@ class Sessions:
             session.end(
                 Unavailable(f"store {effect.node.store_id:016x} has registered as {effect.node.name}")
             )
-        elif effect.change is NodeChange.LOST or effect.node.incarnation > incarnation:
+        elif effect.change in (NodeChange.LOST, NodeChange.STOPPED) or effect.node.incarnation > incarnation:
             session.end(IncarnationLost(f"incarnation {incarnation} of {effect.node.name} counts as lost"))
         elif effect.change is NodeChange.UNREACHABLE:
             # The executor must compare its attempts with the record again before its lease is renewed: it may still

@@ -24,7 +24,7 @@ from raftd.monitoring.raft_events import RaftEventKind, RaftEvents
 from raftd.node.member import Member
 from raftd.raft.types import Role
 from raftd.scheduler import queries
-from raftd.scheduler.model import Health, TaskState
+from raftd.scheduler.model import TaskState
 from raftd.scheduler.state import State
 from raftd.security.certificates import validity_of
 from raftd.storage.thread import StorageThread
@@ -202,8 +202,8 @@ class MemberMetrics:
             for wanted, keys in state.indexes.queue.items():
                 ready[wanted.kind] += len(keys)
             queued = shown_kinds(state.kinds, ready)
-            found = Counter(node.health for node in state.nodes.values())
-            nodes = {health.name.lower(): found[health] for health in Health}
+            found = Counter(node.health_word for node in state.nodes.values())
+            nodes = {word: found[word] for word in ("up", "lost", "unreachable", "stopped")}
         yield gauges("raftd_tasks", "Tasks of the cluster that have not ended, by state.", "state", tasks)
         yield gauges(
             "raftd_queued_tasks",

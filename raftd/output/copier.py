@@ -97,14 +97,32 @@ class OutputCopier:
             async with asyncio.timeout(FINISH_S):
                 await asyncio.gather(*(self._send(copied_ns, nodes) for copied_ns, nodes in self._lacking()))
 
-    def _lacking(self) -> list[tuple[int, list[RemoteNode]]]:
-        """Return the nodes that lack output, grouped by ``Outbox.copied_ns``: the nodes of a group lack the same."""
+    async def until_on_majority(self) -> None:
+        """Wait until a majority of the voters has all output of this worker.
+
+        A worker that ends for good cannot send copies later. So if a voter fails, all others get them.
+        """
+        while not self._outbox.is_empty:
+            voters = self._voters()
+            if sum(self._outbox.copied_ns(one.store_id) is None for one in voters) > len(voters) // 2:
+                return
+            now_s = asyncio.get_running_loop().time()
+            lacking = self._lacking(of_all=any(now_s < at_s for at_s in self._retry_at_s.values()))
+            await asyncio.gather(*(self._send(copied_ns, nodes) for copied_ns, nodes in lacking))
+            await asyncio.sleep(0 if lacking else self._check_s / 10)
+
+    def _lacking(self, *, of_all: bool = False) -> list[tuple[int, list[RemoteNode]]]:
+        """Return the nodes that lack output, grouped by ``Outbox.copied_ns``: the nodes of a group lack the same.
+
+        Args:
+            of_all: whether to look at all voters, and not only at those of ``choose_holders``.
+        """
         if self._outbox.is_empty:
             return []
         voters = {voter.name: voter for voter in self._voters()}
         now_s = asyncio.get_running_loop().time()
         groups: dict[int, list[RemoteNode]] = {}
-        for name in choose_holders(self._caller.local.name, list(voters)):
+        for name in voters if of_all else choose_holders(self._caller.local.name, list(voters)):
             store_id = voters[name].store_id
             copied_ns = self._outbox.copied_ns(store_id)
             is_ready = store_id not in self._busy and now_s >= self._retry_at_s.get(store_id, 0.0)

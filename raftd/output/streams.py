@@ -400,6 +400,11 @@ class CompleteOutput(AttemptOutput):
         return self._reader_count > 0
 
     @property
+    def is_awaited(self) -> bool:
+        """Whether a client reads it now, or may come back to read it."""
+        return self.is_read or not self._is_released
+
+    @property
     def is_full(self) -> bool:
         """Whether the program must wait for the client."""
         unread_bytes = self.unread_bytes if self._has_client else 0
@@ -667,6 +672,11 @@ class OutputStore:
         if isinstance(output, CompleteOutput):
             output.release()
 
+    @property
+    def unread(self) -> list[CompleteOutput]:
+        """The complete outputs of ended attempts that their clients do not have yet. They are not copied until then."""
+        return [one for one in self._running.values() if isinstance(one, CompleteOutput) and one.ended]
+
     def disk_is_nearly_full(self) -> bool:
         """Return whether the rest of the disk is needed for other things, such as the log."""
         return self._free_bytes(self.directory) < RESERVED_BYTES
@@ -676,11 +686,7 @@ class OutputStore:
 
         Give up the clients that do not read now, the oldest first, until the others are within the limits.
         """
-        waiting = [
-            output
-            for output in self._running.values()
-            if isinstance(output, CompleteOutput) and output.ended and not output.is_read
-        ]
+        waiting = [output for output in self.unread if not output.is_read]
         total_bytes = sum(output.unread_bytes for output in waiting)
         while len(waiting) > UNREAD_COUNT or total_bytes > UNREAD_COMPLETE * self.unread_limit_bytes:
             oldest = waiting.pop(0)

@@ -2415,7 +2415,7 @@ class NodeRow(_message.Message):
     raft_role: _builtins.str
     """leader, follower, candidate, pre_candidate or unknown"""
     health: _builtins.str
-    """up, unreachable, lost or unregistered"""
+    """up, unreachable, lost, stopped or unregistered"""
     eligibility: _builtins.str
     """ready, cordoned, draining"""
     address: _builtins.str
@@ -2692,7 +2692,7 @@ class Change(_message.Message):
     time_ms: _builtins.int
     change: _builtins.str
     """What has happened: submitted, running, succeeded, failed, cancelled, retrying, stopping, node_up, node_updated,
-    node_unreachable, node_lost, node_removed, leader; or to the job that `message` names: job_submitted,
+    node_unreachable, node_lost, node_stopped, node_removed, leader; or to the job that `message` names: job_submitted,
     job_stopping, job_finished; or to the cluster: invited, uninvited, settings, key_replaced, backup.
     """
     node: _builtins.str
@@ -2996,10 +2996,13 @@ class AttachUp(_message.Message):
     LEAVING_FIELD_NUMBER: _builtins.int
     CLOCK_MS_FIELD_NUMBER: _builtins.int
     WAITING_FIELD_NUMBER: _builtins.int
+    STOPPED_FIELD_NUMBER: _builtins.int
     leaving: _builtins.bool
     """the executor shuts down and accepts no new attempts; this holds for the rest of the stream"""
     clock_ms: _builtins.int
     """the executor's monotonic clock when it sent this message; 0 if `ended` is empty"""
+    stopped: _builtins.bool
+    """a leaving worker whose ends are all recorded gives up its lease"""
     @_builtins.property
     def hello(self) -> Global___Hello:
         """only in the first message"""
@@ -3021,10 +3024,11 @@ class AttachUp(_message.Message):
         leaving: _builtins.bool = ...,
         clock_ms: _builtins.int = ...,
         waiting: Global___Waiting | None = ...,
+        stopped: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["heartbeat", b"heartbeat", "hello", b"hello", "waiting", b"waiting"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["clock_ms", b"clock_ms", "ended", b"ended", "heartbeat", b"heartbeat", "hello", b"hello", "leaving", b"leaving", "waiting", b"waiting"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["clock_ms", b"clock_ms", "ended", b"ended", "heartbeat", b"heartbeat", "hello", b"hello", "leaving", b"leaving", "stopped", b"stopped", "waiting", b"waiting"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -3068,6 +3072,8 @@ class Hello(_message.Message):
     VERSION_FIELD_NUMBER: _builtins.int
     FORMAT_FIELD_NUMBER: _builtins.int
     SECRET_FIELD_NUMBER: _builtins.int
+    TEMPORARY_FIELD_NUMBER: _builtins.int
+    LEFT_MS_FIELD_NUMBER: _builtins.int
     incarnation: _builtins.int
     role: _builtins.str
     """voter or worker"""
@@ -3082,6 +3088,10 @@ class Hello(_message.Message):
     """the newest format that it can read (docs/internals/formats.md)"""
     secret: _builtins.bytes
     """random; the leader makes the access tokens of this executor's attempts from it"""
+    temporary: _builtins.bool
+    """a worker that deletes its data directory at its end"""
+    left_ms: _builtins.int
+    """how long the worker still runs before it ends by itself; 0: no limit"""
     @_builtins.property
     def labels(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]: ...
     @_builtins.property
@@ -3107,10 +3117,12 @@ class Hello(_message.Message):
         version: _builtins.str = ...,
         format: _builtins.int = ...,
         secret: _builtins.bytes = ...,
+        temporary: _builtins.bool = ...,
+        left_ms: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "format", b"format", "incarnation", b"incarnation", "kinds", b"kinds", "labels", b"labels", "pid", b"pid", "role", b"role", "running", b"running", "secret", b"secret", "slots", b"slots", "start", b"start", "version", b"version"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "format", b"format", "incarnation", b"incarnation", "kinds", b"kinds", "labels", b"labels", "left_ms", b"left_ms", "pid", b"pid", "role", b"role", "running", b"running", "secret", b"secret", "slots", b"slots", "start", b"start", "temporary", b"temporary", "version", b"version"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

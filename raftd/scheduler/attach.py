@@ -48,6 +48,8 @@ class Hello(Message):
         version: the version of raftd.
         format: the newest format that it can read (``raftd.base.formats``).
         secret: the leader makes the access tokens of this executor's attempts from it, and never stores it.
+        temporary: see ``Node``.
+        left_ms: how long the worker still runs before it ends by itself; 0 if it has no time limit.
     """
 
     store_id: int
@@ -64,6 +66,8 @@ class Hello(Message):
     version: str = __version__
     format: int = FORMAT
     secret: bytes = b""
+    temporary: bool = False
+    left_ms: int = 0
 
 
 class AttemptProgress(Message):
@@ -125,6 +129,8 @@ class AttachUp(Message):
         clock_ms: the time on the executor's monotonic clock when it sent the message; 0 if ``ended`` is empty.
         waiting: the attempts that wait for other tasks. Sent in the first message after the Welcome, and after each
             change.
+        stopped: the worker gives up its lease. It is leaving, and all of its ends are recorded. The leader answers
+            with ``IncarnationLost`` when the log says so.
     """
 
     hello: Hello | None = None
@@ -133,6 +139,7 @@ class AttachUp(Message):
     leaving: bool = False
     clock_ms: int = 0
     waiting: Waiting | None = None
+    stopped: bool = False
 
 
 class Assignment(Message):
@@ -358,12 +365,6 @@ class LeaseBook:
         self._given_up.discard(node)
         self._deadlines[node] = min(self._attempts[node].values(), default=self._deadlines[node])
         self._soonest_ms = min(self._soonest_ms, self._deadlines[node] + self._stalls_ms)
-
-    def expire(self, node: NodeKey, now_ms: int) -> None:
-        """End the lease of a node that has shut down, if it has no attempts."""
-        if node in self._deadlines:
-            self._deadlines[node] = now_ms - 1 - self._stalls_ms
-            self._soonest_ms = min(self._soonest_ms, now_ms - 1)
 
     def forget(self, node: NodeKey) -> None:
         """Remove everything about an incarnation that is marked as lost or has been replaced by a later one.

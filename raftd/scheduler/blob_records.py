@@ -62,7 +62,7 @@ def record_blob(ctx: ApplyContext, command: RecordBlob) -> Reply:
 def record_holders(
     state: State, ref: BlobRef, holders: tuple[str, ...], *, is_payload: bool = False
 ) -> tuple[str, ...]:
-    """Record that these nodes have a blob. Names that are neither nodes nor members are ignored.
+    """Record that these nodes have a blob. Unknown names and temporary workers are ignored.
 
     Args:
         is_payload: see ``BlobRecord``.
@@ -74,7 +74,8 @@ def record_holders(
     ref = known.ref if known else ref
     names = {*(known.holders if known else ()), *holders}
     members = {member.name for member in state.members}
-    kept = tuple(sorted(name for name in names if name in state.nodes or name in members))
+    lasting = {name for name in names if name in state.nodes and not state.nodes[name].temporary}
+    kept = tuple(sorted(lasting | (names & members)))
     is_payload = is_payload and (known is None or known.is_payload)
     state.put_blob(BlobRecord(ref, kept, state.cluster_time_ms, is_payload))
     return kept

@@ -59,7 +59,7 @@ class RegisterNode(Record, tag=1):
         out_of_memory: whether the node's machine has just run out of memory.
         heard_ms: when the leader last heard the earlier incarnation, whose attempts end at that time; 0 if it does not
             know.
-        invitation: see ``Node``.
+        invitation, temporary, ends_at_ms: see ``Node``.
     """
 
     name: str
@@ -73,6 +73,8 @@ class RegisterNode(Record, tag=1):
     out_of_memory: bool = False
     heard_ms: int = 0
     invitation: str = ""
+    temporary: bool = False
+    ends_at_ms: int = 0
 
 
 class Submit(Record, tag=2):
@@ -303,12 +305,15 @@ class NodeLost(Record, tag=7):
         kept: attempts that go on, because they have a lease of their own. If there are none, this incarnation of the
             node is lost. Otherwise, it is unreachable and can register again.
         heard_ms: when the leader last heard the node; 0 if it does not know. The attempts end at that time.
+        stopped: the worker has given up its lease, because it ends in good order. It has not started the attempts
+            that it still has: they were placed while it was leaving.
     """
 
     name: str
     incarnation: int
     kept: tuple[FencingToken, ...] = ()
     heard_ms: int = 0
+    stopped: bool = False
 
 
 class DeclareDead(Record, tag=23):

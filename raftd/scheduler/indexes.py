@@ -37,22 +37,35 @@ _ID_BITS = 64
 _ID_MASK = (1 << _ID_BITS) - 1
 _LOAD_UNIT = 1 << 16
 _MAX_ORDER = 1 << 62
+_TIME_STEPS_MS = (86_400_000, 3_600_000, 600_000, 60_000, 10_000)
 _ENDS = (TaskState.SUCCEEDED, TaskState.FAILED, TaskState.CANCELLED)
 
 
 class TaskClass(Record):
-    """Everything that decides where and when a task can start. Each class has a queue of its own."""
+    """Everything that decides where and when a task can start. Each class has a queue of its own.
+
+    Attributes:
+        time_ms: how long an attempt may take with its grace, rounded up; 0 if it has no run timeout.
+    """
 
     kind: str
     require: tuple[tuple[str, str], ...] = ()
     slots: int = 1
     needs: Needs | None = None
     owner: str = ""
+    time_ms: int = 0
 
 
 def class_of(spec: TaskSpec) -> TaskClass:
     """Return the class of the tasks with this spec."""
-    return TaskClass(spec.kind, spec.require, spec.slots, spec.needs, spec.owner)
+    time_ms = spec.run_timeout_ms and _rounded_up(spec.run_timeout_ms + spec.grace_ms)
+    return TaskClass(spec.kind, spec.require, spec.slots, spec.needs, spec.owner, time_ms)
+
+
+def _rounded_up(time_ms: int) -> int:
+    """Round by at most a second or a tenth, so that tasks with many different timeouts have only few classes."""
+    step_ms = next((step_ms for step_ms in _TIME_STEPS_MS if 10 * step_ms <= time_ms), 1_000)
+    return -(-time_ms // step_ms) * step_ms
 
 
 def task_key(order: int, task_id: int) -> int:
@@ -192,6 +205,7 @@ class Indexes:
         labelled: names of the nodes that have a label, for each (name, value) of a label.
         reserving: names of the nodes with reserved tasks.
         unready: nodes that are up but cordoned or draining, and still have tasks, sorted by (drain deadline, name).
+        forgettable: temporary workers that were lost, sorted by (``Node.forget_at_ms``, name).
         clients: for each client, its tasks that have not ended and must be cancelled when the client is gone.
         blob_users: for each blob (``blob_key``), how many tasks, jobs and names refer to it, if there are any.
         inputs: the total size of the inputs of all tasks that have not ended.
@@ -206,6 +220,7 @@ class Indexes:
         "delayed",
         "dependents",
         "ended",
+        "forgettable",
         "free",
         "inputs",
         "labelled",
@@ -231,6 +246,7 @@ class Indexes:
         self.labelled: dict[tuple[str, str], dict[str, None]] = {}
         self.reserving: OrderedKeys[str] = OrderedKeys()
         self.unready: OrderedKeys[tuple[int, str]] = OrderedKeys()
+        self.forgettable: OrderedKeys[tuple[int, str]] = OrderedKeys()
         self.blob_users: dict[int, int] = {}
         self.inputs = InputSizes()
         self.clients: dict[str, set[int]] = {}
@@ -384,6 +400,8 @@ class Indexes:
             ranked.add(_rank(node))
         elif _is_unready(node):
             self.unready.add(_unready_key(node))
+        elif node.forget_at_ms:
+            self.forgettable.add((node.forget_at_ms, node.name))
 
     def remove_node(self, node: Node) -> None:
         """Remove the record of a node."""
@@ -396,6 +414,8 @@ class Indexes:
                 del self.free[node.kinds]
         elif _is_unready(node):
             self.unready.remove(_unready_key(node))
+        elif node.forget_at_ms:
+            self.forgettable.remove((node.forget_at_ms, node.name))
 
     def relabel(self, old: Node | None, new: Node | None) -> None:
         """Update the index of labels. Labels rarely change, so ``add_node`` does not do this."""

@@ -611,6 +611,10 @@ class Node(Record):
         added_slots: how many slots at the end of ``executing`` were added for these further tasks.
         ended_at_ms: for each slot, when its last attempt ended; attempts that never started do not count.
         invitation: the id of the invitation in the certificate of a worker; empty for a member.
+        temporary: it is a worker that deletes its data directory at its end, so it cannot be started again.
+        ends_at_ms: when the worker ends by itself; 0 means never.
+        stopped: it has ended in good order. Its health is ``LOST`` then, because it has no lease.
+        forget_at_ms: when the record of a temporary worker that was lost is deleted; 0 for all other nodes.
     """
 
     name: str
@@ -633,6 +637,15 @@ class Node(Record):
     ended_at_ms: tuple[int, ...] = ()
     invitation: str = ""
     dismissal: Dismissal = Dismissal.NONE
+    temporary: bool = False
+    ends_at_ms: int = 0
+    stopped: bool = False
+    forget_at_ms: int = 0
+
+    @property
+    def health_word(self) -> str:
+        """The health as users see it: up, unreachable, lost or stopped."""
+        return "stopped" if self.stopped else self.health.name.lower()
 
     @property
     def is_locked_out(self) -> bool:

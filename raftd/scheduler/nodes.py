@@ -53,6 +53,9 @@ OUT_OF_MEMORY_WINDOW_MS = 60_000
 """If a node is lost within this time after its machine ran out of memory, this is assumed to be the cause. The time
 covers the lease, and the period in which such a machine is busy reading its programs from disk again."""
 
+LOST_KEPT_MS = 3_600_000
+"""How long a temporary worker stays in the list after it was lost. It may only be cut off, and come back."""
+
 MAX_NAME_CHARS = 64
 MAX_KINDS = 256
 MAX_KNOWN_KINDS = 1_024
@@ -80,6 +83,7 @@ def register_node(ctx: ApplyContext, command: RegisterNode) -> Reply:
     old, member = state.nodes.get(command.name), state.member(command.store_id)
     if old is not None and old.incarnation == command.incarnation:
         updated = replace(old, labels=labels, kinds=kinds, address=command.address, health=Health.UP)
+        updated = replace(updated, ends_at_ms=command.ends_at_ms)
         if updated != old:
             ctx.change_node(NodeChange.UPDATED if old.health is Health.UP else NodeChange.UP, updated)
         return Registered(command.name, command.incarnation, repeated=True)
@@ -100,6 +104,8 @@ def register_node(ctx: ApplyContext, command: RegisterNode) -> Reply:
         drain_deadline_ms=0 if old is None else old.drain_deadline_ms,
         ended_at_ms=(ctx.now_ms,) * command.slots,
         invitation=command.invitation,
+        temporary=command.temporary and member is None,
+        ends_at_ms=command.ends_at_ms,
     )
     ctx.change_node(NodeChange.UP, node)
     if old is not None:
@@ -117,10 +123,14 @@ def node_lost(ctx: ApplyContext, command: NodeLost) -> Reply:
     node = _running_node(state, command)
     if isinstance(node, Refused):
         return node
+    if command.stopped:
+        return _node_stopped(ctx, node)
     kept = {task_id for task_id in node.occupants if state.tasks[task_id].attempts[-1].token in command.kept}
     slots = NodeSlots(replace(node, health=Health.UNREACHABLE if kept else Health.LOST))
     slots.end_others(kept, ctx.now_ms)
     left = slots.to_record(ctx.index)
+    if node.temporary and not kept:
+        left = replace(left, forget_at_ms=ctx.now_ms + LOST_KEPT_MS)
     ctx.change_node(NodeChange.UNREACHABLE if kept else NodeChange.LOST, left)
     ended = _end_attempts(ctx, node, f"node {node.name} was lost", command.heard_ms, kept)
     if not kept and (node.dismissal or node.store_id in state.removed_stores):
@@ -128,6 +138,21 @@ def node_lost(ctx: ApplyContext, command: NodeLost) -> Reply:
         if node.dismissal is Dismissal.AFTER_TASKS:
             ctx.node_changed(NodeChange.REMOVED, left)
     return Lost(node.name, ended)
+
+
+def _node_stopped(ctx: ApplyContext, node: Node) -> Reply:
+    """End the incarnation of a worker that has ended in good order. Keep its record only if it can come back."""
+    slots = NodeSlots(replace(node, health=Health.LOST, stopped=True))
+    slots.end_others(set(), ctx.now_ms)
+    left = slots.to_record(ctx.index)
+    ctx.change_node(NodeChange.STOPPED, left)
+    for task_id in node.task_ids:
+        end_attempt(
+            ctx, ctx.state.tasks[task_id], AttemptOutcome.NOT_STARTED, f"node {node.name} has stopped"
+        )
+    if node.temporary or node.dismissal or node.store_id in ctx.state.removed_stores:
+        dismiss(ctx, left, Dismissal.AT_ONCE)
+    return Lost(node.name, len(node.task_ids))
 
 
 def declare_dead(ctx: ApplyContext, command: DeclareDead) -> Reply:
@@ -150,7 +175,8 @@ def declare_dead(ctx: ApplyContext, command: DeclareDead) -> Reply:
 def drop_node(ctx: ApplyContext, node: Node) -> None:
     """Delete the record of a lost node, so that its name can be used again."""
     ctx.state.forget_node(node)
-    forget_holder(ctx.state, node.name)
+    if not node.temporary:  # it is never a holder, and thousands of these may end
+        forget_holder(ctx.state, node.name)
 
 
 def dismiss(ctx: ApplyContext, node: Node, dismissal: Dismissal) -> None:

@@ -87,6 +87,7 @@ class Ranking:
     Args:
         taken: slots that proposed commands will occupy, by node name.
         excluded: names of nodes on which nothing may be placed.
+        now_ms: cluster time.
 
     Attributes:
         touched: names of the nodes whose loads in the applied state are out of date, because tasks are being placed on
@@ -95,8 +96,11 @@ class Ranking:
         held: free slots that are kept for a task that needs several (``hold``), or None.
     """
 
-    def __init__(self, state: State, taken: Mapping[str, set[int]], excluded: AbstractSet[str]) -> None:
+    def __init__(
+        self, state: State, taken: Mapping[str, set[int]], excluded: AbstractSet[str], now_ms: int
+    ) -> None:
         self._state = state
+        self._now_ms = now_ms
         self.excluded = excluded
         self._taken = taken
         self._mine: dict[str, set[int]] = {}
@@ -185,7 +189,7 @@ class Ranking:
         return [nodes[name] for name in min((labelled.get(label, {}) for label in wanted.require), key=len)]
 
     def _fits(self, node: Node, wanted: TaskClass) -> bool:
-        return node.name not in self.excluded and can_run(node, wanted)
+        return node.name not in self.excluded and can_run(node, wanted, self._now_ms)
 
     def _free_slots(self, name: str) -> list[int]:
         taken = self._taken.get(name, ())

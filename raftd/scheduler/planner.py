@@ -14,12 +14,14 @@ from collections.abc import Iterable, Mapping, Sequence
 from collections.abc import Set as AbstractSet
 from dataclasses import dataclass, field
 from heapq import heapify, heappop, heappush, merge
+from itertools import takewhile
 
 from raftd.scheduler.attach import NodeKey
 from raftd.scheduler.commands import (
     Cancel,
     Command,
     Expire,
+    ForgetNode,
     MarkStopping,
     NodeLost,
     Occupy,
@@ -53,6 +55,7 @@ class InFlight:
         stopping: tasks that are being asked to stop.
         expiring: tasks whose queue timeout is being enforced.
         lost: nodes that are being marked as lost, as (name, incarnation).
+        forgetting: nodes whose records are being deleted.
         format: the format that the cluster is about to use; 0 if it does not change.
     """
 
@@ -62,6 +65,7 @@ class InFlight:
     stopping: set[int] = field(default_factory=set)
     expiring: set[int] = field(default_factory=set)
     lost: set[tuple[str, int]] = field(default_factory=set)
+    forgetting: set[str] = field(default_factory=set)
     format: int = 0
 
     def proposed(self, commands: Iterable[Command]) -> None:
@@ -82,6 +86,8 @@ class InFlight:
                     self.expiring.add(command.task_id)
                 case NodeLost():
                     self.lost.add((command.name, command.incarnation))
+                case ForgetNode():
+                    self.forgetting.add(command.name)
                 case UseFormat():
                     self.format = command.format
                 case _:
@@ -109,6 +115,8 @@ class InFlight:
                     self.expiring.discard(command.task_id)
                 case NodeLost():
                     self.lost.discard((command.name, command.incarnation))
+                case ForgetNode():
+                    self.forgetting.discard(command.name)
                 case UseFormat():
                     self.format = 0
                 case _:
@@ -171,20 +179,21 @@ def plan(
     if observations.format > max(view.state.format, view.in_flight.format):
         commands.append(UseFormat(observations.format))
     commands += _losses(view, observations)
+    commands += _forgotten(view, now_ms, max_commands - len(commands))
     commands += _timeouts(view, now_ms, max_commands - len(commands))
     commands += _drains(view, now_ms, max_commands - len(commands))
     commands += _departures(view, observations, max_commands - len(commands))
     lost = {command.name for command in commands if isinstance(command, NodeLost)}
     expiring = {command.task_id for command in commands if isinstance(command, Expire)}
     left = max_commands - len(commands)
-    ranking = _ranking(view, lost | observations.silent)
+    ranking = _ranking(view, lost | observations.silent, now_ms)
     commands += _placements(view, ranking, now_ms, left, expiring)
     return tuple(commands)
 
 
 def held_slots(view: PlanningView, observations: Observations, now_ms: int) -> Held | None:
     """Return the free slots that a plan would now keep for a task that needs several, or None."""
-    ranking = _ranking(view, observations.silent)
+    ranking = _ranking(view, observations.silent, now_ms)
     _placements(view, ranking, now_ms, MAX_COMMANDS, frozenset())
     return ranking.held
 
@@ -219,6 +228,12 @@ def _losses(view: PlanningView, observations: Observations) -> list[Command]:
         if node.health is Health.UP or not kept or kept != tuple(running):
             commands.append(NodeLost(name, incarnation, kept))
     return commands
+
+
+def _forgotten(view: PlanningView, now_ms: int, limit: int) -> Sequence[Command]:
+    """Return commands that delete the records of temporary workers that were lost long ago."""
+    due = takewhile(lambda key: key[0] <= now_ms, view.state.indexes.forgettable)
+    return [ForgetNode(name) for _, name in due if name not in view.in_flight.forgetting][: max(limit, 0)]
 
 
 def _timeouts(view: PlanningView, now_ms: int, limit: int) -> list[Command]:
@@ -282,9 +297,9 @@ def _is_being_cancelled(task: Task) -> bool:
     return task.current is not None and task.current.stopping is StopReason.CANCELLED
 
 
-def _ranking(view: PlanningView, unusable: AbstractSet[str]) -> Ranking:
+def _ranking(view: PlanningView, unusable: AbstractSet[str], now_ms: int) -> Ranking:
     in_flight = view.in_flight
-    return Ranking(view.state, in_flight.slots, {name for name, _ in in_flight.lost} | unusable)
+    return Ranking(view.state, in_flight.slots, {name for name, _ in in_flight.lost} | unusable, now_ms)
 
 
 def _placements(
@@ -362,7 +377,7 @@ def _due(state: State, now_ms: int, limit: int) -> dict[TaskClass, list[int]]:
 
 
 def place_new_tasks(
-    view: PlanningView, observations: Observations, batch: Sequence[Command]
+    view: PlanningView, observations: Observations, batch: Sequence[Command], now_ms: int
 ) -> tuple[OccupyNew, ...]:
     """Return commands that start tasks in the same log entry that creates them, which saves one log round trip.
 
@@ -384,7 +399,7 @@ def place_new_tasks(
     ]
     if not submits:
         return ()
-    ranking = _ranking(view, observations.silent)
+    ranking = _ranking(view, observations.silent, now_ms)
     full = {wanted for wanted in state.indexes.queue if _waits(view, wanted)}
     # A queued task may need several slots. Keep free slots for it, or new tasks would take them one by one. As in
     # ``plan``, only one task gets this: the first one that some node could run. ``hold`` ignores the tasks after it.

@@ -449,8 +449,10 @@ def _explain_pending(state: State, task: Task, now_ms: int, silent: frozenset[st
     if task.not_before_ms > now_ms:
         waits.append(_delay(task, now_ms))
     held = None if waits else _held_before(state, task, now_ms, silent)
-    verdicts = tuple(_verdict(state.nodes[name], wanted, silent, held) for name in sorted(state.nodes))
-    ahead = 0 if waits else _ahead(state, task, silent)
+    verdicts = tuple(
+        _verdict(state.nodes[name], wanted, silent, held, now_ms) for name in sorted(state.nodes)
+    )
+    ahead = 0 if waits else _ahead(state, task, silent, now_ms)
     if waits:
         summary = f"t{task.id} waits for {waits[0]}"
         if len(waits) > 1:
@@ -508,20 +510,22 @@ def _held_before(state: State, task: Task, now_ms: int, silent: frozenset[str]) 
     return held if key(state.tasks[held.task_id]) < key(task) else None
 
 
-def _ahead(state: State, task: Task, silent: frozenset[str]) -> int:
+def _ahead(state: State, task: Task, silent: frozenset[str], now_ms: int) -> int:
     """Return how many earlier tasks in the queue could run on one of the nodes on which this task could run."""
     key, mine = state.indexes.queue_key(task), class_of(task.spec)
-    nodes = [node for node in state.nodes.values() if not _unfit(node, mine, silent)]
+    nodes = [node for node in state.nodes.values() if not _unfit(node, mine, silent, now_ms)]
     ahead = 0
     for wanted, keys in state.indexes.queue.items():
         before = keys.count_below(key)
-        if before and any(not _unfit(node, wanted, silent) for node in nodes):
+        if before and any(not _unfit(node, wanted, silent, now_ms) for node in nodes):
             ahead += before
     return ahead
 
 
-def _verdict(node: Node, wanted: TaskClass, silent: frozenset[str], held: Held | None) -> Verdict:
-    reasons = _unfit(node, wanted, silent)
+def _verdict(
+    node: Node, wanted: TaskClass, silent: frozenset[str], held: Held | None, now_ms: int
+) -> Verdict:
+    reasons = _unfit(node, wanted, silent, now_ms)
     fits = not reasons
     needed, free = wanted.slots, node.slots_free
     if fits and free < needed:
@@ -532,7 +536,7 @@ def _verdict(node: Node, wanted: TaskClass, silent: frozenset[str], held: Held |
     return Verdict(node.name, fits, not reasons, tuple(reasons))
 
 
-def _unfit(node: Node, wanted: TaskClass, silent: frozenset[str]) -> list[str]:
+def _unfit(node: Node, wanted: TaskClass, silent: frozenset[str], now_ms: int) -> list[str]:
     """Return ``why_unfit``, and that a node is silent."""
     is_silent = node.health is Health.UP and node.name in silent
-    return [*["it has no working connection to the leader"] * is_silent, *why_unfit(node, wanted)]
+    return [*["it has no working connection to the leader"] * is_silent, *why_unfit(node, wanted, now_ms)]

@@ -237,6 +237,8 @@ class NodeChange(StrEnum):
     """The node has registered with a new incarnation, or was unreachable and has come back."""
     UPDATED = "node_updated"
     LOST = "node_lost"
+    STOPPED = "node_stopped"
+    """A worker has ended in good order."""
     UNREACHABLE = "node_unreachable"
     """The lease of the node has expired, but some of its attempts go on, because their own leases have not."""
     REMOVED = "node_removed"

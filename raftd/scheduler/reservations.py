@@ -222,7 +222,8 @@ class ReservableSlots:
         run_us = self.run_times.short_us(task.spec.kind)
         if run_us is None or not _may_reserve(task):
             if task.spec.require:
-                self._closed.update(name for name, node in self._state.nodes.items() if can_run(node, wanted))
+                nodes = self._state.nodes.values()
+                self._closed.update(node.name for node in nodes if can_run(node, wanted, self._now_ms))
             else:
                 self._closed_kinds.update(self._offering(wanted))
             return None
@@ -260,7 +261,7 @@ class ReservableSlots:
             if (
                 name not in self._excluded
                 and name not in self._closed
-                and can_run(self._state.nodes[name], wanted)
+                and can_run(self._state.nodes[name], wanted, self._now_ms)
                 and not _overdue(self._state, self._state.nodes[name], slot, self._now_ms)
             ):
                 return place
@@ -326,7 +327,7 @@ def withdrawals(
                     if waits_us <= WORTHWHILE_US or wanted in state.indexes.queue:
                         continue
                     if wanted not in idle:
-                        idle[wanted] = _idle_slots(state, wanted, excluded)
+                        idle[wanted] = _idle_slots(state, wanted, excluded, now_ms)
                     if not idle[wanted]:
                         continue
                     idle[wanted] -= 1
@@ -334,11 +335,11 @@ def withdrawals(
     return commands
 
 
-def _idle_slots(state: State, wanted: TaskClass, excluded: AbstractSet[str]) -> int:
+def _idle_slots(state: State, wanted: TaskClass, excluded: AbstractSet[str], now_ms: int) -> int:
     return sum(
         state.nodes[name].slots_free
         for kinds, ranked in state.indexes.free.items()
         if wanted.kind in kinds
         for _, name in ranked
-        if name not in excluded and can_run(state.nodes[name], wanted)
+        if name not in excluded and can_run(state.nodes[name], wanted, now_ms)
     )

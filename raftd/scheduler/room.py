@@ -10,6 +10,7 @@ from collections.abc import Iterable, Iterator
 from contextlib import suppress
 from functools import lru_cache
 
+from raftd.base.durations import format_duration
 from raftd.errors import InvalidRequest
 from raftd.scheduler.indexes import TaskClass
 from raftd.scheduler.model import WHOLE_GPU, Eligibility, Health, Needs, Node
@@ -103,15 +104,18 @@ def _read_labels(labels: tuple[tuple[str, str], ...]) -> tuple[int, tuple[str, .
     return memory_mib, gpus
 
 
-def can_run(node: Node, wanted: TaskClass) -> bool:
-    """Return whether a node could run a task of this class if it ran nothing else."""
-    return not any(why_unfit(node, wanted))
+def can_run(node: Node, wanted: TaskClass, now_ms: int) -> bool:
+    """Return whether a node could start a task of this class at this cluster time if it ran nothing else."""
+    return not any(why_unfit(node, wanted, now_ms))
 
 
-def why_unfit(node: Node, wanted: TaskClass) -> Iterator[str]:
+def why_unfit(node: Node, wanted: TaskClass, now_ms: int) -> Iterator[str]:
     """Yield the reasons why a node could not run a task of this class even if it ran nothing else."""
     if node.health is not Health.UP:
-        yield f"it is {node.health.name.lower()}"
+        yield f"it is {node.health_word}"
+    elif wanted.time_ms and 0 < node.ends_at_ms < now_ms + wanted.time_ms:
+        left, needed = format_duration(node.ends_at_ms - now_ms), format_duration(wanted.time_ms)
+        yield f"its time limit ends in {left}, and --run-timeout and --grace need {needed}"
     if node.eligibility is not Eligibility.READY:
         yield f"it is {node.eligibility.name.lower()}"
     if wanted.kind not in node.kinds:

@@ -121,9 +121,8 @@ class JoinFile(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=
             return {**common, **self._member_settings()}
         if self.role == WORKER:
             addresses = tuple(address for _, address in self.addresses)
-            name = re.sub(r"[^A-Za-z0-9-]", "-", socket.gethostname().partition(".")[0]).strip("-")
             listen = f"{_own_host(addresses)}:{DEFAULT_PORT}"
-            return {**common, "name": name or "worker", "listen": listen}
+            return {**common, "name": _worker_name(), "listen": listen, "temporary": True, "any_port": True}
         raise ConfigError(
             f"{path} is for a person, not for a node: its role is {self.role}",
             try_=f"raftctl --join-file {path} status. For workers: raftctl cluster invite NAME --role worker",
@@ -182,10 +181,17 @@ class JoinFile(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=
 
     @property
     def nodes_dir(self) -> Path:
-        """The directory for the data of this cluster's nodes on this machine, unless ``--data-dir`` names another."""
+        """The directory for the data of this cluster's members on this machine, unless ``--data-dir`` names another."""
         home = os.environ.get("XDG_STATE_HOME") or Path("~/.local/state").expanduser()
         # The name of a cluster is not enough: a cluster that is prepared again has the same name and new members.
         return Path(home) / "raftd" / f"{self.cluster}-{self.cluster_id}"
+
+
+def _worker_name() -> str:
+    """Return the name of this machine, and the id of the job if this process runs in one. A pod has its own name."""
+    job = os.environ.get("SLURM_JOB_ID") or os.environ.get("NOMAD_ALLOC_ID", "").partition("-")[0]
+    name = f"{socket.gethostname().partition('.')[0]}-{job}"
+    return re.sub(r"[^A-Za-z0-9-]", "-", name).strip("-")[-64:].lstrip("-") or "worker"
 
 
 def _own_host(addresses: Sequence[str]) -> str:

@@ -191,7 +191,7 @@ class ClusterView(MemberService):
             row.role = "voter" if member.voter else "learner"
         if node is not None:
             row.role = REMOVED if self._member.state.is_removed(node) else node.role.name.lower()
-            row.health = node.health.name.lower()
+            row.health = node.health_word
             row.eligibility = node.eligibility.name.lower()
             row.address = node.address
             row.incarnation = node.incarnation

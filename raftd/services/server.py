@@ -16,7 +16,7 @@ from grpc_reflection.v1alpha import reflection
 
 from raftd.base.addresses import split_address
 from raftd.base.descriptors import max_connections
-from raftd.errors import ConfigError
+from raftd.errors import ConfigError, PortInUse
 from raftd.pb import admin_pb2, blobs_pb2, consensus_pb2, scheduler_pb2
 from raftd.pb.admin_pb2_grpc import AdminServicer, add_AdminServicer_to_server
 from raftd.pb.blobs_pb2_grpc import BlobsServicer, add_BlobsServicer_to_server
@@ -240,7 +240,7 @@ def _cannot_listen(listen: str, otherwise: str) -> ConfigError:
                 probe.bind(address)
             except OSError as error:
                 if error.errno == errno.EADDRINUSE:
-                    return ConfigError(
+                    return PortInUse(
                         f"port in use: another process listens on {listen}",
                         try_="choose another port, or stop that process",
                     )

@@ -46,6 +46,9 @@ BROKEN_KEY = "raftd-broken"
 
 CONNECT_TIMEOUT_S = CONNECT_TIMEOUT_MS / 1000
 
+UNUSED_S = 60.0
+"""A channel without a connection is closed if no call has used it for this long."""
+
 EXPLAIN_S = 0.5
 """How long it may take to find out why a connection could not be opened."""
 
@@ -126,12 +129,16 @@ class Caller:
         self._faults = faults
         self._channels: dict[tuple[Purpose, RemoteNode], tuple[grpc.aio.Channel, bytes, tuple[str, ...]]] = {}
         """For each purpose and node: the channel, and this node's certificate and signing keys when it was opened."""
+        self._used_s: dict[tuple[Purpose, RemoteNode], float] = {}
         self._replaced: list[grpc.aio.Channel] = []
         """Channels of earlier signing keys. Closing them would cancel the tasks that wait for their last answers."""
 
     async def _channel(self, purpose: Purpose, remote: RemoteNode) -> grpc.aio.Channel:
         """Return the shared channel for this purpose and node."""
         own, keys = self.local.encryption.own, self.local.encryption.keys
+        self._used_s[purpose, remote] = asyncio.get_running_loop().time()
+        if (purpose, remote) not in self._channels:
+            await self._close_unused()
         kept = self._channels.get((purpose, remote))
         if kept is not None and kept[2] != keys:
             self._replaced.append(kept[0])
@@ -145,6 +152,19 @@ class Caller:
         if kept is not None:
             await kept[0].close()
         return opened
+
+    async def _close_unused(self) -> None:
+        """Close the channels to nodes that are gone. Otherwise a member would keep some for each worker it ever had."""
+        before_s = asyncio.get_running_loop().time() - UNUSED_S
+        for key in list(self._channels):
+            kept = self._channels.get(key)
+            if (
+                kept
+                and self._used_s[key] < before_s
+                and kept[0].get_state() is not grpc.ChannelConnectivity.READY
+            ):
+                del self._channels[key], self._used_s[key]
+                await kept[0].close()
 
     def open(self, remote: RemoteNode, *, bulk: bool = False) -> grpc.aio.Channel:
         """Open a channel for one use, which the caller must close. ``bulk``: see ``channel_options``."""

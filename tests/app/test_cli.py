@@ -57,10 +57,9 @@ def started(monkeypatch: pytest.MonkeyPatch) -> list[DataDirectory | WorkerDirec
     """The directories that nodes have opened. With this fixture, a node ends as soon as it has opened its directory."""
     found: list[DataDirectory | WorkerDirectory] = []
 
-    async def serve(_: Config, directory: DataDirectory | WorkerDirectory) -> int:
+    async def serve(_: Config, directory: DataDirectory | WorkerDirectory, *__: object) -> None:
         found.append(directory)
         directory.close()
-        return 0
 
     monkeypatch.setattr(process, "_serve", serve)
     return found
@@ -268,7 +267,7 @@ def test_a_damaged_directory_exits_3_and_names_the_file(raftd: Raftd, tmp_path: 
 
 def test_version_and_help_are_printed(raftd: Raftd) -> None:
     assert raftd("version")[1].startswith("raftd 0.")
-    for option, count in (("--help", 10), ("--help-all", len(SETTINGS))):
+    for option, count in (("--help", 12), ("--help-all", len(SETTINGS))):
         code, out, _ = raftd("run", option)
         shown = [
             one

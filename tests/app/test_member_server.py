@@ -236,13 +236,13 @@ def test_a_node_joins_votes_runs_tasks_leads_and_is_removed(tmp_path: Path, by_s
                 )
                 await eventually(lambda: newcomer.member.node.leads, 30, "it leads")
                 await newcomer.member.membership.remove("n1", timeout=20)
-                await asyncio.wait_for(founder.removed(), 30)
+                await asyncio.wait_for(founder.finished(), 30)
                 assert newcomer.member.node.configuration.voters == (2,)
         # Start the removed node twice. The second time, it learns of its removal from the snapshot that is taken below.
         # Each time, it ends only when the other node has confirmed the removal.
         for _ in range(2):
             async with running(first) as (again, _):
-                removed = asyncio.ensure_future(again.removed())
+                removed = asyncio.ensure_future(again.finished())
                 await eventually(
                     lambda: again.member.node.status().configuration.voters == (2,), 30, "it knows"
                 )
@@ -269,7 +269,7 @@ def test_a_learner_that_was_removed_while_it_was_down_ends_itself(tmp_path: Path
             await founder.member.membership.remove("n2", timeout=20)
             async with running(second) as (again, _):
                 with pytest.raises(StoreRemoved, match="n2, store 0000000000000002, was removed"):
-                    await asyncio.wait_for(again.removed(), 30)
+                    await asyncio.wait_for(again.finished(), 30)
 
     run(scenario())
 

@@ -237,7 +237,7 @@ def test_an_entry_of_a_later_version_raises_an_error_with_both_versions(data: by
 def test_fields_that_this_version_does_not_know_are_ignored() -> None:
     """A later version writes this format as long as the cluster uses it. Its new fields have their defaults then."""
     known = (*PLAIN_HEADER, 0, "a field of a later version")
-    data = encode((known, ((7, "n1", 3, (), 0, ""), (2, "id", b"", 0, {"kind": "noop", "later": 1}))))
+    data = encode((known, ((7, "n1", 3, (), 0, False, ""), (2, "id", b"", 0, {"kind": "noop", "later": 1}))))
     assert decode_batch(data).commands == (NodeLost("n1", 3), Submit("id", b"", 0, TaskSpec("noop")))
 
 

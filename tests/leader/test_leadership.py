@@ -7,7 +7,7 @@ from msgspec.structs import replace
 from raftd.blobs.ref import NotEnoughReplicas, ref_of
 from raftd.errors import IncarnationLost, NameTaken, NoLeader, OldCopy, Unavailable, WrongIdentity
 from raftd.leader.session import registration
-from raftd.scheduler.attach import AttemptLease
+from raftd.scheduler.attach import AttachUp, AttemptLease
 from raftd.scheduler.commands import Cancel
 from raftd.scheduler.model import AttemptOutcome, Health, TaskState
 from raftd.scheduler.replies import Accepted
@@ -180,12 +180,9 @@ def test_a_new_worker_takes_the_name_of_one_that_has_shut_down() -> None:
             old.leave()
             old.end(assignment, AttemptOutcome.SUCCEEDED)
             await eventually(lambda: leader.state.tasks[task_id].state is TaskState.SUCCEEDED, 10, "its end")
-            await old.detach()
-            began_ms = leader.leadership.leases.left_ms("w1", 1)
-            await eventually(
-                lambda: leader.state.nodes["w1"].health is Health.LOST, 5, "the end of its lease"
-            )
-            assert began_ms == 0, "the name is free before the lease would run out"
+            old.say(AttachUp(leaving=True, stopped=True))
+            await eventually(lambda: old.error, 10, "the answer, before its lease would run out")
+            assert (type(old.error), leader.state.nodes["w1"].health_word) == (IncarnationLost, "stopped")
 
             new = a_worker(102).attach(leader)
             await eventually(lambda: new.renewals, 10, "a renewal for the new worker")

@@ -109,7 +109,7 @@ def test_the_explanation_says_why_a_task_waits_for_its_turn() -> None:
 def test_new_tasks_are_placed_up_to_the_limit() -> None:
     world = World(["n1"], slots=4)
     command = submission("job", TaskSpec("noop"), ArraySpec(0, 3, max_running=2))
-    placed = place_new_tasks(PlanningView(world.state, InFlight()), Observations(), [command])
+    placed = place_new_tasks(PlanningView(world.state, InFlight()), Observations(), [command], world.now_ms)
     assert [one.offset for one in placed] == [0, 1]
     world.apply(command, *placed)
     assert len(world.executing()) == 2

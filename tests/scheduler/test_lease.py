@@ -80,14 +80,6 @@ def test_another_node_can_have_the_name_and_incarnation_of_a_lost_one() -> None:
     assert book.renew(N1, received_ms=60)
 
 
-def test_the_lease_of_a_node_that_has_shut_down_ends_at_once() -> None:
-    book = LeaseBook(POLICY, [N1, N2], now_ms=0)
-    book.stalled(300)
-    book.expire(N1, now_ms=1_000)
-    book.expire(("n3", 1), now_ms=1_000)
-    assert book.expired(1_000) == (N1,)
-
-
 def test_the_lease_of_an_attempt_is_a_tenth_of_its_run_time_within_limits() -> None:
     lengths = [POLICY.attempt_lease_ms(run_ms) for run_ms in (0, 60_000, 90_000, 6_000_000, 10**9)]
     assert lengths == [6_000, 6_000, 9_000, 600_000, 600_000]

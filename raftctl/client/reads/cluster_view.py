@@ -63,7 +63,7 @@ class ClusterView(Record):
             or self.status.leader is None
             or not self.status.quorum.ok
             or self.status.quorum.up < self.status.quorum.voters
-            or any(node.health != "up" and not node.is_removed for node in self.status.nodes)
+            or any(node.is_missing for node in self.status.nodes)
             or any(info.disk_full for info in self.infos.values())
             or bool(self.silent)
             or bool(with_lost_entries(self.infos.values()))

@@ -72,7 +72,7 @@ def _lacks_health(view: ClusterView) -> str:
     if view.silent:
         return f"{', '.join(sorted(view.silent))} not answering"
     if view.degraded:
-        lost = [node.name for node in view.status.nodes if node.health != "up"]
+        lost = [node.name for node in view.status.nodes if node.is_missing]
         return f"{', '.join(lost) or 'a voter'} not up"
     return f"{', '.join(cold)} not ready for tasks" if cold else ""
 
