@@ -26,6 +26,7 @@ from raftd.scheduler.planner import (
 from raftd.scheduler.replies import Effect
 from raftd.scheduler.reservations import ReservableSlots, withdrawals
 from raftd.scheduler.state import reserved_on
+from raftd.scheduler.turns import LastPlan
 
 log = logging.getLogger(__name__)
 
@@ -48,6 +49,7 @@ class Leadership:
     Attributes:
         leases: the leases of the nodes.
         sessions: the streams of the executors.
+        last_plan: what the next plan needs to know of the last one.
     """
 
     def __init__(self, member: Member) -> None:
@@ -57,6 +59,7 @@ class Leadership:
         self._clients = ClientLeases()
         self._in_flight = InFlight()
         self._reservable = ReservableSlots()
+        self.last_plan = LastPlan()
         self._pause_count = 0  # how many callers are within `placing_nothing`
         self.next_plan_ms = 0
         self.wake_ms = 0
@@ -73,6 +76,7 @@ class Leadership:
         self._clients = ClientLeases()
         self._in_flight = InFlight()
         self._reservable = ReservableSlots(self._member.state.nodes)
+        self.last_plan = LastPlan()
         self._plan_soon()
         log.info("this node leads in term %d", term)
 
@@ -105,7 +109,7 @@ class Leadership:
         newest = 0 if state.format == FORMAT else self.sessions.newest_format()
         excluded = frozenset(state.nodes) if self._pause_count else self._silent()
         observations = Observations(expired, excluded, departed, newest)
-        view = PlanningView(state, self._in_flight, self._reservable)
+        view = PlanningView(state, self._in_flight, self._reservable, self.last_plan)
         commands = tuple(map(self._completed, plan(view, observations, cluster_ms)))
         is_idle = not indexes.pending_count and not indexes.count(TaskState.RUNNING)
         self._full_plan_ms = now_ms + (IDLE_LEASE_CHECK_MS if is_idle else LEASE_CHECK_MS)
@@ -136,7 +140,7 @@ class Leadership:
         """Return commands that start tasks in the same entry that creates them (``planner.place_new_tasks``)."""
         if not self.leases.active:
             return ()
-        view = PlanningView(self._member.state, self._in_flight)
+        view = PlanningView(self._member.state, self._in_flight, last=self.last_plan)
         observations, now_ms = Observations(silent=self._silent()), self._member.cluster_clock.now_ms()
         extra = tuple(map(self._completed, place_new_tasks(view, observations, batch, now_ms)))
         self._in_flight.proposed(extra)

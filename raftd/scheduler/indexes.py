@@ -209,6 +209,7 @@ class Indexes:
         clients: for each client, its tasks that have not ended and must be cancelled when the client is gone.
         blob_users: for each blob (``blob_key``), how many tasks, jobs and names refer to it, if there are any.
         inputs: the total size of the inputs of all tasks that have not ended.
+        occupied: the slots and the thousandths of GPUs of the running tasks, for each owner who has any.
         limits: the named limits of the tasks that have not ended.
     """
 
@@ -226,6 +227,7 @@ class Indexes:
         "labelled",
         "limits",
         "now_ms",
+        "occupied",
         "queue",
         "queue_deadlines",
         "reserving",
@@ -251,6 +253,7 @@ class Indexes:
         self.inputs = InputSizes()
         self.clients: dict[str, set[int]] = {}
         self.limits: dict[str, Limit] = {}
+        self.occupied: dict[str, tuple[int, int]] = {}
         self.now_ms = 0
         self._ageing_ms = ageing_ms
         self._counts = [0] * (max(TaskState) + 1)
@@ -303,6 +306,7 @@ class Indexes:
             else:
                 self._add_ready(task)
         elif state is TaskState.RUNNING:
+            self._count_occupied(task.spec, +1)
             deadline_ms = run_deadline_ms(task)
             if deadline_ms is not None:
                 self.run_deadlines.add(task_key(deadline_ms, task.id))
@@ -324,11 +328,17 @@ class Indexes:
             else:
                 self._remove_ready(task)
         elif state is TaskState.RUNNING:
+            self._count_occupied(task.spec, -1)
             deadline_ms = run_deadline_ms(task)
             if deadline_ms is not None:
                 self.run_deadlines.remove(task_key(deadline_ms, task.id))
         elif state.terminal:
             self.ended[state].remove(task_key(task.finished_at_ms, task.id))
+
+    def _count_occupied(self, spec: TaskSpec, by: Literal[1, -1]) -> None:
+        slots, milli_gpus = self.occupied.pop(spec.owner, (0, 0))
+        if slots := slots + by * spec.slots:
+            self.occupied[spec.owner] = slots, milli_gpus + (by * spec.needs.milli_gpus if spec.needs else 0)
 
     def _count_limits(self, task: Task, needs: Needs, by: Literal[1, -1]) -> None:
         for name, most in needs.limits:

@@ -3,38 +3,72 @@
 ``Settings.placement`` says whether the least busy or the busiest node is chosen. The load of a node is the share of its
 slots that are occupied, so a node with more slots gets more tasks. Nodes with equal loads are sorted by name.
 
-Tasks of one class (kind, required labels, number of slots) have the same candidates. For a class without required
-labels, candidates are read from an index that is sorted by load, and only as many as a plan needs. For a class with
-labels, the index of labels returns the few nodes that have them.
+Tasks of one class have the same candidates. For a class without required labels, candidates are read from an index that
+is sorted by load, and only as many as a plan needs. For a class with labels, the index of labels returns the few nodes
+that have them.
 """
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Iterable, Iterator, Mapping
 from collections.abc import Set as AbstractSet
 from dataclasses import dataclass
 from heapq import heappop, heappush, merge
 
+from msgspec.structs import replace
+
 from raftd.scheduler.indexes import TaskClass, load_of
-from raftd.scheduler.model import Node, Placement
-from raftd.scheduler.room import can_run
+from raftd.scheduler.model import Needs, Node, Placement, Task
+from raftd.scheduler.room import Room, can_run, room_of
 from raftd.scheduler.state import State
 
 Place = tuple[str, int, int, tuple[int, ...]]
 """Node name, incarnation, slot and extra slots, in the order of the fields of Occupy."""
 
+_NO_NEEDS = Needs()
+
 
 @dataclass(frozen=True, slots=True)
 class Held:
-    """The free slots of one node, which are kept for a task that needs several slots at once.
+    """The slots, memory, GPUs and limits that a plan keeps free for a task that cannot start yet (``Ranking.hold``).
 
     Attributes:
-        slots: how many slots the task needs.
+        node: where slots, memory and GPUs are kept; empty if only limits are kept.
+        is_partial: at least a part of its slots, of its memory and of its GPUs is free there.
     """
 
-    node: str
     task_id: int
-    slots: int
+    wanted: TaskClass
+    node: str = ""
+    is_partial: bool = False
+
+
+class _Failures:
+    """Classes for which a plan has looked at all nodes without success.
+
+    A class that differs only in its owner, in its limits or by more memory would fail, too. So a plan does not look at
+    all nodes again for each owner and each size.
+    """
+
+    def __init__(self) -> None:
+        self._least_mib: dict[tuple[TaskClass, int], int] = {}
+
+    def __contains__(self, wanted: TaskClass) -> bool:
+        if not self._least_mib:
+            return False
+        shape, memory_mib = _shape(wanted)
+        return self._least_mib.get(shape, memory_mib + 1) <= memory_mib
+
+    def add(self, wanted: TaskClass) -> None:
+        shape, memory_mib = _shape(wanted)
+        self._least_mib[shape] = memory_mib
+
+
+def _shape(wanted: TaskClass) -> tuple[tuple[TaskClass, int], int]:
+    """Return what decides which nodes have room for a class: all but its memory, and its memory."""
+    needs = wanted.needs or _NO_NEEDS
+    return (replace(wanted, needs=None, owner=""), needs.milli_gpus), needs.memory_mib
 
 
 class _Candidates:
@@ -82,22 +116,28 @@ class _Candidates:
 
 
 class Ranking:
-    """The free slots that one plan can use, and the order in which nodes are preferred.
+    """The free slots, memory, GPUs and limits that one plan can use, and the order in which nodes are preferred.
 
     Args:
         taken: slots that proposed commands will occupy, by node name.
         excluded: names of nodes on which nothing may be placed.
+        placing: pending tasks that proposed commands will start, each with the name of its node.
         now_ms: cluster time.
 
     Attributes:
         touched: names of the nodes whose loads in the applied state are out of date, because tasks are being placed on
             them. Each placement by this plan appends a name, even if it is in the list already: the load has changed
             again, so the node must be ranked again.
-        held: free slots that are kept for a task that needs several (``hold``), or None.
+        held: what is kept free, for one task of each sort (``hold``).
     """
 
     def __init__(
-        self, state: State, taken: Mapping[str, set[int]], excluded: AbstractSet[str], now_ms: int
+        self,
+        state: State,
+        taken: Mapping[str, set[int]],
+        excluded: AbstractSet[str],
+        placing: Iterable[tuple[Task, str]],
+        now_ms: int,
     ) -> None:
         self._state = state
         self._now_ms = now_ms
@@ -105,13 +145,16 @@ class Ranking:
         self._taken = taken
         self._mine: dict[str, set[int]] = {}
         self._sign = -1 if state.settings.placement is Placement.BINPACK else 1
-        self._candidates: dict[TaskClass, _Candidates] = {}
+        self._candidates: dict[object, _Candidates] = {}
         self.touched: list[str] = list(taken)
-        self.held: Held | None = None
-
-    def offers(self, wanted: TaskClass) -> bool:
-        """Return whether any node has room for a task of this class now."""
-        return self._best(wanted) is not None
+        self.held: dict[str, Held] = {}
+        self._kept_slots: dict[str, int] = {}
+        self._rooms: dict[str, Room] = {}
+        self._more_limited: Counter[str] = Counter()
+        self._without_room, self._without_hold = _Failures(), _Failures()
+        for task, name in placing:
+            if task.spec.needs is not None and name in state.nodes:
+                self._use(name, task.spec.needs)
 
     def take(self, wanted: TaskClass, avoided: AbstractSet[str] = frozenset()) -> Place | None:
         """Take the slots for a task of this class, or return None if there is no room.
@@ -128,22 +171,60 @@ class Ranking:
         slots = self._free_slots(name)[: wanted.slots]
         self._mine.setdefault(name, set()).update(slots)
         self.touched.append(name)
+        if wanted.needs is not None:
+            self._use(name, wanted.needs)
         return name, self._state.nodes[name].incarnation, slots[0], tuple(slots[1:])
 
-    def hold(self, wanted: TaskClass, task_id: int) -> None:
-        """Keep free slots for this task until the end of the plan, on the node that has the most of them.
+    def hold(self, wanted: TaskClass, task_id: int) -> Held | None:
+        """Keep what this task needs free until the end of the plan, on the node that lacks the least.
 
-        Without this, a task that needs several slots could wait for ever, because each slot that becomes free would go
-        to a task that needs one. Tasks that come later in the queue are not placed on that node. So its slots become
-        free one after the other, until there are enough for this task. A plan keeps slots for only one task, and not
-        for a task that no node could ever run.
+        Without this, a large task could wait for ever, because each slot or byte that becomes free would go to a small
+        one. Later tasks get only what the node has beyond the needs of this task. So more and more of these becomes
+        free, until the task can start.
+
+        So that few resources are idle, a plan does this for only one task of each sort (``_sort``), and not for a task
+        that no node could ever run. It does not do it if the task needs what a waiting task has (``Node.waiting``):
+        that one ends only after its children, which may need what is kept.
+
+        Returns:
+            What is kept; None if nothing is.
         """
-        if self.held is not None:
-            return
-        fitting = [node for node in self._known(wanted) if self._fits(node, wanted)]
-        if fitting:
-            node = min(fitting, key=lambda node: (-len(self._free_slots(node.name)), node.name))
-            self.held = Held(node.name, task_id, wanted.slots)
+        needs = wanted.needs or _NO_NEEDS
+        is_at_limit = self.is_at_limit(wanted)
+        if is_at_limit and len(needs.limits) == 1:
+            return None  # it gets the next turn of its limit anyway
+        sort = "limits" if is_at_limit else _sort(wanted)
+        if sort in self.held or wanted in self._without_hold or self._waiting_tasks_fill_a_limit(needs):
+            return None
+        fitting = [
+            node.name
+            for node in self._known(wanted)
+            if self._fits(node, wanted) and room_of(self._state, node, node.waiting).pick(needs) is not None
+        ]
+        if not fitting:
+            self._without_hold.add(wanted)
+            return None
+        if is_at_limit:
+            held = Held(task_id, wanted)
+            self._use("", Needs(limits=needs.limits))
+        else:
+            name = max(sorted(fitting), key=lambda name: self._free_shares(name, wanted))
+            held = Held(task_id, wanted, name, all(self._free_shares(name, wanted)))
+            self._kept_slots[name] = self._kept_slots.get(name, 0) + wanted.slots
+            self._use(name, needs)
+        self.held[sort] = held
+        return held
+
+    def is_at_limit(self, wanted: TaskClass) -> bool:
+        """Return whether a named limit forbids another task of this class."""
+        limits = self._state.indexes.limits
+        return wanted.needs is not None and any(
+            len(limits[name].running) + self._more_limited[name] >= most for name, most in wanted.needs.limits
+        )
+
+    def spare_slots(self, name: str) -> int:
+        """Return how many free slots of a node are not kept for a task. It is negative if such a task lacks slots."""
+        return len(self._free_slots(name)) - self._kept_slots.get(name, 0)
 
     def is_touched(self, name: str) -> bool:
         """Return whether something is being placed on this node."""
@@ -159,18 +240,57 @@ class Ranking:
         node = self._state.nodes.get(name)
         return (
             node is not None
-            and (self.held is None or name != self.held.node)
-            and self._fits(node, wanted)
-            and len(self._free_slots(name)) >= wanted.slots
+            and self.spare_slots(name) >= wanted.slots
+            and self.lacks_only_slots(node, wanted)
+        )
+
+    def lacks_only_slots(self, node: Node, wanted: TaskClass) -> bool:
+        """Return whether a task of this class could be placed on the node now if it had enough free slots."""
+        needs = wanted.needs
+        return self._fits(node, wanted) and (needs is None or self._room(node.name).pick(needs) is not None)
+
+    def _room(self, name: str) -> Room:
+        if name not in self._rooms:
+            self._rooms[name] = room_of(self._state, self._state.nodes[name])
+        return self._rooms[name]
+
+    def _use(self, name: str, needs: Needs) -> None:
+        if needs.memory_mib or needs.milli_gpus:
+            self._room(name).take(needs)
+        for limit, _ in needs.limits:
+            self._more_limited[limit] += 1
+
+    def _free_shares(self, name: str, wanted: TaskClass) -> tuple[float, float]:
+        """Return which share of the memory and GPUs of a task is free on a node, and which share of its slots.
+
+        Later tasks cannot lower these shares on the node that is held. So the next plan chooses it again, or a better
+        one.
+        """
+        needs, room, shares = wanted.needs or _NO_NEEDS, self._room(name), [1.0]
+        if needs.memory_mib:
+            shares.append(max(room.memory_mib, 0) / needs.memory_mib)
+        if needs.milli_gpus:
+            shares.append(room.free_of(room.best_gpus(needs), needs) / needs.milli_gpus)
+        return min(shares), min(max(self.spare_slots(name), 0) / wanted.slots, 1.0)
+
+    def _waiting_tasks_fill_a_limit(self, needs: Needs) -> bool:
+        state = self._state
+        return any(
+            sum(map(state.is_waiting, state.indexes.limits[name].running)) >= most
+            for name, most in needs.limits
         )
 
     def _best(self, wanted: TaskClass) -> str | None:
-        if any(label not in self._state.indexes.labelled for label in wanted.require):
-            return None  # the task requires a label that no node has, so do not look at the nodes
-        candidates = self._candidates.get(wanted)
+        if wanted in self._without_room or self.is_at_limit(wanted):
+            return None
+        shape = _shape(wanted)
+        candidates = self._candidates.get(shape)
         if candidates is None:
-            candidates = self._candidates[wanted] = _Candidates(self, wanted, self._untouched(wanted))
-        return candidates.best()
+            candidates = self._candidates[shape] = _Candidates(self, wanted, self._untouched(wanted))
+        name = candidates.best()
+        if name is None:
+            self._without_room.add(wanted)
+        return name
 
     def _untouched(self, wanted: TaskClass) -> Iterator[tuple[int, str]]:
         if wanted.require:
@@ -203,3 +323,11 @@ class Ranking:
         # While a task waits for others, another task can run in its place, on an added slot. When the first task
         # continues, the added slot must stay empty, because the node would otherwise run too many tasks.
         return free[: max(0, node.slots_free - len({*taken, *mine}))] if node.added_slots else free
+
+
+def _sort(wanted: TaskClass) -> str:
+    """Return what is hardest to get for a task that needs more than one free slot."""
+    needs = wanted.needs or _NO_NEEDS
+    if needs.milli_gpus or needs.memory_mib:
+        return "GPUs" if needs.milli_gpus else "memory"
+    return "slots" if wanted.slots > 1 else "limits"

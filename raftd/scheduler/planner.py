@@ -3,17 +3,18 @@
 The planner reads the state and the leader's observations and changes neither. Only its commands are in the log, and
 ``apply`` checks each of them. So nodes with different versions of the planner still get the same state from a log.
 
-The cost of a plan grows with the number of commands that it makes, not with the number of pending tasks. Tasks come in
-order from the queues of those task classes that some node can run now; nodes come in order of their load from the index
-of nodes with a free slot.
+The cost of a plan grows with the number of its commands and of task classes, not with the number of pending tasks.
+Tasks come from the queues of their classes, in the order of their turns (``turns``); nodes come in order of their load
+from the index of nodes with a free slot.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from collections.abc import Set as AbstractSet
+from copy import copy
 from dataclasses import dataclass, field
-from heapq import heapify, heappop, heappush, merge
+from heapq import merge
 from itertools import takewhile
 
 from raftd.scheduler.attach import NodeKey
@@ -30,10 +31,19 @@ from raftd.scheduler.commands import (
     UseFormat,
 )
 from raftd.scheduler.indexes import TaskClass, class_of, order_of, task_of
-from raftd.scheduler.model import MAX_TIME_MS, AttemptOutcome, FencingToken, Health, StopReason, Task
+from raftd.scheduler.model import (
+    MAX_TIME_MS,
+    AttemptOutcome,
+    FencingToken,
+    Health,
+    StopReason,
+    Task,
+    TaskState,
+)
 from raftd.scheduler.placement import Held, Ranking
 from raftd.scheduler.reservations import ReservableSlots
 from raftd.scheduler.state import State
+from raftd.scheduler.turns import LastPlan, Turns
 
 MAX_COMMANDS = 512
 """The maximum number of commands of one plan. The next plan continues with the rest."""
@@ -50,6 +60,7 @@ class InFlight:
 
     Attributes:
         tasks: tasks that are being placed.
+        nodes: the names of the nodes of those tasks that will start at once, by task id.
         slots: slots that are being occupied, by node name.
         reserved: tasks that are being reserved, by node name and slot.
         stopping: tasks that are being asked to stop.
@@ -60,6 +71,7 @@ class InFlight:
     """
 
     tasks: set[int] = field(default_factory=set)
+    nodes: dict[int, str] = field(default_factory=dict)
     slots: dict[str, set[int]] = field(default_factory=dict)
     reserved: dict[tuple[str, int], list[int]] = field(default_factory=dict)
     stopping: set[int] = field(default_factory=set)
@@ -77,6 +89,7 @@ class InFlight:
                     self.reserved.setdefault((command.node, command.slot), []).append(command.task_id)
                 case Occupy():
                     self.tasks.add(command.task_id)
+                    self.nodes[command.task_id] = command.node
                     self._take(command)
                 case OccupyNew():
                     self._take(command)
@@ -106,6 +119,7 @@ class InFlight:
                         self.reserved.pop((command.node, command.slot), None)
                 case Occupy():
                     self.tasks.discard(command.task_id)
+                    self.nodes.pop(command.task_id, None)
                     self._give_back(command)
                 case OccupyNew():
                     self._give_back(command)
@@ -139,11 +153,13 @@ class PlanningView:
 
     Attributes:
         reservable: the slots on which tasks may be reserved; None for a plan without reservations.
+        last: what the leader remembers of its last plan. ``plan`` updates it.
     """
 
     state: State
     in_flight: InFlight
     reservable: ReservableSlots | None = None
+    last: LastPlan = field(default_factory=LastPlan)
 
 
 @dataclass(frozen=True, slots=True)
@@ -191,11 +207,17 @@ def plan(
     return tuple(commands)
 
 
-def held_slots(view: PlanningView, observations: Observations, now_ms: int) -> Held | None:
-    """Return the free slots that a plan would now keep for a task that needs several, or None."""
+def held_now(view: PlanningView, observations: Observations, now_ms: int) -> list[Held]:
+    """Return what a plan would now keep free for tasks that cannot start yet."""
     ranking = _ranking(view, observations.silent, now_ms)
-    _placements(view, ranking, now_ms, MAX_COMMANDS, frozenset())
-    return ranking.held
+    _try_placements(view, ranking, now_ms)
+    return list(ranking.held.values())
+
+
+def _try_placements(view: PlanningView, ranking: Ranking, now_ms: int) -> list[Command]:
+    """Return the tasks that a plan would start now. Change nothing but ``ranking``."""
+    trial = PlanningView(view.state, view.in_flight, None, copy(view.last))
+    return _placements(trial, ranking, now_ms, MAX_COMMANDS, frozenset())
 
 
 def next_wakeup_ms(state: State, now_ms: int) -> int | None:
@@ -299,50 +321,49 @@ def _is_being_cancelled(task: Task) -> bool:
 
 def _ranking(view: PlanningView, unusable: AbstractSet[str], now_ms: int) -> Ranking:
     in_flight = view.in_flight
-    return Ranking(view.state, in_flight.slots, {name for name, _ in in_flight.lost} | unusable, now_ms)
+    excluded = {name for name, _ in in_flight.lost} | unusable
+    placing = [(task, in_flight.nodes[task.id]) for task in _pending(view.state, in_flight.nodes)]
+    return Ranking(view.state, in_flight.slots, excluded, placing, now_ms)
+
+
+def _pending(state: State, task_ids: Iterable[int]) -> Iterator[Task]:
+    """Yield those of these tasks that are still pending."""
+    return (task for task in map(state.tasks.get, task_ids) if task and task.state is TaskState.PENDING)
 
 
 def _placements(
     view: PlanningView, ranking: Ranking, now_ms: int, limit: int, expiring: AbstractSet[int]
 ) -> list[Command]:
-    state, in_flight = view.state, view.in_flight
-    reservable = view.reservable
+    state, in_flight, reservable, last = view.state, view.in_flight, view.reservable, view.last
     if reservable is not None:
         reservable.begin_plan(state, in_flight.reserved, in_flight.stopping, ranking.excluded, now_ms)
     commands: list[Command] = []
     due = _due(state, now_ms, limit + len(in_flight.tasks))
-    # Include tasks that need several slots even if there is no room for them, because free slots may have to be kept
-    # for them (``Ranking.hold``).
-    classes = [
-        wanted
-        for wanted in {**state.indexes.queue, **due}
-        if wanted.slots > 1
-        or ranking.offers(wanted)
-        or (reservable is not None and reservable.serves(wanted))
-    ]
-    streams = {wanted: merge(state.indexes.queue.get(wanted, ()), due.get(wanted, ())) for wanted in classes}
-    # ``heads`` has the first task of each class. The smallest key is the next task of the whole queue.
-    heads = [(key, wanted) for wanted in classes if (key := next(streams[wanted], None)) is not None]
-    heapify(heads)
-    while heads and len(commands) < limit:
-        key, wanted = heappop(heads)
-        task_id = task_of(key)
-        if task_id not in in_flight.tasks and task_id not in in_flight.expiring and task_id not in expiring:
-            command = _place(ranking, reservable, state.tasks[task_id], wanted)
-            if command is None:
-                # There is no room left for this class, so skip the rest of its queue.
-                continue
+    if limit <= 0 or not (state.indexes.queue or due):
+        return commands
+    queues: dict[TaskClass, Iterable[int]] = {**state.indexes.queue}
+    queues.update({wanted: merge(queues.get(wanted, ()), keys) for wanted, keys in due.items()})
+    skipped = in_flight.tasks | in_flight.expiring | expiring
+    turns = Turns(state, queues, skipped, _pending(state, in_flight.nodes), last)
+    for task, wanted in turns:
+        command = _place(ranking, reservable, task, wanted)
+        if command is not None:
             commands.append(command)
-        following = next(streams[wanted], None)
-        if following is not None:
-            heappush(heads, (following, wanted))
+            turns.placed(wanted)
+            if len(commands) == limit:
+                break
+        elif reservable is None or not reservable.accepts(task):
+            _make_way(ranking, reservable, task, wanted, has_most=wanted.owner in turns.largest_owners)
+    last.slot_turns, last.gpu_turns = turns.slots.last_turns, turns.gpus.last_turns
+    held = ranking.held.values()
+    last.holders = tuple([one.task_id for one in held if one.is_partial or one.task_id in last.holders])
     return commands
 
 
 def _place(
     ranking: Ranking, reservable: ReservableSlots | None, task: Task, wanted: TaskClass
 ) -> Occupy | None:
-    """Return the command that places or reserves a task, or None if there is no slot for it."""
+    """Return the command that places or reserves a task, or None if there is no room for it."""
     # If a node has given the task back, it probably does so again. For example, its version cannot read the task.
     returned_by = {attempt.node for attempt in task.attempts if attempt.outcome is AttemptOutcome.NOT_STARTED}
     place = ranking.take(wanted, returned_by)
@@ -350,13 +371,35 @@ def _place(
         if reservable is not None and wanted.slots == 1:
             reservable.placed(place[0], place[2], wanted)
         return Occupy(task.id, *place)
-    if wanted.slots > 1:
-        ranking.hold(wanted, task.id)
-        if reservable is not None and ranking.held is not None:
-            reservable.close(ranking.held.node)
-        return None
-    reservation = None if reservable is None else reservable.take(task)
+    reservation = reservable.take(wanted) if reservable is not None and reservable.accepts(task) else None
     return None if reservation is None else Occupy(task.id, *reservation, reserve=True)
+
+
+def _make_way(
+    ranking: Ranking, reservable: ReservableSlots | None, task: Task, wanted: TaskClass, *, has_most: bool
+) -> None:
+    """Make sure that later tasks do not keep this one waiting for ever. It has no room now, and is not reserved.
+
+    Args:
+        has_most: other owners wait, but none of them occupies more slots than the owner of this task.
+    """
+    held = ranking.hold(wanted, task.id) if wanted.slots > 1 or wanted.needs is not None else None
+    if reservable is None:
+        return
+    # A slot never becomes free as long as further tasks are reserved on it.
+    if held is not None and held.node:
+        if ranking.spare_slots(held.node) < 0:
+            reservable.close([held.node])
+        if held.is_partial:
+            return
+    elif wanted.slots > 1 or ranking.is_at_limit(wanted):
+        return
+    # The task waits for the first slot that becomes free on any suitable node.
+    names = [node.name for node in reservable.open_nodes() if ranking.lacks_only_slots(node, wanted)]
+    if names and has_most:
+        reservable.close_for(wanted.owner)  # the other owners would get their slots back anyway
+    else:
+        reservable.close(names)
 
 
 def _due(state: State, now_ms: int, limit: int) -> dict[TaskClass, list[int]]:
@@ -381,7 +424,7 @@ def place_new_tasks(
 ) -> tuple[OccupyNew, ...]:
     """Return commands that start tasks in the same log entry that creates them, which saves one log round trip.
 
-    A task is started this way only if there is a free slot that no older task waits for.
+    A task is started this way only if no older task can start, and only on a slot that is not kept for one.
 
     Args:
         batch: the commands of the entry, in order.
@@ -396,16 +439,13 @@ def place_new_tasks(
         and not command.after
         and not command.spec.inputs
         and not command.spec.delay_ms
+        and command.spec.needs is None  # ``InFlight`` could not count them, because the tasks have no ids yet
     ]
     if not submits:
         return ()
     ranking = _ranking(view, observations.silent, now_ms)
-    full = {wanted for wanted in state.indexes.queue if _waits(view, wanted)}
-    # A queued task may need several slots. Keep free slots for it, or new tasks would take them one by one. As in
-    # ``plan``, only one task gets this: the first one that some node could run. ``hold`` ignores the tasks after it.
-    heads = [(next(iter(state.indexes.queue[wanted])), wanted) for wanted in full if wanted.slots > 1]
-    for key, wanted in sorted(heads):
-        ranking.hold(wanted, task_of(key))
+    if state.indexes.queue and _try_placements(view, ranking, now_ms):
+        return ()
     commands: list[OccupyNew] = []
     for _, position, command in sorted(submits, key=lambda submit: submit[:2]):
         array, wanted = command.array, class_of(command.spec)
@@ -413,14 +453,8 @@ def place_new_tasks(
             1 if array is None else min(array.size, array.max_running or array.size, state.settings.max_array)
         )
         for offset in range(count):
-            place = None if wanted in full else ranking.take(wanted)
+            place = ranking.take(wanted)
             if place is None:
-                full.add(wanted)
                 break
             commands.append(OccupyNew(position, offset, *place))
     return tuple(commands)
-
-
-def _waits(view: PlanningView, wanted: TaskClass) -> bool:
-    """Return whether the queue has a task of this class that no proposed command places yet."""
-    return any(task_of(key) not in view.in_flight.tasks for key in view.state.indexes.queue[wanted])

@@ -26,11 +26,13 @@ from raftd.scheduler.model import (
     TaskState,
 )
 from raftd.scheduler.placement import Held
-from raftd.scheduler.planner import InFlight, Observations, PlanningView, held_slots
+from raftd.scheduler.planner import InFlight, Observations, PlanningView, held_now
 from raftd.scheduler.resources import MIB
 from raftd.scheduler.returned_files import files_of
-from raftd.scheduler.room import why_unfit
+from raftd.scheduler.room import can_run, why_unfit
+from raftd.scheduler.shortages import MAX_NAMED, shortages
 from raftd.scheduler.state import BLOB_BUCKETS, State, reserved_on
+from raftd.scheduler.turns import LastPlan
 from raftd.scheduler.values import fill_all, task_args
 
 MAX_SCANNED = 4_000
@@ -348,9 +350,6 @@ def _candidates(
 
 # ``explain`` runs only when a user asks why a task is in its state. So it may be as slow as the planner.
 
-_MAX_NAMED = 10
-"""How many dependencies are listed one by one."""
-
 
 class Verdict(Struct, frozen=True):
     """Whether a pending task could run on one node.
@@ -373,7 +372,7 @@ class Explanation(Struct, frozen=True):
     Attributes:
         summary: one line.
         waits: the things that must happen before the task can start, in this order.
-        ahead: how many tasks before it in the queue could run on the same nodes.
+        ahead: how many tasks of its owner before it in the queue could run on the same nodes.
         nodes: a verdict for each node, by name, if the task is pending.
     """
 
@@ -390,6 +389,7 @@ def explain(
     now_ms: int,
     silent: frozenset[str] = frozenset(),
     lease_left_ms: int | None = None,
+    last: LastPlan | None = None,
 ) -> Explanation:
     """Explain the current state of a task.
 
@@ -397,10 +397,11 @@ def explain(
         now_ms: cluster time.
         silent: names of nodes without a working Attach stream (``Observations.silent``). Only the leader knows them.
         lease_left_ms: after which time a running task starts elsewhere if its node stays silent; None if unknown.
+        last: what the leader remembers of its last plan; None on other nodes.
     """
     match task.state:
         case TaskState.PENDING:
-            return _explain_pending(state, task, now_ms, silent)
+            return _explain_pending(state, task, now_ms, silent, last)
         case TaskState.RESERVED:
             return _explain_reserved(state, task)
         case TaskState.RUNNING:
@@ -441,18 +442,23 @@ def _explain_reserved(state: State, task: Task) -> Explanation:
     return Explanation(task, f"t{task.id} waits for {words}", (words,))
 
 
-def _explain_pending(state: State, task: Task, now_ms: int, silent: frozenset[str]) -> Explanation:
+def _explain_pending(
+    state: State, task: Task, now_ms: int, silent: frozenset[str], last: LastPlan | None
+) -> Explanation:
     wanted = class_of(task.spec)
-    waits = [_dependency(state, task, one) for one in task.after[:_MAX_NAMED]]
-    if len(task.after) > _MAX_NAMED:
-        waits.append(f"{len(task.after) - _MAX_NAMED} more dependencies")
+    waits = [_dependency(state, task, one) for one in task.after[:MAX_NAMED]]
+    if len(task.after) > MAX_NAMED:
+        waits.append(f"{len(task.after) - MAX_NAMED} more dependencies")
     if task.not_before_ms > now_ms:
         waits.append(_delay(task, now_ms))
-    held = None if waits else _held_before(state, task, now_ms, silent)
+    holds = [] if waits else _held_before(state, task, now_ms, silent, last)
+    unfit = {name: _unfit(node, wanted, silent, now_ms) for name, node in sorted(state.nodes.items())}
+    lacks = {name: shortages(state, state.nodes[name], wanted, holds) for name in unfit if not unfit[name]}
     verdicts = tuple(
-        _verdict(state.nodes[name], wanted, silent, held, now_ms) for name in sorted(state.nodes)
+        Verdict(name, not why, not why and not lacks[name], tuple(why or lacks[name].values()))
+        for name, why in unfit.items()
     )
-    ahead = 0 if waits else _ahead(state, task, silent, now_ms)
+    ahead, other_owners = (0, 0) if waits else _ahead(state, task, silent, now_ms)
     if waits:
         summary = f"t{task.id} waits for {waits[0]}"
         if len(waits) > 1:
@@ -463,9 +469,15 @@ def _explain_pending(state: State, task: Task, now_ms: int, silent: frozenset[st
     elif any(verdict.available for verdict in verdicts):
         summary = f"t{task.id} is about to start"
     else:
-        slots = "a slot" if task.spec.slots == 1 else f"{task.spec.slots} slots of one node"
-        waits.append(f"{slots} to become free")
-        summary = f"t{task.id} waits for {slots} to become free"
+        nearest = min(lacks, key=lambda name: len(lacks[name]))
+        waits.append(f"{' and '.join(lacks[nearest])} to become free")
+        summary = f"t{task.id} waits for {waits[0]}"
+        if wanted.needs is not None:
+            summary += f"; on {nearest}, {'; '.join(lacks[nearest].values())}"
+        if other_owners:
+            waits.append(
+                f"its turn among {other_owners + 1} owners: the one with the fewest slots or GPUs is next"
+            )
     if ahead:
         waits.append(
             f"{ahead} tasks before it in the queue" if ahead > 1 else "one task before it in the queue"
@@ -501,39 +513,27 @@ def _delay(task: Task, now_ms: int) -> str:
     return f"the retry after attempt {last.number}{ended}, in {left}"
 
 
-def _held_before(state: State, task: Task, now_ms: int, silent: frozenset[str]) -> Held | None:
-    """Return the free slots that are kept for an earlier task in the queue, which needs several; or None."""
-    held = held_slots(PlanningView(state, InFlight()), Observations(silent=silent), now_ms)
-    if held is None or held.task_id == task.id:
-        return None
-    key = state.indexes.queue_key
-    return held if key(state.tasks[held.task_id]) < key(task) else None
+def _held_before(
+    state: State, task: Task, now_ms: int, silent: frozenset[str], last: LastPlan | None
+) -> list[Held]:
+    """Return what is kept free for tasks of other owners, and for earlier tasks of the same owner."""
+    view, key = PlanningView(state, InFlight(), last=last or LastPlan()), state.indexes.queue_key
+    return [
+        held
+        for held in held_now(view, Observations(silent=silent), now_ms)
+        if held.wanted.owner != task.spec.owner or key(state.tasks[held.task_id]) < key(task)
+    ]
 
 
-def _ahead(state: State, task: Task, silent: frozenset[str], now_ms: int) -> int:
-    """Return how many earlier tasks in the queue could run on one of the nodes on which this task could run."""
+def _ahead(state: State, task: Task, silent: frozenset[str], now_ms: int) -> tuple[int, int]:
+    """Return how many earlier tasks of its owner, and how many other owners, wait for the same nodes as this task."""
     key, mine = state.indexes.queue_key(task), class_of(task.spec)
     nodes = [node for node in state.nodes.values() if not _unfit(node, mine, silent, now_ms)]
-    ahead = 0
-    for wanted, keys in state.indexes.queue.items():
-        before = keys.count_below(key)
-        if before and any(not _unfit(node, wanted, silent, now_ms) for node in nodes):
-            ahead += before
-    return ahead
-
-
-def _verdict(
-    node: Node, wanted: TaskClass, silent: frozenset[str], held: Held | None, now_ms: int
-) -> Verdict:
-    reasons = _unfit(node, wanted, silent, now_ms)
-    fits = not reasons
-    needed, free = wanted.slots, node.slots_free
-    if fits and free < needed:
-        some = f"{free} of its {node.slots} slots {'is' if free == 1 else 'are'} free, {needed} are needed"
-        reasons.append(some if free else "all its slots are busy")
-    elif fits and held is not None and held.node == node.name:
-        reasons.append(f"its free slots are kept for t{held.task_id}, which needs {held.slots} slots")
-    return Verdict(node.name, fits, not reasons, tuple(reasons))
+    rivals = [
+        wanted for wanted in state.indexes.queue if any(can_run(node, wanted, now_ms) for node in nodes)
+    ]
+    ahead = sum([state.indexes.queue[one].count_below(key) for one in rivals if one.owner == mine.owner])
+    return ahead, len({one.owner for one in rivals} - {mine.owner})
 
 
 def _unfit(node: Node, wanted: TaskClass, silent: frozenset[str], now_ms: int) -> list[str]:

@@ -103,7 +103,7 @@ class ReservableSlots:
         # These collections are valid for the current plan only.
         self._excluded: AbstractSet[str] = frozenset()
         self._closed: set[str] = set()
-        self._closed_kinds: set[Kinds] = set()
+        self._closed_owners: set[str] = set()
 
     def touch(self, name: str) -> None:
         """Examine this node again in the next plan."""
@@ -141,7 +141,7 @@ class ReservableSlots:
         self._state, self._now_ms = state, now_ms
         self._excluded = excluded
         self._closed.clear()
-        self._closed_kinds.clear()
+        self._closed_owners.clear()
         touched, self._touched = self._touched, {}
         for name in touched:
             self._drop(name)
@@ -192,13 +192,23 @@ class ReservableSlots:
         if not ranked:
             del self._ranked[kinds]
 
-    def serves(self, wanted: TaskClass) -> bool:
-        """Return whether there may be a slot on which a task of this class can be reserved."""
-        return any(kinds not in self._closed_kinds for kinds in self._offering(wanted))
+    def open_nodes(self) -> list[Node]:
+        """Return the nodes on which the rest of this plan may reserve tasks."""
+        if len(self._closed) == len(self._places):
+            return []
+        return [self._state.nodes[name] for name in self._places if name not in self._closed]
 
-    def close(self, name: str) -> None:
-        """Do not reserve any more tasks on this node until the leader plans the next time."""
-        self._closed.add(name)
+    def close(self, names: Iterable[str]) -> None:
+        """Do not reserve any more tasks on these nodes until the next plan, so that their slots become free."""
+        self._closed.update([name for name in names if name in self._places])
+
+    def close_for(self, owner: str) -> None:
+        """Do not reserve any more tasks of this owner until the next plan."""
+        self._closed_owners.add(owner)
+
+    def accepts(self, task: Task) -> bool:
+        """Return whether a task may be reserved. The others, for example long ones, have to wait for a free slot."""
+        return self.run_times.short_us(task.spec.kind) is not None and _may_reserve(task)
 
     def placed(self, name: str, slot: int, wanted: TaskClass) -> None:
         """Allow reservations on a slot on which this plan has just placed a task."""
@@ -209,23 +219,14 @@ class ReservableSlots:
             self._lengths[name, slot] = 0
             self._touched[name] = None
 
-    def take(self, task: Task) -> tuple[str, int, int] | None:
-        """Choose a slot for this task on which another task still runs.
-
-        Some tasks get no reservation, for example long ones. Such a task has to wait for a free slot. So that a slot
-        becomes free, the nodes that could run the task get no more reservations until the next plan.
+    def take(self, wanted: TaskClass) -> tuple[str, int, int] | None:
+        """Choose a slot on which another task still runs, for a task that this object ``accepts``.
 
         Returns:
             Node name, incarnation and slot; None if the task gets no reservation now.
         """
-        wanted = class_of(task.spec)
-        run_us = self.run_times.short_us(task.spec.kind)
-        if run_us is None or not _may_reserve(task):
-            if task.spec.require:
-                nodes = self._state.nodes.values()
-                self._closed.update(node.name for node in nodes if can_run(node, wanted, self._now_ms))
-            else:
-                self._closed_kinds.update(self._offering(wanted))
+        run_us = self.run_times.short_us(wanted.kind)
+        if run_us is None or len(self._closed) == len(self._places) or wanted.owner in self._closed_owners:
             return None
         firsts = [(place, kinds) for kinds in self._offering(wanted) if (place := self._first(kinds, wanted))]
         if not firsts:
@@ -254,8 +255,6 @@ class ReservableSlots:
         return [kinds for kinds in self._ranked if wanted.kind in kinds]
 
     def _first(self, kinds: Kinds, wanted: TaskClass) -> Place | None:
-        if kinds in self._closed_kinds:
-            return None
         for place in self._ranked[kinds]:
             _, name, slot = place
             if (
@@ -271,13 +270,15 @@ class ReservableSlots:
 def _may_reserve(task: Task) -> bool:
     """Return whether a task may be reserved, which means that it waits on a node for one busy slot.
 
-    A task that needs several slots cannot wait for a single one. A task that may have started before is not reserved
+    A task that needs more than a slot cannot wait for just that. A task that may have started before is not reserved
     either. The reason: if a node is lost, this does not count as a crash of its reserved tasks, because the leader does
     not know that they have started. But one of them may have started and killed the node. If this task were reserved
     each time, it could kill one node after the other, and never reach its crash limit.
     """
-    return task.spec.slots == 1 and (
-        all(attempt.outcome is AttemptOutcome.WITHDRAWN for attempt in task.attempts)
+    return (
+        task.spec.slots == 1
+        and task.spec.needs is None
+        and (all(attempt.outcome is AttemptOutcome.WITHDRAWN for attempt in task.attempts))
     )
 
 

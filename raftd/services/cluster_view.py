@@ -79,11 +79,13 @@ class ClusterView(MemberService):
     def explanation(self, task: Task, stale: bool) -> pb.ExplainResponse:
         """Return why a task is in its present state. A leader also knows which executors it cannot reach."""
         state, silent = self._member.state, frozenset[str]()
+        last = None
         if self._member.node.status().role is Role.LEADER:
             silent = frozenset(state.nodes) - self._member.leadership.sessions.attached
+            last = self._member.leadership.last_plan
         attempt = task.current
         left_ms = None if attempt is None else self._member.leadership.leases.attempt_left_ms(attempt)
-        found = explain(state, task, self._member.cluster_clock.now_ms(), silent, left_ms)
+        found = explain(state, task, self._member.cluster_clock.now_ms(), silent, left_ms, last)
         return encode_explanation(found, self.read_info(stale), state.dates)
 
     def _reachable(self, status: Status) -> frozenset[int]:

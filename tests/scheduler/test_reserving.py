@@ -30,7 +30,7 @@ class Leader:
         self.silent: frozenset[str] = frozenset()
 
     def plan(self) -> tuple[Command, ...]:
-        view = PlanningView(self.world.state, self.in_flight, self.lines)
+        view = PlanningView(self.world.state, self.in_flight, self.lines, self.world.last_plan)
         commands = plan(view, Observations(silent=self.silent), self.world.now_ms)
         self.in_flight.proposed(commands)
         return commands
@@ -354,8 +354,7 @@ def test_new_tasks_are_not_placed_before_older_ones() -> None:
     world, leader = leading("n1", "n2")
     older = world.submit()
     batch = (submission("a", TaskSpec("noop")), submission("b", TaskSpec("sleep", ("1",))))
-    assert placed_at_once(leader, *batch) == [(1, 0, "n1", 0)]
-    leader.in_flight = InFlight()
+    assert placed_at_once(leader, *batch) == []
     leader.in_flight.proposed((Occupy(older, "n1", 1, 0),))
     assert placed_at_once(leader, *batch) == [(0, 0, "n2", 0)]
 

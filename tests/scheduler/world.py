@@ -41,6 +41,7 @@ from raftd.scheduler.model import (
     Dependency,
     Eligibility,
     FencingToken,
+    Needs,
     NodeRole,
     Settings,
     StopReason,
@@ -50,6 +51,7 @@ from raftd.scheduler.model import (
 )
 from raftd.scheduler.replies import Accepted, Effect, Occupied, Refused, Registered, Reply
 from raftd.scheduler.state import State, reserved_on
+from raftd.scheduler.turns import LastPlan
 from tests.scheduler import invariants
 
 T = TypeVar("T")
@@ -128,6 +130,7 @@ class World:
         self.effects: list[Effect] = []
         self._last_token = FencingToken(0, 0)
         self._requests = 0
+        self.last_plan = LastPlan()
         self.machine.apply_genesis(1, GENESIS)
         for name in nodes:
             self.register(name, slots=slots)
@@ -191,6 +194,8 @@ class World:
         args: tuple[str, ...] = (),
         require: tuple[tuple[str, str], ...] = (),
         slots: int = 1,
+        needs: Needs | None = None,
+        owner: str = "",
     ) -> int:
         """Submit one task and return its id."""
         spec = TaskSpec(
@@ -201,6 +206,8 @@ class World:
             run_timeout_ms=run_timeout_ms,
             require=require,
             slots=slots,
+            needs=needs,
+            owner=owner,
         )
         return self.accept(submission(request_id or self.new_request_id(), spec)).first_task_id
 
@@ -326,7 +333,7 @@ class World:
         return {node.name: node.slots_free for node in queries.free_nodes(self.state)}
 
     def plan(self, in_flight: planner.InFlight | None = None, **kwargs: int) -> tuple[Command, ...]:
-        view = planner.PlanningView(self.state, in_flight or planner.InFlight())
+        view = planner.PlanningView(self.state, in_flight or planner.InFlight(), last=self.last_plan)
         return planner.plan(view, planner.Observations(), self.now_ms, **kwargs)
 
     def place(self) -> None:

@@ -1,0 +1,175 @@
+"""Fair turns: the order in which one plan looks at the tasks of the queue.
+
+A slot goes to the owner who occupies the fewest slots. If the next task of this owner needs GPUs, the turn goes to the
+owner with the fewest GPUs among those who wait for some. Owners with equal numbers alternate. The tasks of one owner
+come in the order of the queue.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Set as AbstractSet
+from dataclasses import dataclass, field
+from heapq import heapify, heappop, heapreplace
+
+from raftd.scheduler.indexes import TaskClass, class_of, task_of
+from raftd.scheduler.model import Task, TaskSpec, TaskState
+from raftd.scheduler.state import State
+
+
+@dataclass(slots=True)
+class LastPlan:
+    """What a leader remembers from one plan to the next. A new leader begins without it.
+
+    Attributes:
+        holders: ids of the tasks for which a part of what they need is kept free. They come before all other tasks.
+            Otherwise each task that ends there would make its owner the next one, who would take that part.
+        slot_turns, gpu_turns: for the owners who wait, the number of their last turn. Without this, the owner with
+            the oldest tasks would always get the only GPU of a cluster.
+    """
+
+    holders: tuple[int, ...] = ()
+    slot_turns: dict[str, int] = field(default_factory=dict)
+    gpu_turns: dict[str, int] = field(default_factory=dict)
+
+
+class _Owners:
+    """Some classes of tasks, in the order in which their owners get one resource.
+
+    There is a heap of owners, and for each owner a heap of classes. So a turn costs the same with many of either. All
+    values in them only grow. An entry is corrected when it is at the top.
+
+    Args:
+        heads: the queue key of the next task of each class. The caller changes it, and removes classes.
+        last_turns: see ``LastPlan``.
+
+    Attributes:
+        used: how much of the resource each owner has.
+    """
+
+    def __init__(
+        self, classes: Iterable[TaskClass], heads: Mapping[TaskClass, int], last_turns: Mapping[str, int]
+    ) -> None:
+        self._heads = heads
+        self._classes: dict[str, list[tuple[int, TaskClass]]] = {}
+        for wanted in classes:
+            self._classes.setdefault(wanted.owner, []).append((heads[wanted], wanted))
+        for heap in self._classes.values():
+            heapify(heap)
+        self.used = dict.fromkeys(self._classes, 0)
+        self.last_turns = {owner: last_turns.get(owner, 0) for owner in self._classes}
+        self._turn = max(self.last_turns.values(), default=0)
+        self._order = [(-1, 0, 0, owner) for owner in sorted(self._classes)]
+
+    def first(self) -> TaskClass | None:
+        """Return the class whose turn it is; None if none is left."""
+        order = self._order
+        while order:
+            owner = order[0][-1]
+            heap = self._classes[owner]
+            while heap and (key := self._heads.get(heap[0][1])) != heap[0][0]:
+                if key is None:
+                    heappop(heap)
+                else:
+                    heapreplace(heap, (key, heap[0][1]))
+            if not heap:
+                heappop(order)
+                continue
+            entry = self.used[owner], self.last_turns[owner], heap[0][0], owner
+            heapreplace(order, entry)
+            if order[0] is entry:
+                return heap[0][1]
+        return None
+
+    def give(self, owner: str, amount: int) -> None:
+        """Count a turn of an owner."""
+        self.used[owner] += amount
+        self._turn += 1
+        self.last_turns[owner] = self._turn
+
+
+class Turns:
+    """The pending tasks in the order of their turns.
+
+    Call ``placed`` for each task that gets a slot. Otherwise there is no room for its class, and the other tasks of
+    the class are left out.
+
+    Args:
+        queues: the queue keys of each class, in ascending order.
+        skipped: ids of tasks in ``queues`` that must be left out.
+        placing: pending tasks that proposed commands will start.
+
+    Attributes:
+        largest_owners: if several owners wait, those of them who occupy the most slots when the plan begins.
+    """
+
+    def __init__(
+        self,
+        state: State,
+        queues: Mapping[TaskClass, Iterable[int]],
+        skipped: AbstractSet[int],
+        placing: Iterable[Task],
+        last: LastPlan,
+    ) -> None:
+        self._state, self._skipped = state, skipped
+        self._queues = {wanted: iter(keys) for wanted, keys in queues.items()}
+        self._heads: dict[TaskClass, int] = {}
+        for wanted in queues:
+            self._advance(wanted)
+        heads = self._heads
+        self.slots = _Owners(heads, heads, last.slot_turns)
+        self.gpus = _Owners(filter(_milli_gpus, heads), heads, last.gpu_turns)
+        self._holders: dict[int, TaskClass] = {}
+        self.largest_owners: set[str] = set()
+        if len(self.slots.used) > 1:
+            for task in filter(None, map(state.tasks.get, last.holders)):
+                wanted = class_of(task.spec)
+                if wanted in heads and task.id not in skipped and task.state is TaskState.PENDING:
+                    self._holders[task.id] = wanted
+            self._count_used(placing)
+            most = max(self.slots.used.values())
+            self.largest_owners = {owner for owner, used in self.slots.used.items() if used == most}
+
+    def __iter__(self) -> Iterator[tuple[Task, TaskClass]]:
+        tasks = self._state.tasks
+        yield from [(tasks[task_id], wanted) for task_id, wanted in self._holders.items()]
+        while (wanted := self.slots.first()) is not None:
+            if _milli_gpus(wanted):
+                wanted = self.gpus.first() or wanted
+            task_id = task_of(self._heads.pop(wanted))
+            if task_id in self._holders:
+                self._advance(wanted)
+            else:
+                yield tasks[task_id], wanted
+
+    def placed(self, wanted: TaskClass) -> None:
+        """Count a task of this class for its owner, and go on with the next task of the class."""
+        self.slots.give(wanted.owner, wanted.slots)
+        if milli_gpus := _milli_gpus(wanted):
+            self.gpus.give(wanted.owner, milli_gpus)
+        if wanted not in self._heads:
+            self._advance(wanted)
+
+    def _advance(self, wanted: TaskClass) -> None:
+        for key in self._queues[wanted]:
+            if task_of(key) not in self._skipped:
+                self._heads[wanted] = key
+                return
+
+    def _count_used(self, placing: Iterable[Task]) -> None:
+        state = self._state
+        amounts = [(owner, *amount) for owner, amount in state.indexes.occupied.items()]
+        amounts += [(one.spec.owner, one.spec.slots, _milli_gpus(one.spec)) for one in placing]
+        # Tasks that wait for other tasks do not count, or their children might never get a turn.
+        for node in state.nodes.values():
+            for spec in [state.tasks[one].spec for one in node.waiting if one in node.executing]:
+                amounts.append((spec.owner, -spec.slots, -_milli_gpus(spec)))
+        for owner, slots, milli_gpus in amounts:
+            if owner in self.slots.used:
+                self.slots.used[owner] += slots
+            if owner in self.gpus.used:
+                self.gpus.used[owner] += milli_gpus
+
+
+def _milli_gpus(of: TaskClass | TaskSpec) -> int:
+    return 0 if of.needs is None else of.needs.milli_gpus
