@@ -61,14 +61,15 @@ ROUTES: dict[type[model.Record], dict[str, str]] = {
     TaskSpec: {
         "kind args env name priority retries run_timeout_ms queue_timeout_ms require slots owner files client "
         "outputs inputs": (f"log digest {STORED} packed {SEEN}"),
-        "backoff needs grace_ms": f"log digest {STORED} packed {SEEN}",
+        "backoff needs grace_ms cron zone": f"log digest {STORED} packed {SEEN}",
         "payload delay_ms complete_output path_parts": f"log digest {STORED} packed",
+        "schedule_id scheduled_date_ms": f"log {STORED} packed {SEEN}",
         "program payload_ref received": f"log {STORED} packed",
     },
     Task: {
         "id state job_id array_index request_id submitted_at_ms finished_at_ms attempts failures crashes result reason "
         "changed_index output_files values": f"{STORED} packed {SEEN}",
-        "spec": f"{STORED} packed {SEEN}",
+        "spec schedule": f"{STORED} packed {SEEN}",
         "not_before_ms after": f"{STORED} {SEEN}",
         "returns": f"{STORED} packed",
         "stored": STORED,
@@ -115,7 +116,7 @@ ROUTES: dict[type[model.Record], dict[str, str]] = {
 # created, and those that refer to other records.
 MOVED: dict[type[model.Record], str] = {
     Task: "id job_id state not_before_ms attempts failures crashes returns result reason finished_at_ms changed_index "
-    "after output_files stored",
+    "after output_files stored schedule",
     Attempt: "number node slot incarnation token occupied_at_ms started_at_ms ended_at_ms outcome reason stopping "
     "extra_slots exit_status seal gpus",
     Job: "id first_task_id total pending running succeeded failed cancelled forgotten stopping finished_at_ms "
@@ -133,6 +134,7 @@ PARTS = {
     model.Backoff,
     model.Needs,
     model.Parameter,
+    model.Schedule,
     model.Value,
 }
 
@@ -252,7 +254,7 @@ def test_every_field_of_a_submission_except_its_surroundings_is_in_the_command()
     plain = models.Submission("noop", request_id="r")
     hints = typing.get_type_hints(models.Submission)
     given: dict[str, Any] = {"array": models.ArrayRange(3, 9, 2), "after": (models.Dependency("j4"),)}
-    given |= {"mem": "8G", "gpus": 0.5, "limits": {"db": 2}}
+    given |= {"mem": "8G", "gpus": 0.5, "limits": {"db": 2}, "cron": "30 2 * * *"}
     for name in {field.name for field in fields(models.Submission)} - apart:
         other = given.get(name)
         changed = replace(plain, **{name: other or other_value(hints[name], getattr(plain, name))})

@@ -299,7 +299,7 @@ _SOURCES: dict[str, Source] = {
     "kind": _kinds,
     "allow": _fixed(*DEFAULT_ALLOW, ALLOW_NONE),
     "changes": _fixed(*(f"{name}=" for name in Settings.__struct_fields__)),
-    "state": _fixed("pending", "running", "succeeded", "failed", "cancelled"),
+    "state": _fixed("pending", "running", "succeeded", "failed", "cancelled", "scheduled"),
     "for_": _fixed("leader", "healthy", "idle"),
     "output": _fixed(*OutputFormat),
     "shell": _fixed(*SCRIPTS),

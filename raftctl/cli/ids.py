@@ -5,7 +5,7 @@
 ``last``         What was submitted last from this terminal, or else by this user: a task, or the job of an array or a
                  graph. For a command about jobs, it is the last job.
 ``map``          Any other word is the name of a task, an array or a graph. If several have it, it means the newest
-                 of this user, or else the newest of all.
+                 of this user, or else the newest of all. Neither a name nor ``last`` means the run of a schedule.
 ``t1,j2,map``    A list of the above. If something has the whole word as its name, the word is this name.
 """
 
@@ -126,7 +126,7 @@ async def _of_owner(client: AsyncClient, name: str, owner: str, want: Want, *, s
     """Do the same as `_with_name` for one owner, or for all if `owner` is empty."""
     newest: Task | None = None
     retries: list[Task] = []  # such a task has an array index, but is not part of a job
-    async for task in client.tasks(name=name, owner=owner, newest_first=True, stale=stale):
+    async for task in client.tasks(name=name, owner=owner, without_runs=True, newest_first=True, stale=stale):
         if task.array_index is None or task.job_id:
             newest = task
             break
@@ -158,7 +158,7 @@ async def _last_submitted(client: AsyncClient, *, stale: bool) -> str:
     if (noted := await _noted_task(client, stale=stale)) is not None:
         return noted.job_id or noted.task_id
     owner = (await client.whoami()).owner
-    async for task in client.tasks(owner=owner, newest_first=True, limit=1, stale=stale):
+    async for task in client.tasks(owner=owner, without_runs=True, newest_first=True, limit=1, stale=stale):
         return task.job_id or task.task_id
     raise CliError("you have no task in this cluster", "raftctl task list", ExitCode.NOT_FOUND)
 

@@ -38,8 +38,9 @@ _EXAMPLES = {
     "init, compose up, server start": "raftctl cluster up",
     "server stop, compose down": "raftctl cluster stop",
     "config": "raftctl cluster use NAME",
-    # These are programs on many machines, but `raftctl run cron` would not start a task at a certain time.
-    "cron, crontab, scrontab, at": "raftctl --help",
+    "cron, crontab, scrontab, create cronjob, run --schedule": "raftctl run -d --cron '30 2 * * *' PROGRAM",
+    "crontab -l, get cronjobs": "raftctl task list --state scheduled",
+    "at": "raftctl run -d --delay 2h PROGRAM",
 }
 """The first words of a command line, or a command and an option that it does not have. Commas separate them."""
 

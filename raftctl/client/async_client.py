@@ -367,6 +367,7 @@ class AsyncClient(Caller, FileTransfers):
         name: str = "",
         owner: str = "",
         task_ids: Sequence[str] | None = None,
+        without_runs: bool = False,
         limit: int | None = None,
         newest_first: bool = False,
         stale: bool = False,
@@ -379,6 +380,7 @@ class AsyncClient(Caller, FileTransfers):
             name: only tasks with this name.
             owner: only tasks of this owner.
             task_ids: only these tasks. Those that do not exist are left out.
+            without_runs: leave out the tasks that schedules have created.
             limit: at most this many.
             newest_first: the latest first; otherwise the oldest.
             stale: as in `task`.
@@ -386,6 +388,7 @@ class AsyncClient(Caller, FileTransfers):
         if task_ids is not None and not task_ids:
             return  # in the request, no ids would mean all tasks
         request = pb.ListRequest(
+            without_runs=without_runs,
             task_ids=task_ids,
             states=[wire.state_to_wire(state) for state in states],
             job_id=job_id,

@@ -18,7 +18,7 @@ __all__ = [
     "Accepted", "Affected", "ArrayRange", "Attempt", "AttemptOutcome", "Backoff", "BlobRef", "BlobStat", "Change",
     "Condition", "Dependency", "ExecutingRow", "Explanation", "FencingToken", "FreeNodeRow", "Graph", "GraphEdge",
     "GraphTask", "Job", "JobRow", "LogChunk", "NodeRow", "NodeVerdict", "OutputStream", "Purged", "Quorum", "ReadInfo",
-    "Status", "Submission", "Task", "TaskResult", "TaskState", "Value", "WatchBatch", "WhoAmI",
+    "Schedule", "Status", "Submission", "Task", "TaskResult", "TaskState", "Value", "WatchBatch", "WhoAmI",
 ]  # fmt: skip
 
 ArrayRange = ArraySpec
@@ -33,6 +33,7 @@ class TaskState(StrEnum):
     SUCCEEDED = "succeeded"
     FAILED = "failed"
     CANCELLED = "cancelled"
+    SCHEDULED = "scheduled"
 
     @property
     def terminal(self) -> bool:
@@ -121,6 +122,8 @@ class Submission(Record):
         gpus: how many GPUs it needs; 0.5 shares one. It finds them in ``CUDA_VISIBLE_DEVICES``.
         limits: with ``{"db": 2}``, it starts only while fewer than 2 tasks with the limit ``db`` run in the cluster.
         grace_ms: the time between SIGTERM and SIGKILL when it is stopped, at most 10 minutes; 0 means that of the node.
+        cron: makes it a schedule, which runs at these times, such as ``"30 2 * * *"``, until it is cancelled.
+        zone: the time zone of `cron`, such as ``"Europe/Berlin"``; by default that of this machine.
     """
 
     kind: str
@@ -152,6 +155,8 @@ class Submission(Record):
     gpus: float = 0
     limits: Mapping[str, int] = field(default_factory=dict)
     grace_ms: int = 0
+    cron: str = ""
+    zone: str = ""
 
 
 class Needs(Record):
@@ -282,6 +287,19 @@ class ReadInfo(Record):
     date_ms: int | None = None
 
 
+class Schedule(Record):
+    """How far a schedule has got.
+
+    Attributes:
+        next_at_ms: its next date. This is in the past if its last run has not ended in time.
+        last_run, last_run_at_ms: the task that it has created last, and the date of this task.
+    """
+
+    next_at_ms: int
+    last_run: str | None
+    last_run_at_ms: int | None
+
+
 class Task(Answer):
     """A task as the cluster records it. `Submission` explains the fields that both have.
 
@@ -303,6 +321,8 @@ class Task(Answer):
         changed_index: the log index of its last change.
         hidden: it belongs to another owner, so the cluster has left out its arguments, files, result and reasons.
         needs: what it needs besides slots, or None.
+        schedule: None unless it was submitted with `cron`.
+        schedule_id, scheduled_at_ms: if it is a run of a schedule, that schedule and the date for which it runs.
         read: how fresh this answer is; None for the task of a `Change`.
     """
 
@@ -343,6 +363,11 @@ class Task(Answer):
     hidden: bool = False
     needs: Needs | None = None
     grace_ms: int = 0
+    cron: str = ""
+    zone: str = ""
+    schedule: Schedule | None = None
+    schedule_id: str | None = None
+    scheduled_at_ms: int | None = None
     read: ReadInfo | None = None
 
     @property
@@ -521,6 +546,7 @@ class Status(Record):
         failures: the tasks that failed last, the latest first.
         jobs: the oldest jobs whose tasks have not all ended.
         job_count: how many such jobs there are.
+        schedules, scheduled: the schedules that are due next, and the number of all schedules.
     """
 
     cluster_id: str
@@ -542,6 +568,8 @@ class Status(Record):
     failures: tuple[Task, ...] = ()
     jobs: tuple[JobRow, ...] = ()
     job_count: int = 0
+    schedules: tuple[Task, ...] = ()
+    scheduled: int = 0
 
 
 class Change(Record):
@@ -551,7 +579,7 @@ class Change(Record):
         index: the index of the log entry that made the change.
         change: submitted, running, succeeded, failed, cancelled, retrying, stopping, node_up, node_updated,
             node_unreachable, node_lost, node_stopped, node_removed, leader, job_submitted, job_stopping or
-            job_finished.
+            job_finished. For a schedule: fired, reset or skipped.
         task: the task after the change; None for a change of a node or job.
         by: who has caused it: a person, a user or a task such as ``t17``. Empty if the cluster itself did.
     """

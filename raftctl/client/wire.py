@@ -15,6 +15,7 @@ from raftctl.client import models as m
 from raftctl.client import nodes as n
 from raftctl.client.errors import InvalidRequest, RaftdError, Refused, from_code
 from raftctl.client.placeholders import refuse_mistakes, used_in
+from raftd.base import cron
 from raftd.codec.mirror import Mirror
 from raftd.pb import admin_pb2
 from raftd.pb import scheduler_pb2 as pb
@@ -94,6 +95,9 @@ def submission_to_wire(submission: m.Submission) -> pb.Submission:
 def _to_message(submission: m.Submission) -> pb.Submission:
     message = _SUBMISSION.to_message(submission)
     _add_needs(submission, message)
+    if message.cron:
+        message.zone = message.zone or cron.local_zone()
+        next(cron.dates_after(message.cron, message.zone, m.now_ms()))  # raises InvalidRequest
     return message
 
 
@@ -228,6 +232,16 @@ def refuse_hidden(*found: m.Task) -> None:
                 f"{one.task_id} belongs to {one.owner or 'another owner'}, and you may use only your own tasks",
                 "ask its owner or an operator. To list your own: raftctl task list --mine",
             )
+
+
+def refuse_schedule(found: m.Task) -> None:
+    """Raise `InvalidRequest` for a schedule, because a wait for its end or its result would go on for ever."""
+    if found.schedule is not None and not found.state.terminal:
+        run = found.schedule.last_run
+        raise InvalidRequest(
+            f"{found.task_id} is a schedule, which does not end and has no result",
+            f"name its last run instead: {run}" if run else f"raftctl task info {found.task_id}",
+        )
 
 
 def tasks(page: pb.ListResponse) -> list[m.Task]:

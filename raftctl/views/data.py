@@ -96,6 +96,8 @@ def task(found: Task) -> Data:
         **record(found, waiting_for="after", read=""),
         "name": found.name or None,
         "values": {value.name or "{}": value.text for value in found.values} or None,
+        "cron": found.cron or None,
+        "zone": found.zone or None,
         "reason": found.reason or None,
         "run_timeout_ms": found.run_timeout_ms or None,
         "queue_timeout_ms": found.queue_timeout_ms or None,

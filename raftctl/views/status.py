@@ -32,6 +32,7 @@ from raftctl.views.places import AwayNode, Places, places
 from raftctl.views.reasons import brief
 from raftctl.views.steady import Steady
 from raftctl.views.style import STATE_STYLES
+from raftctl.views.tasks import last_run, next_date
 
 LEAST_ROWS = 2
 """If there is no space for this many rows of a section, it is left out."""
@@ -274,6 +275,14 @@ def _waiting(task: Task, now: int) -> str:
     return ago(task.submitted_at_ms, now).removesuffix(" ago")
 
 
+def schedules(view: ClusterView) -> Section:
+    """Return the table of the schedules that are due next."""
+    tasks = view.status.schedules
+    rows = [(one.task_id, next_date(one), last_run(one) or "-", one.owner or "-", one.title) for one in tasks]
+    columns = {"ID": "", "NEXT": "", "LAST RUN": ""} | _last(tasks)
+    return Section("Scheduled", columns, rows, _shown_of(view.status.scheduled))
+
+
 def recent(view: ClusterView, now: int) -> Section:
     """Return the table of the tasks that ended last, without those in *Jobs* and *Failed*."""
     found = view.status
@@ -350,6 +359,7 @@ def page(
         away(nodes, since_ms),
         failed(view, now),
         pending(view, now),
+        schedules(view),
         recent(view, now),
         Section("Changes", {}, [[_unwrapped(line)] for line in happened]),
     )

@@ -23,6 +23,7 @@ from raftctl.client.models import (
 )
 from raftctl.views import data, failures, style
 from raftctl.views.reasons import Failures
+from raftd.base.cron import date_text
 
 _COLUMNS = (("ID", 8), ("STATE", 10), ("NODE", 8), ("ATTEMPT", 8), ("TOOK", 8), ("SUBMITTED", 14))
 
@@ -55,8 +56,13 @@ def line(task: Task, now: int, width: int, owner_width: int = 0) -> Text:
         took(last, now) if last is not None else "-",
         ago(task.submitted_at_ms, now),
     )
+    columns = list(zip(_COLUMNS, cells, strict=True))
+    if task.schedule is not None and not task.state.terminal:  # its dates take the place of the attempt
+        run = f", last {task.schedule.last_run}" if task.schedule.last_run else ""
+        room = sum(column for _, column in _COLUMNS[2:])
+        columns[2:] = [(("", room), f"next {next_date(task)}{run}")]
     out = Text()
-    for (name, column), cell in zip(_COLUMNS, cells, strict=True):
+    for (name, column), cell in columns:
         out.append(
             f"{cell:<{column - 1}} ", style=style.STATE_STYLES.get(cell, "") if name == "STATE" else ""
         )
@@ -65,6 +71,20 @@ def line(task: Task, now: int, width: int, owner_width: int = 0) -> Text:
     out.append(printable(task.title))
     out.truncate(width, overflow="ellipsis")
     return out
+
+
+def next_date(task: Task) -> str:
+    """Return the next date of a schedule in its zone; empty for other tasks, and if it has ended."""
+    return (
+        "" if task.schedule is None or task.state.terminal else date_text(task.schedule.next_at_ms, task.zone)
+    )
+
+
+def last_run(task: Task) -> str:
+    """Return the last run of a schedule with its date; empty if there is none."""
+    if task.schedule is None or task.schedule.last_run_at_ms is None:
+        return ""
+    return f"{task.schedule.last_run} for {date_text(task.schedule.last_run_at_ms, task.zone)}"
 
 
 def output_files(tasks: Sequence[Task]) -> str:
@@ -111,6 +131,10 @@ def detail(task: Task, now: int) -> Group:
         ("state", style.state(str(task.state))),
         ("reason", Text(printable(task.reason), style="red") if task.reason else None),
         ("note", None if note in task.reason else note),
+        ("cron", f"{task.cron}  ({task.zone or 'UTC'})" if task.cron else None),
+        ("next date", next_date(task) or None),
+        ("last run", last_run(task) or None),
+        ("run of", f"{task.schedule_id} for {iso(task.scheduled_at_ms)}" if task.schedule_id else None),
         ("priority", str(task.priority) if task.priority else None),
         ("retries", str(task.retries) if task.retries else None),
         ("run timeout", format_duration(task.run_timeout_ms) if task.run_timeout_ms else None),

@@ -24,6 +24,7 @@ from raftd.scheduler.model import (
     FencingToken,
     Job,
     Node,
+    Schedule,
     Task,
     TaskSpec,
     TaskState,
@@ -66,7 +67,7 @@ _EXPLANATION = Mirror(
 _SUBMISSION = Mirror(
     TaskSpec,
     pb.Submission,
-    only_record=["payload_ref", "received"],
+    only_record=["payload_ref", "received", "schedule_id", "scheduled_date_ms"],
     only_message=["request_id", "request_age_ms", "array", "after"],
 )
 _ATTEMPT = Mirror(
@@ -76,11 +77,18 @@ _ATTEMPT = Mirror(
     only_record=["stopping", "seal"],
     only_message=["stopping", "reserved"],
 )
+Mirror(
+    Schedule,
+    pb.Schedule,
+    names={"next_date_ms": "next_at_ms", "run_date_ms": "last_run_at_ms"},
+    only_record=["last_date_ms", "invitation", "used_dates_ms"],
+)
 # The message Task has the fields of both the record Task and its spec.
 # But no answer contains the values of environment variables: some are secrets, or a key (SURROUNDINGS_VARIABLE).
 _SPEC = Mirror(
     TaskSpec,
     pb.Task,
+    names={"scheduled_date_ms": "scheduled_at_ms"},
     only_record=[
         "payload",
         "payload_ref",

@@ -10,10 +10,12 @@ from msgspec.structs import replace
 
 from raftd.base.formats import FORMAT
 from raftd.errors import NoLeader, RaftdError
+from raftd.leader import calendar
 from raftd.leader.leases import ClientLeases, NodeLeases
 from raftd.leader.sessions import Sessions
 from raftd.node.member import Member
 from raftd.scheduler.commands import Command, NodeLost, Occupy, OccupyNew
+from raftd.scheduler.indexes import order_of
 from raftd.scheduler.model import TaskState
 from raftd.scheduler.planner import (
     InFlight,
@@ -39,6 +41,10 @@ loop, usually for a heartbeat, but at most for this time again. It is not urgent
 
 WITHDRAW_CHECK_MS = 50
 """How often to check whether tasks that wait for a busy slot (reserved tasks) should move to another node."""
+
+
+CALENDAR_CHECK_MS = 100
+"""Look at the schedules at most this often. There is a plan after each log entry."""
 
 
 class Leadership:
@@ -68,6 +74,7 @@ class Leadership:
         self._can_be_late = False
         """Whether the next plan need not wake the loop: there are no unfinished tasks, only leases to check."""
         self._next_withdrawals_ms = 0
+        self._next_calendar_ms = 0
         member.applier.on_effects(self._on_effects)
 
     def begin(self, term: int) -> None:
@@ -112,6 +119,13 @@ class Leadership:
         view = PlanningView(state, self._in_flight, self._reservable, self.last_plan)
         commands = tuple(map(self._completed, plan(view, observations, cluster_ms)))
         is_idle = not indexes.pending_count and not indexes.count(TaskState.RUNNING)
+        if (first := indexes.schedules.first) is not None:
+            date_ms = self._member.cluster_clock.date_ms()
+            is_idle = is_idle and order_of(first) > date_ms + 3 * IDLE_LEASE_CHECK_MS
+            if now_ms >= self._next_calendar_ms:
+                self._next_calendar_ms = now_ms + CALENDAR_CHECK_MS
+                busy = self._in_flight.firing | self._in_flight.stopping
+                commands += tuple(calendar.due(state, date_ms, cluster_ms, busy))
         self._full_plan_ms = now_ms + (IDLE_LEASE_CHECK_MS if is_idle else LEASE_CHECK_MS)
         wakeup_ms = next_wakeup_ms(state, cluster_ms)
         self._can_be_late = is_idle and wakeup_ms is None

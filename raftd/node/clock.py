@@ -86,7 +86,7 @@ class ClusterClock:
         return (self._last_ms or START_MS) + self._clock.monotonic_ms() - self._seen_at_ms
 
     def date_ms(self) -> int:
-        """Return this node's wall-clock time. It is only shown to people."""
+        """Return this node's wall-clock time. It is shown to people, and says when schedules are due."""
         return self._clock.wall_ms()
 
 

@@ -37,6 +37,8 @@ class _TaskStateEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_TaskState.V
     TASK_STATE_SUCCEEDED: _TaskState.ValueType  # 3
     TASK_STATE_FAILED: _TaskState.ValueType  # 4
     TASK_STATE_CANCELLED: _TaskState.ValueType  # 5
+    TASK_STATE_SCHEDULED: _TaskState.ValueType  # 7
+    """a schedule (Submission.cron): it never starts, and does not count as pending"""
 
 class TaskState(_TaskState, metaclass=_TaskStateEnumTypeWrapper): ...
 
@@ -46,6 +48,8 @@ TASK_STATE_RUNNING: TaskState.ValueType  # 2
 TASK_STATE_SUCCEEDED: TaskState.ValueType  # 3
 TASK_STATE_FAILED: TaskState.ValueType  # 4
 TASK_STATE_CANCELLED: TaskState.ValueType  # 5
+TASK_STATE_SCHEDULED: TaskState.ValueType  # 7
+"""a schedule (Submission.cron): it never starts, and does not count as pending"""
 Global___TaskState: _TypeAlias = TaskState  # noqa: Y015
 
 class _AttemptOutcome:
@@ -439,6 +443,8 @@ class Submission(_message.Message):
     PATH_PARTS_FIELD_NUMBER: _builtins.int
     NEEDS_FIELD_NUMBER: _builtins.int
     GRACE_MS_FIELD_NUMBER: _builtins.int
+    CRON_FIELD_NUMBER: _builtins.int
+    ZONE_FIELD_NUMBER: _builtins.int
     request_id: _builtins.str
     """Chosen by the client. If the client repeats the call with the same id, it gets the first answer again and no second
     task. Without an id, a repeated call creates a second task. Each name in a token has ids of its own.
@@ -482,6 +488,12 @@ class Submission(_message.Message):
     """
     grace_ms: _builtins.int
     """time between SIGTERM and SIGKILL when it is stopped; at most 10 minutes; 0 = that of the node"""
+    cron: _builtins.str
+    """A cron expression, such as "30 2 * * *". The task is then a schedule: it does not start, but is copied at these
+    times. One copy runs at a time, and all missed times become one copy.
+    """
+    zone: _builtins.str
+    """the time zone of `cron`, such as Europe/Berlin; empty = UTC"""
     @_builtins.property
     def args(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
     @_builtins.property
@@ -549,10 +561,12 @@ class Submission(_message.Message):
         path_parts: _builtins.bool = ...,
         needs: Global___Needs | None = ...,
         grace_ms: _builtins.int = ...,
+        cron: _builtins.str = ...,
+        zone: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_request_age_ms", b"_request_age_ms", "array", b"array", "backoff", b"backoff", "needs", b"needs", "request_age_ms", b"request_age_ms"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_request_age_ms", b"_request_age_ms", "after", b"after", "args", b"args", "array", b"array", "backoff", b"backoff", "client", b"client", "complete_output", b"complete_output", "delay_ms", b"delay_ms", "env", b"env", "files", b"files", "grace_ms", b"grace_ms", "inputs", b"inputs", "kind", b"kind", "name", b"name", "needs", b"needs", "outputs", b"outputs", "owner", b"owner", "path_parts", b"path_parts", "payload", b"payload", "priority", b"priority", "program", b"program", "queue_timeout_ms", b"queue_timeout_ms", "request_age_ms", b"request_age_ms", "request_id", b"request_id", "require", b"require", "retries", b"retries", "run_timeout_ms", b"run_timeout_ms", "slots", b"slots"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_request_age_ms", b"_request_age_ms", "after", b"after", "args", b"args", "array", b"array", "backoff", b"backoff", "client", b"client", "complete_output", b"complete_output", "cron", b"cron", "delay_ms", b"delay_ms", "env", b"env", "files", b"files", "grace_ms", b"grace_ms", "inputs", b"inputs", "kind", b"kind", "name", b"name", "needs", b"needs", "outputs", b"outputs", "owner", b"owner", "path_parts", b"path_parts", "payload", b"payload", "priority", b"priority", "program", b"program", "queue_timeout_ms", b"queue_timeout_ms", "request_age_ms", b"request_age_ms", "request_id", b"request_id", "require", b"require", "retries", b"retries", "run_timeout_ms", b"run_timeout_ms", "slots", b"slots", "zone", b"zone"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__request_age_ms: _TypeAlias = _typing.Literal["request_age_ms"]  # noqa: Y015
     _WhichOneofArgType__request_age_ms: _TypeAlias = _typing.Literal["_request_age_ms", b"_request_age_ms"]  # noqa: Y015
@@ -1514,6 +1528,11 @@ class Task(_message.Message):
     HIDDEN_FIELD_NUMBER: _builtins.int
     NEEDS_FIELD_NUMBER: _builtins.int
     GRACE_MS_FIELD_NUMBER: _builtins.int
+    CRON_FIELD_NUMBER: _builtins.int
+    ZONE_FIELD_NUMBER: _builtins.int
+    SCHEDULE_FIELD_NUMBER: _builtins.int
+    SCHEDULE_ID_FIELD_NUMBER: _builtins.int
+    SCHEDULED_AT_MS_FIELD_NUMBER: _builtins.int
     task_id: _builtins.str
     name: _builtins.str
     kind: _builtins.str
@@ -1549,6 +1568,14 @@ class Task(_message.Message):
     """
     grace_ms: _builtins.int
     """as in Submission"""
+    cron: _builtins.str
+    """as in Submission"""
+    zone: _builtins.str
+    """as in Submission"""
+    schedule_id: _builtins.str
+    """if it is a run of a schedule: that schedule"""
+    scheduled_at_ms: _builtins.int
+    """and the date for which it runs"""
     @_builtins.property
     def args(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
     @_builtins.property
@@ -1589,6 +1616,10 @@ class Task(_message.Message):
 
     @_builtins.property
     def needs(self) -> Global___Needs: ...
+    @_builtins.property
+    def schedule(self) -> Global___Schedule:
+        """present if it is or was a schedule"""
+
     def __init__(
         self,
         *,
@@ -1629,16 +1660,49 @@ class Task(_message.Message):
         hidden: _builtins.bool = ...,
         needs: Global___Needs | None = ...,
         grace_ms: _builtins.int = ...,
+        cron: _builtins.str = ...,
+        zone: _builtins.str = ...,
+        schedule: Global___Schedule | None = ...,
+        schedule_id: _builtins.str = ...,
+        scheduled_at_ms: _builtins.int = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["_array_index", b"_array_index", "array_index", b"array_index", "backoff", b"backoff", "needs", b"needs", "result", b"result"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_array_index", b"_array_index", "array_index", b"array_index", "backoff", b"backoff", "needs", b"needs", "result", b"result", "schedule", b"schedule"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_array_index", b"_array_index", "args", b"args", "array_index", b"array_index", "attempts", b"attempts", "backoff", b"backoff", "changed_index", b"changed_index", "client", b"client", "crashes", b"crashes", "env_names", b"env_names", "failures", b"failures", "files", b"files", "finished_at_ms", b"finished_at_ms", "grace_ms", b"grace_ms", "hidden", b"hidden", "inputs", b"inputs", "job_id", b"job_id", "kind", b"kind", "name", b"name", "needs", b"needs", "not_before_ms", b"not_before_ms", "output_files", b"output_files", "outputs", b"outputs", "owner", b"owner", "priority", b"priority", "queue_timeout_ms", b"queue_timeout_ms", "reason", b"reason", "request_id", b"request_id", "require", b"require", "result", b"result", "retries", b"retries", "run_timeout_ms", b"run_timeout_ms", "slots", b"slots", "state", b"state", "submitted_at_ms", b"submitted_at_ms", "task_id", b"task_id", "title", b"title", "values", b"values", "waiting_for", b"waiting_for"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_array_index", b"_array_index", "args", b"args", "array_index", b"array_index", "attempts", b"attempts", "backoff", b"backoff", "changed_index", b"changed_index", "client", b"client", "crashes", b"crashes", "cron", b"cron", "env_names", b"env_names", "failures", b"failures", "files", b"files", "finished_at_ms", b"finished_at_ms", "grace_ms", b"grace_ms", "hidden", b"hidden", "inputs", b"inputs", "job_id", b"job_id", "kind", b"kind", "name", b"name", "needs", b"needs", "not_before_ms", b"not_before_ms", "output_files", b"output_files", "outputs", b"outputs", "owner", b"owner", "priority", b"priority", "queue_timeout_ms", b"queue_timeout_ms", "reason", b"reason", "request_id", b"request_id", "require", b"require", "result", b"result", "retries", b"retries", "run_timeout_ms", b"run_timeout_ms", "schedule", b"schedule", "schedule_id", b"schedule_id", "scheduled_at_ms", b"scheduled_at_ms", "slots", b"slots", "state", b"state", "submitted_at_ms", b"submitted_at_ms", "task_id", b"task_id", "title", b"title", "values", b"values", "waiting_for", b"waiting_for", "zone", b"zone"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__array_index: _TypeAlias = _typing.Literal["array_index"]  # noqa: Y015
     _WhichOneofArgType__array_index: _TypeAlias = _typing.Literal["_array_index", b"_array_index"]  # noqa: Y015
     def WhichOneof(self, oneof_group: _WhichOneofArgType__array_index) -> _WhichOneofReturnType__array_index | None: ...
 
 Global___Task: _TypeAlias = Task  # noqa: Y015
+
+@_typing.final
+class Schedule(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    NEXT_AT_MS_FIELD_NUMBER: _builtins.int
+    LAST_RUN_FIELD_NUMBER: _builtins.int
+    LAST_RUN_AT_MS_FIELD_NUMBER: _builtins.int
+    next_at_ms: _builtins.int
+    """its next date; this is in the past while its last run keeps it waiting"""
+    last_run: _builtins.str
+    """the task that it has created last"""
+    last_run_at_ms: _builtins.int
+    """the date of that task"""
+    def __init__(
+        self,
+        *,
+        next_at_ms: _builtins.int = ...,
+        last_run: _builtins.str = ...,
+        last_run_at_ms: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["last_run", b"last_run", "last_run_at_ms", b"last_run_at_ms", "next_at_ms", b"next_at_ms"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___Schedule: _TypeAlias = Schedule  # noqa: Y015
 
 @_typing.final
 class Job(_message.Message):
@@ -2091,6 +2155,7 @@ class ListRequest(_message.Message):
     NAME_FIELD_NUMBER: _builtins.int
     OWNER_FIELD_NUMBER: _builtins.int
     TASK_IDS_FIELD_NUMBER: _builtins.int
+    WITHOUT_RUNS_FIELD_NUMBER: _builtins.int
     job_id: _builtins.str
     page_size: _builtins.int
     """default 100, at most 1000; a page with large tasks can have fewer"""
@@ -2101,6 +2166,8 @@ class ListRequest(_message.Message):
     """only tasks with this name; empty = all"""
     owner: _builtins.str
     """only tasks of this owner; empty = all"""
+    without_runs: _builtins.bool
+    """leave out the tasks that schedules have created"""
     @_builtins.property
     def states(self) -> _containers.RepeatedScalarFieldContainer[Global___TaskState.ValueType]: ...
     @_builtins.property
@@ -2121,10 +2188,11 @@ class ListRequest(_message.Message):
         name: _builtins.str = ...,
         owner: _builtins.str = ...,
         task_ids: _abc.Iterable[_builtins.str] | None = ...,
+        without_runs: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["options", b"options"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["job_id", b"job_id", "name", b"name", "newest_first", b"newest_first", "options", b"options", "owner", b"owner", "page_size", b"page_size", "page_token", b"page_token", "states", b"states", "task_ids", b"task_ids"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["job_id", b"job_id", "name", b"name", "newest_first", b"newest_first", "options", b"options", "owner", b"owner", "page_size", b"page_size", "page_token", b"page_token", "states", b"states", "task_ids", b"task_ids", "without_runs", b"without_runs"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -2574,6 +2642,8 @@ class StatusResponse(_message.Message):
     RECENT_FIELD_NUMBER: _builtins.int
     JOBS_FIELD_NUMBER: _builtins.int
     JOB_COUNT_FIELD_NUMBER: _builtins.int
+    SCHEDULES_FIELD_NUMBER: _builtins.int
+    SCHEDULED_FIELD_NUMBER: _builtins.int
     FAILURES_FIELD_NUMBER: _builtins.int
     cluster_id: _builtins.str
     leader: _builtins.str
@@ -2586,6 +2656,8 @@ class StatusResponse(_message.Message):
     cancelled: _builtins.int
     job_count: _builtins.int
     """how many such jobs there are"""
+    scheduled: _builtins.int
+    """how many schedules there are"""
     @_builtins.property
     def quorum(self) -> Global___Quorum: ...
     @_builtins.property
@@ -2603,6 +2675,10 @@ class StatusResponse(_message.Message):
     @_builtins.property
     def jobs(self) -> _containers.RepeatedCompositeFieldContainer[Global___JobRow]:
         """the oldest jobs whose tasks have not all ended; at most recent_count"""
+
+    @_builtins.property
+    def schedules(self) -> _containers.RepeatedCompositeFieldContainer[Global___Task]:
+        """the schedules that are due next; at most recent_count"""
 
     @_builtins.property
     def failures(self) -> _containers.RepeatedCompositeFieldContainer[Global___Task]:
@@ -2629,11 +2705,13 @@ class StatusResponse(_message.Message):
         recent: _abc.Iterable[Global___Task] | None = ...,
         jobs: _abc.Iterable[Global___JobRow] | None = ...,
         job_count: _builtins.int = ...,
+        schedules: _abc.Iterable[Global___Task] | None = ...,
+        scheduled: _builtins.int = ...,
         failures: _abc.Iterable[Global___Task] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["quorum", b"quorum", "read", b"read"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["cancelled", b"cancelled", "cluster_id", b"cluster_id", "commit_index", b"commit_index", "executing", b"executing", "failed", b"failed", "failures", b"failures", "free_nodes", b"free_nodes", "job_count", b"job_count", "jobs", b"jobs", "leader", b"leader", "next_pending", b"next_pending", "nodes", b"nodes", "pending", b"pending", "quorum", b"quorum", "read", b"read", "recent", b"recent", "running", b"running", "succeeded", b"succeeded", "term", b"term"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["cancelled", b"cancelled", "cluster_id", b"cluster_id", "commit_index", b"commit_index", "executing", b"executing", "failed", b"failed", "failures", b"failures", "free_nodes", b"free_nodes", "job_count", b"job_count", "jobs", b"jobs", "leader", b"leader", "next_pending", b"next_pending", "nodes", b"nodes", "pending", b"pending", "quorum", b"quorum", "read", b"read", "recent", b"recent", "running", b"running", "scheduled", b"scheduled", "schedules", b"schedules", "succeeded", b"succeeded", "term", b"term"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -2694,6 +2772,7 @@ class Change(_message.Message):
     """What has happened: submitted, running, succeeded, failed, cancelled, retrying, stopping, node_up, node_updated,
     node_unreachable, node_lost, node_stopped, node_removed, leader; or to the job that `message` names: job_submitted,
     job_stopping, job_finished; or to the cluster: invited, uninvited, settings, key_replaced, backup.
+    To a schedule: fired, reset, skipped.
     """
     node: _builtins.str
     message: _builtins.str

@@ -97,6 +97,7 @@ MOVES: Mapping[TaskState, tuple[TaskState, ...]] = MappingProxyType(
             TaskState.FAILED,
             TaskState.CANCELLED,
         ),
+        TaskState.SCHEDULED: (TaskState.FAILED, TaskState.CANCELLED),
         TaskState.SUCCEEDED: (),
         TaskState.FAILED: (),
         TaskState.CANCELLED: (),

@@ -26,6 +26,8 @@ from raftd.scheduler.replies import (
 )
 from raftd.scheduler.state import ApplyContext, State
 
+_WITHOUT_ATTEMPT = (TaskState.PENDING, TaskState.SCHEDULED)
+
 _REASONS = {
     StopReason.CANCELLED: "cancelled",
     StopReason.TIMED_OUT: "its run timeout passed",
@@ -52,7 +54,7 @@ def cancel(ctx: ApplyContext, command: Cancel) -> Reply:
         return task
     if isinstance(task, Job):
         return Affected(stop_job(ctx, task, reason), None)
-    state = TaskState.CANCELLED if task.state is TaskState.PENDING else task.state
+    state = TaskState.CANCELLED if task.state in _WITHOUT_ATTEMPT else task.state
     return Affected(int(_cancel(ctx, task, reason)), state)
 
 
@@ -120,7 +122,7 @@ def stop_job(ctx: ApplyContext, job: Job, reason: str) -> int:
 
 def _cancel(ctx: ApplyContext, task: Task, reason: str) -> bool:
     """Cancel a pending task, or ask its attempt to stop. Return whether the task has changed."""
-    if task.state is TaskState.PENDING:
+    if task.state in _WITHOUT_ATTEMPT:
         end_pending(ctx, task, TaskState.CANCELLED, reason)
         return True
     # A reserved attempt is asked to stop as well, because its executor may have started it.
@@ -134,7 +136,7 @@ def enforce_max_failures(ctx: ApplyContext, job: Job) -> None:
 
 
 def end_pending(ctx: ApplyContext, task: Task, state: TaskState, reason: str) -> None:
-    """End a pending task, which has no current attempt."""
+    """End a pending task or a schedule, which have no current attempt."""
     ended = replace(
         task, state=state, reason=reason, finished_at_ms=ctx.now_ms, changed_index=ctx.index, after=()
     )

@@ -24,6 +24,7 @@ from raftd.scheduler.model import (
     Keys,
     NodeRole,
     Record,
+    Schedule,
     StopReason,
     TaskSpec,
     TaskState,
@@ -85,6 +86,7 @@ class Submit(Record, tag=2):
         created_ms: the earliest cluster time at which the client can have created the request id; 0 if the client did
             not say how old the id is.
         payload_holders: the nodes that have stored the payload, if it is a blob.
+        schedule: for a spec with ``cron``, what the leader has found: its first dates and its invitation.
     """
 
     request_id: str
@@ -94,6 +96,7 @@ class Submit(Record, tag=2):
     array: ArraySpec | None = None
     after: tuple[Dependency, ...] = ()
     payload_holders: tuple[str, ...] = ()
+    schedule: Schedule | None = None
 
 
 class GraphEdge(Record):
@@ -193,6 +196,26 @@ class Expire(Record, tag=12):
     """Fail a task that has not started within its queue timeout."""
 
     task_id: int
+
+
+class Fire(Record, tag=28):
+    """Create a run of a schedule. Dates are Unix milliseconds.
+
+    Attributes:
+        seen_date_ms: the last date that the leader saw. The command is refused if the schedule has another one.
+        date_ms, next_date_ms: the latest time that has passed, which is the date of the run, and the time after it.
+        merged: how many earlier times have passed without a run.
+        is_reset: create no run, and let the last date go back to ``date_ms``, because it is far ahead of it.
+        error: create no run, and let the schedule fail with this reason.
+    """
+
+    task_id: int
+    seen_date_ms: int
+    date_ms: int = 0
+    next_date_ms: int = 0
+    merged: int = 0
+    is_reset: bool = False
+    error: str = ""
 
 
 class Purge(Record, tag=13):
@@ -472,6 +495,7 @@ Command: TypeAlias = (
     | SetPriority
     | MarkStopping
     | Expire
+    | Fire
     | Purge
     | NodeLost
     | DeclareDead

@@ -21,6 +21,7 @@ from raftd.scheduler.model import (
     Dependency,
     Job,
     LargeArray,
+    Schedule,
     Task,
     TaskSpec,
     TaskState,
@@ -44,8 +45,9 @@ def add_task(
     values: tuple[Value, ...] = (),
     submitted_at_ms: int | None = None,
     released_at_ms: int = 0,
+    schedule: Schedule | None = None,
 ) -> Task:
-    """Create a pending task.
+    """Create a pending task, or a schedule.
 
     Args:
         submitted_at_ms: when its array was submitted; None for now.
@@ -57,7 +59,7 @@ def add_task(
     task = Task(
         id=task_id,
         spec=spec,
-        state=TaskState.PENDING,
+        state=TaskState.PENDING if schedule is None else TaskState.SCHEDULED,
         job_id=job_id,
         array_index=array_index,
         request_id=request_id,
@@ -73,6 +75,7 @@ def add_task(
         changed_index=ctx.index,
         after=after,
         values=values,
+        schedule=schedule,
     )
     ctx.state.add_task(task)
     ctx.created_count += 1

@@ -1,6 +1,6 @@
 """Conversion from cluster time to dates, for users only.
 
-No rule of the scheduler uses a date, because a wall clock may be wrong by hours and may jump.
+Only schedules depend on dates, because a wall clock may be wrong by hours and may jump.
 
 Cluster time counts only while the cluster runs. So the difference between cluster time and date grows each time that
 the whole cluster is down. Each time that this difference changes, the state stores a *reading*: which date the leader's
@@ -12,6 +12,8 @@ the next one has the earlier difference again, then the reading in between was w
 """
 
 from __future__ import annotations
+
+from datetime import UTC, datetime
 
 from raftd.scheduler.model import Record
 
@@ -37,6 +39,16 @@ grows by a minute.
 
 EARLIEST_DATE_MS = 1_735_689_600_000
 """2025-01-01, when raftd did not exist yet. So a clock that shows an earlier date was never set."""
+
+
+_LATEST_DATE_S = 253_402_300_799  # the end of the year 9999
+
+
+def utc_text(date_ms: int) -> str:
+    """Return Unix milliseconds as a text like ``2026-01-31T01:30:00Z``."""
+    return datetime.fromtimestamp(min(max(date_ms // 1000, 0), _LATEST_DATE_S), UTC).strftime(
+        "%Y-%m-%dT%H:%M:%SZ"
+    )
 
 
 class Reading(Record):

@@ -105,6 +105,12 @@ def resolve_dependencies(
                 f"the task depends on {name}, which does not exist",
                 "leave out dependencies that have ended",
             )
+        if isinstance(target, Task) and target.spec.cron:
+            return Refused(
+                "invalid_request",
+                f"a task cannot depend on t{target.id}, which is a schedule",
+                f"name its last run (raftctl task info t{target.id}), or schedule both: --cron ... 'FIRST && SECOND'",
+            )
         is_source = one in sources
         if is_source and (refusal := refuse_source(state, target)) is not None:
             return refusal

@@ -42,6 +42,8 @@ def begin_again(ctx: ApplyContext, genesis: Genesis, stored_blobs: Collection[st
     state.format = FORMAT  # an older version would compute another state from the same backup
     state.removed_stores = frozenset()
     state.invitations = ()
+    for task, schedule in state.schedules():  # or the leader would cancel those of all invited persons
+        state.replace_task(task, replace(task, schedule=replace(schedule, invitation="")))
     state.keys = Keys()
     add_founding_members(ctx, genesis)
     state.next_task_id += SKIPPED_IDS

@@ -200,6 +200,7 @@ class Indexes:
         run_deadlines: running tasks with a run timeout that have not been asked to stop, sorted by the end of the
             timeout.
         ended: ended tasks for each terminal state, sorted by the time of their end.
+        schedules: the schedules that have not ended, sorted by their next date.
         unfinished_jobs: ids of the jobs with tasks that have not ended, in ascending order.
         free: nodes that can get another task, for each set of task kinds that they offer, sorted by (load, name).
         labelled: names of the nodes that have a label, for each (name, value) of a label.
@@ -232,6 +233,7 @@ class Indexes:
         "queue_deadlines",
         "reserving",
         "run_deadlines",
+        "schedules",
         "unfinished_jobs",
         "unready",
     )
@@ -243,6 +245,7 @@ class Indexes:
         self.queue_deadlines: OrderedKeys[int] = OrderedKeys()
         self.run_deadlines: OrderedKeys[int] = OrderedKeys()
         self.ended: dict[TaskState, OrderedKeys[int]] = {state: OrderedKeys() for state in _ENDS}
+        self.schedules: OrderedKeys[int] = OrderedKeys()
         self.unfinished_jobs: dict[int, None] = {}
         self.free: dict[tuple[str, ...], OrderedKeys[tuple[int, str]]] = {}
         self.labelled: dict[tuple[str, str], dict[str, None]] = {}
@@ -312,6 +315,8 @@ class Indexes:
                 self.run_deadlines.add(task_key(deadline_ms, task.id))
         elif state.terminal:
             self.ended[state].add(task_key(task.finished_at_ms, task.id))
+        elif task.schedule is not None:
+            self.schedules.add(task_key(task.schedule.next_date_ms, task.id))
 
     def remove_task(self, task: Task) -> None:
         """Remove the record of a task."""
@@ -334,6 +339,8 @@ class Indexes:
                 self.run_deadlines.remove(task_key(deadline_ms, task.id))
         elif state.terminal:
             self.ended[state].remove(task_key(task.finished_at_ms, task.id))
+        elif task.schedule is not None:
+            self.schedules.remove(task_key(task.schedule.next_date_ms, task.id))
 
     def _count_occupied(self, spec: TaskSpec, by: Literal[1, -1]) -> None:
         slots, milli_gpus = self.occupied.pop(spec.owner, (0, 0))

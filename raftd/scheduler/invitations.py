@@ -4,16 +4,15 @@ from __future__ import annotations
 
 from msgspec.structs import replace
 
+from raftd.scheduler.cancellation import end_pending
 from raftd.scheduler.commands import Invite, Uninvite
-from raftd.scheduler.model import MAX_DURATION_MS, Dismissal, Invitation
+from raftd.scheduler.model import MAX_DURATION_MS, SUBMITTING_ROLES, Dismissal, Invitation, TaskState
 from raftd.scheduler.nodes import dismiss
 from raftd.scheduler.replies import Affected, ClusterChange, NodeSet, Refused, Reply, Uninvited
 from raftd.scheduler.state import ApplyContext, State
 
 MAX_INVITATIONS = 1_000
 MAX_NAME_CHARS = 64
-
-_SUBMITTING = ("submitter", "operator")
 
 
 def current_invitations(state: State, now_ms: int) -> tuple[Invitation, ...]:
@@ -42,14 +41,14 @@ def invite(ctx: ApplyContext, command: Invite) -> Reply:
     ends_ms = ctx.now_ms + command.duration_ms if command.duration_ms else 0
     new = Invitation(command.name, command.role, command.token_digest, ends_ms)
     ctx.state.invitations = (*current, new)
-    if new.role in _SUBMITTING:
+    if new.role in SUBMITTING_ROLES:
         ctx.state.withdrawn_owners -= {new.name}
     ctx.cluster_changed(ClusterChange.INVITED, f"{new.name} as {new.role}")
     return Affected(1, None)
 
 
 def uninvite(ctx: ApplyContext, command: Uninvite) -> Reply:
-    """Withdraw all invitations with a name, and dismiss their workers. At most one of them is still valid."""
+    """Withdraw all invitations with a name, of which at most one is valid. Their workers and schedules end."""
     state = ctx.state
     ids = {one.id for one in current_invitations(state, ctx.now_ms) if one.name == command.name}
     if not ids:
@@ -59,8 +58,13 @@ def uninvite(ctx: ApplyContext, command: Uninvite) -> Reply:
             "raftctl cluster invitations",
         )
     ctx.cluster_changed(ClusterChange.UNINVITED, command.name)
-    if command.with_attempts and any(one.id in ids and one.role in _SUBMITTING for one in state.invitations):
+    if command.with_attempts and any(
+        one.id in ids and one.role in SUBMITTING_ROLES for one in state.invitations
+    ):
         state.withdrawn_owners |= {command.name}
+        for task, _ in state.schedules():
+            if task.spec.owner == command.name:
+                end_pending(ctx, task, TaskState.CANCELLED, f"the invitation of {command.name} was withdrawn")
     workers = [node for node in state.nodes.values() if node.invitation in ids and not node.is_locked_out]
     for node in workers:
         dismiss(ctx, node, Dismissal.AT_ONCE if command.now else Dismissal.AFTER_TASKS)

@@ -23,6 +23,7 @@ from raftd.scheduler.commands import (
     CompareStates,
     DeclareDead,
     Expire,
+    Fire,
     ForgetBlobs,
     ForgetNode,
     Invite,
@@ -68,6 +69,7 @@ from raftd.scheduler.nodes import (
 )
 from raftd.scheduler.replies import Affected, ClusterChange, ComparisonDue, Effect, Reply
 from raftd.scheduler.retention import forget_old, purge
+from raftd.scheduler.schedules import fire
 from raftd.scheduler.settings import set_settings, use_format
 from raftd.scheduler.state import ApplyContext, State
 from raftd.scheduler.submission import retry, set_priority, submit, submit_graph
@@ -90,6 +92,7 @@ _RULES: dict[type, Callable[[ApplyContext, Any], Reply]] = {
     SubmitGraph: submit_graph,
     Retry: retry,
     Expire: expire,
+    Fire: fire,
     Purge: purge,
     Occupy: occupy,
     OccupyNew: occupy_new,

@@ -104,6 +104,7 @@ class TaskState(IntEnum):
     FAILED = 4
     CANCELLED = 5
     RESERVED = 6  # has an attempt that waits for its turn on an occupied slot; users see it as pending
+    SCHEDULED = 7  # a schedule: it never starts, but tasks are copied from it (``schedules``)
 
     terminal: bool
     """Whether the task has ended. A terminal state never changes."""
@@ -283,6 +284,8 @@ class TaskSpec(SparseRecord):
             0.2.0 did the opposite, and tasks from its backups keep their meaning.
         needs: memory, GPUs and limits; None if it needs only slots.
         grace_ms: the time between SIGTERM and SIGKILL when an attempt is stopped; 0 means that of the node.
+        cron, zone: of a schedule, when it runs (``raftd.base.cron``).
+        schedule_id, scheduled_date_ms: of a run, its schedule and its date in Unix milliseconds.
     """
 
     kind: str
@@ -310,6 +313,10 @@ class TaskSpec(SparseRecord):
     path_parts: bool = False
     needs: Needs | None = None
     grace_ms: int = 0
+    cron: str = ""
+    zone: str = ""
+    schedule_id: TaskId | None = None
+    scheduled_date_ms: int = 0
 
 
 class Dependency(Record):
@@ -480,6 +487,25 @@ class Attempt(Record):
         return (self.slot, *self.extra_slots)
 
 
+class Schedule(Record):
+    """How far a schedule has got. Dates are Unix milliseconds.
+
+    Attributes:
+        last_date_ms: no time up to this date gets a run any more.
+        next_date_ms: its first time after that.
+        invitation: the id of the invitation with which it ends; empty if there is none.
+        last_run, run_date_ms: the task that it has created last, and the date of this task.
+        used_dates_ms: for each of the latest times that ``last_date_ms`` went back, the date of the last run before.
+    """
+
+    last_date_ms: int
+    next_date_ms: int
+    invitation: str = ""
+    last_run: TaskId | None = None
+    run_date_ms: int = 0
+    used_dates_ms: tuple[int, ...] = ()
+
+
 class Task(Record):
     """A unit of work: its spec, its state and its latest attempts.
 
@@ -498,6 +524,7 @@ class Task(Record):
         values: its values for the parameters of its array (``ArraySpec.parameters``).
         stored: the digests of the blobs that the current attempt stores or has stored. No node deletes them, because
             the end of the attempt may refer to them, however late it is reported.
+        schedule: None unless the task is or was a schedule.
     """
 
     id: TaskId
@@ -520,6 +547,7 @@ class Task(Record):
     output_files: tuple[tuple[str, BlobRef], ...] = ()
     values: tuple[Value, ...] = ()
     stored: tuple[str, ...] = ()
+    schedule: Schedule | None = None
 
     @property
     def current(self) -> Attempt | None:
@@ -740,6 +768,9 @@ class BlobName(Record):
     name: str
     digest: str
     removed: bool = False
+
+
+SUBMITTING_ROLES = ("submitter", "operator")
 
 
 class Invitation(Record):

@@ -22,6 +22,7 @@ from raftd.scheduler.commands import (
     Cancel,
     Command,
     Expire,
+    Fire,
     ForgetNode,
     MarkStopping,
     NodeLost,
@@ -65,6 +66,7 @@ class InFlight:
         reserved: tasks that are being reserved, by node name and slot.
         stopping: tasks that are being asked to stop.
         expiring: tasks whose queue timeout is being enforced.
+        firing: schedules that are being fired.
         lost: nodes that are being marked as lost, as (name, incarnation).
         forgetting: nodes whose records are being deleted.
         format: the format that the cluster is about to use; 0 if it does not change.
@@ -76,6 +78,7 @@ class InFlight:
     reserved: dict[tuple[str, int], list[int]] = field(default_factory=dict)
     stopping: set[int] = field(default_factory=set)
     expiring: set[int] = field(default_factory=set)
+    firing: set[int] = field(default_factory=set)
     lost: set[tuple[str, int]] = field(default_factory=set)
     forgetting: set[str] = field(default_factory=set)
     format: int = 0
@@ -97,6 +100,8 @@ class InFlight:
                     self.stopping.add(command.task_id or 0)
                 case Expire():
                     self.expiring.add(command.task_id)
+                case Fire():
+                    self.firing.add(command.task_id)
                 case NodeLost():
                     self.lost.add((command.name, command.incarnation))
                 case ForgetNode():
@@ -127,6 +132,8 @@ class InFlight:
                     self.stopping.discard(command.task_id or 0)
                 case Expire():
                     self.expiring.discard(command.task_id)
+                case Fire():
+                    self.firing.discard(command.task_id)
                 case NodeLost():
                     self.lost.discard((command.name, command.incarnation))
                 case ForgetNode():
@@ -440,6 +447,7 @@ def place_new_tasks(
         and not command.spec.inputs
         and not command.spec.delay_ms
         and command.spec.needs is None  # ``InFlight`` could not count them, because the tasks have no ids yet
+        and not command.spec.cron
     ]
     if not submits:
         return ()

@@ -10,8 +10,10 @@ from dataclasses import dataclass
 from itertools import islice
 
 from msgspec import Struct
+from msgspec.structs import replace
 
 from raftd.scheduler.attach import Assignment
+from raftd.scheduler.dates import utc_text
 from raftd.scheduler.indexes import TaskClass, blob_key, class_of, task_of
 from raftd.scheduler.job_progress import spec_of
 from raftd.scheduler.model import (
@@ -30,6 +32,7 @@ from raftd.scheduler.planner import InFlight, Observations, PlanningView, held_n
 from raftd.scheduler.resources import MIB
 from raftd.scheduler.returned_files import files_of
 from raftd.scheduler.room import can_run, why_unfit
+from raftd.scheduler.schedules import has_open_run
 from raftd.scheduler.shortages import MAX_NAMED, shortages
 from raftd.scheduler.state import BLOB_BUCKETS, State, reserved_on
 from raftd.scheduler.turns import LastPlan
@@ -180,6 +183,7 @@ def task_page(
     name: str = "",
     owner: str = "",
     task_ids: Collection[int] = (),
+    without_runs: bool = False,
     newest_first: bool = False,
 ) -> TaskPage:
     """Return the next page of tasks, in the order of their ids.
@@ -191,6 +195,7 @@ def task_page(
         job_id: only tasks of this job.
         name, owner: only tasks with this name, and of this owner; empty means all.
         task_ids: only these tasks; empty means all.
+        without_runs: leave out the tasks that schedules have created.
         newest_first: in descending order.
     """
     ids = range(1, state.next_task_id)
@@ -211,6 +216,7 @@ def task_page(
             and (job_id is None or candidate.job_id == job_id)
             and (not name or candidate.spec.name == name)
             and (not owner or candidate.spec.owner == owner)
+            and not (without_runs and candidate.spec.schedule_id)
         ):
             tasks.append(candidate)
     return TaskPage(tuple(tasks), None)
@@ -280,7 +286,9 @@ def recently_failed(state: State, limit: int) -> tuple[Task, ...]:
 def assignment(task: Task, access_token: str = "") -> Assignment:
     """Return what the executor needs to run the current attempt of a running or reserved task."""
     attempt = task.attempts[-1]
-    spec = task.spec
+    spec, env = task.spec, dict(task.spec.env)
+    if spec.schedule_id:
+        env["RAFTD_SCHEDULED_AT"] = utc_text(spec.scheduled_date_ms)
     return Assignment(
         task_id=task.id,
         attempt=attempt.number,
@@ -289,7 +297,7 @@ def assignment(task: Task, access_token: str = "") -> Assignment:
         kind=spec.kind,
         args=task_args(task),
         payload=spec.payload,
-        env=dict(spec.env),
+        env=env,
         run_timeout_ms=spec.run_timeout_ms,
         array_index=task.array_index,
         job_id=task.job_id,
@@ -338,6 +346,9 @@ def _candidates(
     if states and all(wanted is TaskState.RUNNING for wanted in states):
         running = [task_id for node in state.nodes.values() for task_id in node.occupants if task_id in ids]
         return (state.tasks[task_id] for task_id in sorted(running, reverse=newest_first))
+    if states and all(wanted is TaskState.SCHEDULED for wanted in states):
+        found = [task_id for task_id in map(task_of, state.indexes.schedules) if task_id in ids]
+        return (state.tasks[task_id] for task_id in sorted(found, reverse=newest_first))
     ended = state.indexes.ended
     if states and ended.keys() >= set(states) and sum(len(ended[one]) for one in states) <= MAX_SORTED:
         found = [task_id for one in states for task_id in map(task_of, ended[one]) if task_id in ids]
@@ -402,6 +413,8 @@ def explain(
     match task.state:
         case TaskState.PENDING:
             return _explain_pending(state, task, now_ms, silent, last)
+        case TaskState.SCHEDULED:
+            return _explain_schedule(state, _explain_pending(state, task, now_ms, silent, last))
         case TaskState.RESERVED:
             return _explain_reserved(state, task)
         case TaskState.RUNNING:
@@ -410,6 +423,19 @@ def explain(
             word = {TaskState.SUCCEEDED: "has succeeded", TaskState.FAILED: "has failed"}
             ended = word.get(task.state, "was cancelled")
             return Explanation(task, f"t{task.id} {ended}{f': {task.reason}' if task.reason else ''}")
+
+
+def _explain_schedule(state: State, as_pending: Explanation) -> Explanation:
+    """Explain a schedule. The verdicts of the nodes are those that a run would get."""
+    task = as_pending.task
+    assert task.schedule is not None
+    waits = [f"its next date, {utc_text(task.schedule.next_date_ms)}"]
+    if has_open_run(state, task.schedule):
+        waits.append(f"its last run t{task.schedule.last_run} to end")
+    if state.awaits_uncordon:
+        waits.append("a node to be uncordoned")
+    summary = f"t{task.id} is a schedule, and waits for {', and for '.join(waits)}"
+    return replace(as_pending, summary=summary, waits=tuple(waits), ahead=0)
 
 
 def _explain_running(state: State, task: Task, lease_left_ms: int | None) -> Explanation:

@@ -9,7 +9,7 @@ One entry can start and end hundreds of attempts on a node. So the commands for 
 
 from __future__ import annotations
 
-from collections.abc import Collection, Hashable, Iterable, Sequence
+from collections.abc import Collection, Hashable, Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from operator import add
 from typing import Any, TypeVar
@@ -18,7 +18,7 @@ from msgspec.structs import replace
 
 from raftd.base.formats import BASE_FORMAT, FIRST_FORMAT
 from raftd.scheduler.dates import Dates
-from raftd.scheduler.indexes import Indexes, blob_key, blobs_of
+from raftd.scheduler.indexes import Indexes, blob_key, blobs_of, task_of
 from raftd.scheduler.members import Genesis, MemberRecord
 from raftd.scheduler.model import (
     BlobName,
@@ -30,6 +30,7 @@ from raftd.scheduler.model import (
     Node,
     ReceivedFile,
     Record,
+    Schedule,
     Settings,
     Task,
     TaskState,
@@ -190,6 +191,21 @@ class State:
             job = self.jobs[job_id]
             count += 0 if job.stopping else job.uncreated
         return count
+
+    @property
+    def awaits_uncordon(self) -> bool:
+        """Whether the cluster was made from a backup, and no node takes tasks yet. The old cluster may still run."""
+        return bool(self.settings.cordon_new_nodes) and not any(node.is_ready for node in self.nodes.values())
+
+    def schedules(self) -> Iterator[tuple[Task, Schedule]]:
+        """Yield the schedules that have not ended, in the order of their next dates. They may be changed meanwhile."""
+        for task in [self.tasks[task_of(key)] for key in self.indexes.schedules]:
+            assert task.schedule is not None
+            yield task, task.schedule
+
+    def valid_invitations(self, now_ms: int) -> dict[str, Invitation]:
+        """Return the invitations that have neither expired nor been withdrawn, by id."""
+        return {one.id: one for one in self.invitations if one.is_valid(now_ms)}
 
     def advance_clock(self, time_ms: int) -> None:
         """Advance the cluster time, never backwards, and put the delayed tasks that may start now into the queue."""

@@ -52,6 +52,7 @@ from raftd.scheduler.returned_files import (
     with_edges,
     with_task_ids,
 )
+from raftd.scheduler.schedules import refuse_schedule
 from raftd.scheduler.state import ApplyContext, State
 
 _NO_DEPENDENCIES = Resolution()
@@ -74,7 +75,9 @@ def submit(ctx: ApplyContext, command: Submit) -> Reply:
     first_task_id = state.next_task_id
     job_id: int | None = None
     if array is None:
-        task = add_task(ctx, spec, command.request_id, first_task_id, after=resolution.unmet)
+        task = add_task(
+            ctx, spec, command.request_id, first_task_id, after=resolution.unmet, schedule=command.schedule
+        )
         state.next_task_id = first_task_id + 1
         if resolution.cancel_reason:
             end_pending(ctx, task, TaskState.CANCELLED, resolution.cancel_reason)
@@ -139,7 +142,7 @@ def _refuse_task(state: State, spec: TaskSpec) -> Refused | None:
 
 def _refuse_submit(state: State, command: Submit) -> Refused | None:
     spec, settings = command.spec, state.settings
-    refusal = _refuse_task(state, spec)
+    refusal = _refuse_task(state, spec) or refuse_schedule(state, command)
     if refusal is None and command.array is not None:
         refusal = refuse_array(command.array, spec, settings)
     if refusal is not None:
@@ -244,6 +247,12 @@ def _count_dependencies(task: GraphTask) -> int:
 def _refuse_tasks(state: State, tasks: Sequence[GraphTask]) -> Refused | None:
     known_specs: set[int] = set()
     for position, task in enumerate(tasks):
+        if task.spec.cron or task.spec.zone:
+            return Refused(
+                "invalid_request",
+                "a graph cannot contain a schedule",
+                "raftctl run -d --cron '30 2 * * *' raftctl submit --file GRAPH",
+            )
         refusal = None
         if id(task.spec) not in known_specs:
             known_specs.add(id(task.spec))
@@ -377,6 +386,12 @@ def _check_retry(ctx: ApplyContext, command: Retry) -> list[ArrayTask] | ArraySp
     old = state.tasks.get(command.task_id)
     if old is None:
         return no_task(command.task_id)
+    if old.spec.cron:
+        return Refused(
+            "rejected",
+            f"t{old.id} is a schedule: only its runs can be retried",
+            f"submit it again, or retry its last run: raftctl task info t{old.id}",
+        )
     if not old.state.terminal:
         return Refused(
             "rejected",

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 from collections.abc import Iterable
+from itertools import islice
 
 from raftd.codec.api import TOKEN, encode_explanation, encode_page, job_name, task_name
 from raftd.node.member_views import MemberView
@@ -71,6 +72,8 @@ class ClusterView(MemberService):
             failures=self._list(queries.recently_failed(state, recent_count)),
             jobs=self._jobs(state, recent_count),
             job_count=len(state.indexes.unfinished_jobs),
+            schedules=self._list(task for task, _ in islice(state.schedules(), recent_count)),
+            scheduled=len(state.indexes.schedules),
         )
 
     def _list(self, tasks: Iterable[Task]) -> list[pb.Task]:

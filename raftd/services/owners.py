@@ -13,7 +13,7 @@ from raftd.codec.mirror import parse_id
 from raftd.errors import from_code
 from raftd.pb import scheduler_pb2 as pb
 from raftd.scheduler.job_progress import spec_of
-from raftd.scheduler.model import Attempt, Task, TaskSpec
+from raftd.scheduler.model import SUBMITTING_ROLES, Attempt, Task, TaskSpec
 from raftd.scheduler.replies import Refused, no_job, no_task
 from raftd.scheduler.request_ids import OWNER_END
 from raftd.scheduler.state import State
@@ -27,10 +27,11 @@ _LIMITED = (Role.SUBMITTER, Role.ATTEMPT)
 _SHOWN = {
     TaskSpec: (
         "kind", "name", "owner", "priority", "require", "slots", "retries", "run_timeout_ms", "needs", "grace_ms",
+        "cron", "zone", "schedule_id", "scheduled_date_ms",
     ),
     Task: (
         "id", "state", "job_id", "array_index", "submitted_at_ms", "not_before_ms", "finished_at_ms", "failures",
-        "crashes", "returns", "changed_index", "after",
+        "crashes", "returns", "changed_index", "after", "schedule",
     ),
     Attempt: (
         "number", "node", "slot", "extra_slots", "incarnation", "token", "occupied_at_ms", "started_at_ms",
@@ -112,6 +113,25 @@ def private(text: str) -> str:
     if not text or not caller.has_name:
         return text
     return caller.owner + OWNER_END + text.removeprefix(caller.owner + OWNER_END)
+
+
+def invitation_for_schedule(state: State, now_ms: int) -> str:
+    """Return the id of the invitation with which the caller's schedules end; empty for the cluster's token.
+
+    Raises:
+        Refused: the caller is a task whose owner may have had an invitation, and has none now.
+    """
+    caller = proved_caller()
+    if caller.attempt is None:
+        return caller.invitation
+    for one in state.valid_invitations(now_ms).values():
+        if one.name == caller.owner and one.role in SUBMITTING_ROLES:
+            return one.id
+    task = state.tasks.get(caller.attempt.task_id)
+    if task is None or OWNER_END in task.request_id:  # it was not submitted with the cluster's token
+        message = f"{caller.user} cannot submit a schedule, because its owner has no invitation"
+        raise from_code("refused", message, "submit the schedule from outside of the cluster")
+    return ""
 
 
 def claim(submission: pb.Submission) -> None:

@@ -10,6 +10,7 @@ from typing import TypeAlias
 
 from msgspec.structs import replace
 
+from raftd.base.cron import dates_after
 from raftd.blobs.packs import SMALL_BYTES
 from raftd.codec.api import (
     decode_graph,
@@ -25,7 +26,7 @@ from raftd.node.proposals import MAX_CLIENT_COMMANDS
 from raftd.pb import scheduler_pb2 as pb
 from raftd.scheduler import commands
 from raftd.scheduler.limits import filled_chars, refuse_array, refuse_large_values, refuse_spec
-from raftd.scheduler.model import INLINE_PAYLOAD_BYTES, MAX_TIME_MS, BlobRef, TaskSpec
+from raftd.scheduler.model import INLINE_PAYLOAD_BYTES, MAX_TIME_MS, BlobRef, Schedule, TaskSpec
 from raftd.scheduler.replies import Refused, Reply
 from raftd.scheduler.request_ids import created_ms
 from raftd.scheduler.returned_files import MAX_SEARCHED_CHARS, sources_of
@@ -216,12 +217,22 @@ class Submissions(MemberService):
                 command = decode_submission(submission, self._created_ms(submission))
                 searched_chars += self._check_values(command, count, searched_chars)
                 await self._check_arguments(command)
+                if command.spec.cron:
+                    command = replace(command, schedule=await self._new_schedule(command.spec))
             except RaftdError as error:
                 answers.append(encode_submit_reply(submission.request_id, refuse(error)))
             else:
                 answers.append(None)
                 submits.append(command)
         return size, submits, answers
+
+    async def _new_schedule(self, spec: TaskSpec) -> Schedule:
+        """Return a schedule that begins now. Raises InvalidRequest and Refused."""
+        await asyncio.sleep(0)  # the search for a date that does not exist takes many milliseconds
+        clock = self._member.cluster_clock
+        invitation = owners.invitation_for_schedule(self._member.state, clock.now_ms())
+        date_ms = max(0, clock.date_ms())
+        return Schedule(date_ms, next(dates_after(spec.cron, spec.zone, date_ms)), invitation)
 
     async def _answer(
         self,

@@ -243,6 +243,7 @@ class SchedulerService(AttemptCalls, SchedulerServicer):
             job_id=job_id,
             name=request.name,
             owner=request.owner,
+            without_runs=request.without_runs,
             task_ids={parse_id(task_id, "t") for task_id in request.task_ids},
             newest_first=request.newest_first,
         )

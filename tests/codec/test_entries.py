@@ -30,6 +30,7 @@ from raftd.scheduler.commands import (
     CompareStates,
     DeclareDead,
     Expire,
+    Fire,
     ForgetBlobs,
     ForgetNode,
     GraphEdge,
@@ -164,6 +165,7 @@ COMMANDS: list[Command] = [
     UseFormat(4),
     RecordBackup("n1", "anna"),
     ChangeKeys(Keys(), Keys(("old", "new"), "new", 1), "anna"),
+    Fire(17, 1_800_000_000_000, 1_800_000_060_000, 1_800_000_120_000, 3, False, "why"),
 ]
 
 

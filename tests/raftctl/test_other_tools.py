@@ -12,6 +12,8 @@ from raftctl.cli import dispatch
 EXAMPLES = {
     "sbatch job.sh": "run -d PROGRAM",
     "sbatch -p gpu --wrap 'python train.py'": "run -d PROGRAM",
+    "cron '0 3 * * *' ./prog": "run -d --cron '30 2 * * *' PROGRAM",
+    "crontab -l": "task list --state scheduled",
     "nohup ./prog": "run -d PROGRAM",
     "srun --time=01:30:00 ./prog": "run --run-timeout 1h30m PROGRAM",
     "srun -c 4 ./prog": "run --cpus 4 PROGRAM",
@@ -54,7 +56,6 @@ CORRECTIONS = {
 
 NOTHING = {
     "srun -N 2 ./prog": "run --help",
-    "cron '0 3 * * *' ./prog": "--help",
     "fill n1": "--help",
 }
 """No command does this."""

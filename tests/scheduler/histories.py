@@ -27,6 +27,7 @@ from raftd.scheduler.commands import (
     Command,
     CompareStates,
     Expire,
+    Fire,
     ForgetNode,
     GraphEdge,
     GraphTask,
@@ -67,6 +68,7 @@ from raftd.scheduler.model import (
     Health,
     Keys,
     NodeRole,
+    Schedule,
     Settings,
     StopReason,
     TaskSpec,
@@ -295,6 +297,7 @@ class Historian:
             self._record,
             self._operate,
             self._wait,
+            self._schedule,
         )
         return self._random.choice(steps)(state)
 
@@ -334,6 +337,29 @@ class Historian:
             array = random.choice(_ABSURD_ARRAYS)
         command = submission(request_id, spec, array, self._dependencies(state))
         return replace(command, payload_holders=("n1", "n2"))
+
+    def _schedule(self, state: State) -> Command:
+        """Submit a schedule, or fire one, with dates that are mostly right."""
+        random = self._random
+        known = list(state.schedules())
+        if not known or random.random() < 0.2:
+            spec = TaskSpec("noop", owner="anna", cron="* * * * *", payload_ref=random.choice(_PAYLOADS))
+            first = Schedule(START_MS, START_MS + 1, random.choice(("", "", "", "gone")))
+            command = submission(f"s{random.randrange(9)}", spec)
+            return replace(
+                command, payload_holders=("n1",), schedule=first if random.random() < 0.9 else None
+            )
+        task, schedule = random.choice(known)
+        date_ms = max(0, schedule.last_date_ms + random.choice((1, 1, 1, 0, -1, -(10**8))))
+        return Fire(
+            task.id if random.random() < 0.9 else self._task_id(state),
+            schedule.last_date_ms if random.random() < 0.9 else 0,
+            min(date_ms, _U64) if random.random() < 0.95 else _U64,
+            random.choice((START_MS, _U64)),
+            random.choice((0, _U64)),
+            is_reset=random.random() < 0.2,
+            error="unknown zone" if random.random() < 0.05 else "",
+        )
 
     def _graph(self, state: State) -> Command:
         """Return a graph that is mostly valid: tasks depend on earlier ones, and sometimes on themselves or on missing

@@ -38,6 +38,7 @@ def check(state: State) -> None:
     token_grows(state, tasks)
     jobs_count(state, tasks)
     jobs_limited(state, tasks)
+    runs_in_turn(tasks)
     requests_indexed(state)
     dependencies_unmet(state, tasks)
     indexes_derived(state, tasks)
@@ -103,6 +104,19 @@ def slots_run_in_turn(tasks: Tasks) -> None:
             _require(
                 one[0] <= one[1] <= following[0], "SlotsRunInTurn", "{} ran {} and {}", place, one, following
             )
+
+
+def runs_in_turn(tasks: Tasks) -> None:
+    """RunsInTurn: a schedule never starts, and creates a run only when its earlier ones have ended."""
+    for task in tasks.values():
+        is_schedule = task.state is TaskState.SCHEDULED or (task.state.terminal and bool(task.spec.cron))
+        is_right = is_schedule == (task.schedule is not None) and not (is_schedule and task.attempts)
+        _require(is_right, "RunsInTurn", "the schedule {} is not consistent", task)
+        schedule = tasks.get(task.spec.schedule_id or 0)
+        # A retry of a run has a request id of its own.
+        if schedule and schedule.schedule and task.request_id.startswith(f"{schedule.request_id}@"):
+            is_last = task.id == schedule.schedule.last_run
+            _require(is_last or task.state.terminal, "RunsInTurn", "t{} has not ended", task.id)
 
 
 def _check_added_slots(node: Node) -> None:
@@ -349,7 +363,15 @@ def indexes_derived(state: State, tasks: Tasks) -> None:
         fresh.add_node(node)
         fresh.relabel(None, node)
     kept = state.indexes
-    for name in ("delayed", "dependents", "queue_deadlines", "reserving", "run_deadlines", "unready"):
+    for name in (
+        "delayed",
+        "dependents",
+        "queue_deadlines",
+        "reserving",
+        "run_deadlines",
+        "schedules",
+        "unready",
+    ):
         _same(name, getattr(kept, name), getattr(fresh, name))
     for ended_state, ended in fresh.ended.items():
         _same(f"ended, {ended_state.name}", kept.ended[ended_state], ended)

@@ -169,6 +169,7 @@ def test_histories_reach_every_state_and_every_kind_of_reply() -> None:
         "cancelled",
         "failed",
         "finished",
+        "fired",
         "node_lost",
         "node_up",
         "node_updated",

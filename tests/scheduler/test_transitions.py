@@ -3,12 +3,13 @@
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
+from msgspec.structs import replace
 
 from raftd.scheduler.attempts import CHARGES, MOVES, Charge, backoff_ms, mix
 from raftd.scheduler.commands import Command, MarkStopping, Occupy, Vacate
-from raftd.scheduler.model import AttemptOutcome, FencingToken, StopReason, TaskState
+from raftd.scheduler.model import AttemptOutcome, FencingToken, Schedule, StopReason, TaskSpec, TaskState
 from raftd.scheduler.replies import Refused
-from tests.scheduler.world import World
+from tests.scheduler.world import World, submission
 
 P, R, S, F, C, W = (
     TaskState.PENDING,
@@ -22,6 +23,9 @@ P, R, S, F, C, W = (
 
 def world_with_task_in(state: TaskState) -> tuple[World, int]:
     world = World(["n1"])
+    if state is TaskState.SCHEDULED:
+        command = replace(submission("r", TaskSpec("noop", cron="* * * * *")), schedule=Schedule(1, 2))
+        return world, world.accept(command).first_task_id
     task_id = world.submit()
     if state is C:
         world.cancel(task_id)

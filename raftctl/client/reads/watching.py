@@ -156,6 +156,8 @@ class Watcher:
         is_over = False  # all tasks of the job have ended
 
         def take(task: Task) -> None:
+            if task.task_id in open_ids:
+                wire.refuse_schedule(task)
             if task.state.terminal and task.task_id in open_ids:
                 open_ids.discard(task.task_id)
                 ended[task.task_id] = task

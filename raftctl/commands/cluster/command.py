@@ -35,7 +35,7 @@ WORKER_TIMEOUT_S = 2.0
 RESTORED_BYTES_PER_S = 5e6
 """The lowest speed at which all members together read a backup and write it to their disks."""
 FIRST_COMMANDS = ("raftctl submit sleep 2 --array 0-99", "raftctl status --watch", "raftctl dashboard --open")
-RESTORED_COMMANDS = ("raftctl task list --state pending", "raftctl node uncordon --all")
+RESTORED_COMMANDS = ("raftctl task list --state pending,scheduled", "raftctl node uncordon --all")
 
 NodeCount = Annotated[
     int | None,

@@ -181,6 +181,7 @@ async def uninvite(
       raftctl cluster uninvite anna
       raftctl cluster uninvite farm --now
     """
+    schedules = [task.task_id async for task in client.tasks(states=[TaskState.SCHEDULED], owner=name)]
     workers = await client.admin.uninvite(name, now=now)
     if client.cluster:
         join_files.forget_invitation(ClusterDirectory(client.cluster), name)
@@ -194,6 +195,11 @@ async def uninvite(
         at_once = f"to lock them out at once: raftctl cluster uninvite {name} --now"
         say(asked, "note: their tasks start elsewhere when their leases have ended" if now else at_once)
     with suppress(Unauthenticated):  # the caller may have withdrawn its own invitation
+        ended = [
+            task.task_id async for task in client.tasks(task_ids=schedules, states=[TaskState.CANCELLED])
+        ]
+        if ended:
+            say(asked, f"note: the schedules of {name} are cancelled: {' '.join(ended)}")
         unfinished = client.tasks(states=(TaskState.PENDING, TaskState.RUNNING), owner=name, limit=1)
         if not workers and [task async for task in unfinished]:
             listing = f"raftctl -q task list --owner {name} --state pending --state running"

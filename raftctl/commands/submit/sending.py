@@ -14,7 +14,7 @@ from raftctl.client import errors
 from raftctl.client.async_client import AsyncClient
 from raftctl.client.calls.requests import in_batches, is_new
 from raftctl.client.models import Accepted, Graph, Job, Submission
-from raftctl.commands.waiting.messages import note_problems, submitted_text
+from raftctl.commands.waiting.messages import note_dates, note_problems, submitted_text
 from raftctl.commands.waiting.wait import emit_tasks, exit_if_failed, wait_for
 from raftctl.errors import CliError, UsageError
 from raftd.errors import ExitCode
@@ -28,7 +28,9 @@ async def submit_and_return(
 ) -> list[str]:
     """Submit work, and print its ids and why it cannot start. Return the ids. Arguments and errors: see `send`."""
     accepted = await send(asked, client, work, request_id)
-    await note_problems(asked, client, _first_tasks(work, accepted))
+    submitted = _first_tasks(work, accepted)
+    note_dates(asked, submitted)
+    await note_problems(asked, client, submitted)
     return _ids(accepted)
 
 
@@ -47,7 +49,9 @@ async def submit_and_wait(
         request_id: see `send`.
         follow, cancel: see `wait_for`.
     """
-    if isinstance(work, Submission):
+    if isinstance(work, list):
+        _refuse_schedules(*work)
+    elif isinstance(work, Submission):
         work = for_waiting(client, work, follow=follow)
     # With `follow`, stdout is for the output of the tasks. For programs, it is one document, which is printed last.
     accepted = await send(asked, client, work, request_id, prints_ids=not (follow or asked.machine))
@@ -75,8 +79,17 @@ def for_waiting(client: AsyncClient, submission: Submission, *, follow: bool) ->
 
     If this command is part of a task, the new task gets a higher priority, so that few tasks wait at a time.
     """
+    _refuse_schedules(submission)
     priority = submission.priority + client.calls.notice.priority
     return replace(submission, priority=priority, complete_output=follow and submission.array is None)
+
+
+def _refuse_schedules(*awaited: Submission) -> None:
+    if any(one.cron for one in awaited):
+        raise UsageError(
+            "--cron makes a schedule, which does not end, so this command cannot wait for it",
+            "raftctl run -d --cron '30 2 * * *' PROGRAM; with submit, leave out --wait and --follow",
+        )
 
 
 async def send(

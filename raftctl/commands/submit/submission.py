@@ -34,6 +34,8 @@ async def new_submission(
     """
     refuse_misunderstood(asked, kind, args)
     _check_numbers(options)
+    if options.cron == "":  # usually a shell variable that is not set; the task must not run at once
+        raise UsageError("--cron is empty", "--cron '30 2 * * *'")
     earlier = EarlierWork(client)
     submission = Submission(
         kind=kind,
@@ -48,6 +50,8 @@ async def new_submission(
         delay_ms=duration_ms(options.delay),
         require=dict(pair("--require", text) for text in options.require or ()),
         slots=options.slots,
+        cron=options.cron or "",
+        zone=options.zone,
         mem=options.mem,
         gpus=options.gpus,
         limits=limits(options.limit or ()),

@@ -124,6 +124,17 @@ class TaskOptions(Record, kw_only=True):
         int, _option("--priority", "N", "Higher priorities start first; the default is 0.")
     ] = 0
     delay: Annotated[str, _option("--delay", "10s", "Wait at least this long before starting.")] = ""
+    cron: Annotated[
+        str | None,
+        _option(
+            "--cron",
+            "'30 2 * * *'",
+            "Run at these times (minute, hour, day, month, weekday), until cancelled.",
+        ),
+    ] = None
+    zone: Annotated[
+        str, _option("--zone", "Europe/Berlin", "The time zone of --cron; the default is yours.")
+    ] = ""
     run_timeout: Annotated[
         str, _option("--run-timeout", "5m", "Stop an attempt that runs longer than this.")
     ] = ""

@@ -40,6 +40,10 @@ async def cancel_everything(asked: Invocation, client: AsyncClient, *, all_owner
         show_cancelled(asked, replies[::-1])
     else:
         output.say(asked, "there was nothing to cancel" + (f" for the owner {owner}" if owner else ""))
+    if left := [task.task_id async for task in client.tasks(states=[TaskState.SCHEDULED], owner=owner)]:
+        output.say(
+            asked, f"note: schedules are not cancelled; to cancel them: raftctl cancel {' '.join(left)}"
+        )
 
 
 def show_cancelled(asked: Invocation, replies: Sequence[Affected]) -> None:

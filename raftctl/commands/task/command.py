@@ -16,7 +16,7 @@ from raftctl.cli.options import Invocation
 from raftctl.cli.running import stop_when_stdout_closes
 from raftctl.client.async_client import AsyncClient
 from raftctl.client.models import Accepted, Affected, TaskState, now_ms
-from raftctl.client.wire import refuse_hidden
+from raftctl.client.wire import refuse_hidden, refuse_schedule
 from raftctl.commands.task.affected import cancel_everything, show_affected, show_cancelled
 from raftctl.commands.task.listing import (
     DEFAULT_LIMIT,
@@ -30,7 +30,7 @@ from raftctl.commands.task.listing import (
 from raftctl.commands.task.results import print_results, save_outputs
 from raftctl.commands.waiting.following import follow_several
 from raftctl.commands.waiting.messages import submitted_text
-from raftctl.commands.waiting.printing import print_output, print_several
+from raftctl.commands.waiting.printing import print_output, print_several, with_last_runs
 from raftctl.commands.waiting.wait import emit_tasks, exit_if_failed, wait_for
 from raftctl.errors import CliError, UsageError
 
@@ -49,7 +49,9 @@ async def list_(
     ids: OptionalIds = None,
     state: Annotated[
         list[str] | None,
-        typer.Option("--state", metavar="STATE", help="pending, running, succeeded, failed or cancelled."),
+        typer.Option(
+            "--state", metavar="STATE", help="pending, running, succeeded, failed, cancelled or scheduled."
+        ),
     ] = None,
     job: Annotated[str, typer.Option("--job", metavar="ID", help="Only the tasks of this job.")] = "",
     name: Annotated[str, typer.Option("--name", metavar="NAME", help="Only tasks with this name.")] = "",
@@ -141,6 +143,7 @@ async def result(
     tasks = [await client.task(task_id) for task_id in await named(client, ids, Want.TASKS)]
     refuse_hidden(*tasks)
     for task in tasks:
+        refuse_schedule(task)
         if not task.state.terminal:
             raise CliError(
                 f"{task.task_id} has no result yet: it is {task.state}", f"raftctl wait {task.task_id}"
@@ -270,7 +273,7 @@ async def logs(
 ) -> None:
     """Print what tasks and jobs wrote to stdout and stderr.
 
-    Without ID, print the output of what you have submitted last.
+    Without ID, print the output of what you have submitted last. A schedule stands for its last run.
 
     Examples:
       raftctl logs -f last
@@ -281,7 +284,7 @@ async def logs(
             "--failed cannot be combined with --follow or --attempt", "raftctl logs last --failed"
         )
     async with stop_when_stdout_closes():
-        chosen = await named(client, ids or [LAST], Want.ALL)
+        chosen = await with_last_runs(client, await named(client, ids or [LAST], Want.ALL))
         if follow:
             await follow_several(asked, client, await named(client, chosen, Want.TASKS), attempt, tail)
         elif failed or len(chosen) > 1 or is_job(chosen[0]):
@@ -302,7 +305,7 @@ async def cancel(
 ) -> None:
     """Cancel tasks and jobs.
 
-    Running tasks get SIGTERM, and SIGKILL if they do not end. `all` means all that you own.
+    Running tasks get SIGTERM, and SIGKILL if they do not end. `all` means all that you own, except schedules.
 
     Examples:
       raftctl cancel last

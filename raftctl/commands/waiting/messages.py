@@ -3,6 +3,7 @@
 import asyncio
 import re
 from collections.abc import Iterable, Sequence
+from itertools import islice
 
 from raftctl import views
 from raftctl.base.text import printable
@@ -10,8 +11,9 @@ from raftctl.cli import output
 from raftctl.cli.options import Invocation
 from raftctl.client.async_client import AsyncClient
 from raftctl.client.errors import WaitTimedOut
-from raftctl.client.models import Accepted, Explanation, Submission, TaskState
+from raftctl.client.models import Accepted, Explanation, Submission, TaskState, now_ms
 from raftctl.errors import CliError, system_error
+from raftd.base import cron
 from raftd.errors import RaftdError
 
 
@@ -56,6 +58,16 @@ def say_continues(asked: Invocation, ids: Sequence[str]) -> None:
     shown = " ".join(ids[:5]) + (" ..." if len(ids) > 5 else "")
     verb = "continues" if len(ids) == 1 else "continue"
     output.say(asked, f"{shown} {verb} in the cluster; to cancel: raftctl cancel {shown}")
+
+
+def note_dates(asked: Invocation, submitted: Iterable[tuple[Submission, str]]) -> None:
+    """Print the zone and the next three dates of each schedule among the submitted tasks."""
+    for submission, task_id in submitted:
+        if submission.cron:
+            zone = submission.zone or cron.local_zone()
+            dates_ms = islice(cron.dates_after(submission.cron, zone, now_ms()), 3)
+            dates = ", ".join(cron.date_text(date_ms, zone) for date_ms in dates_ms)
+            output.say(asked, f"{task_id} is scheduled in the zone {zone}: {dates}, ...")
 
 
 EXPLAIN_S = 1.0

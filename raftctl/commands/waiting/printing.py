@@ -20,7 +20,8 @@ from raftctl.client.async_client import AsyncClient
 from raftctl.client.models import LogChunk, OutputStream, Task, TaskState
 from raftctl.client.reads.task_output import stdout_in_record
 from raftctl.client.wire import refuse_hidden
-from raftd.errors import LogsGone, RaftdError
+from raftctl.errors import CliError
+from raftd.errors import ExitCode, LogsGone, RaftdError
 
 
 class LogWriter:
@@ -63,6 +64,19 @@ def last_lines(chunks: Sequence[LogChunk], count: int | None) -> list[LogChunk]:
             return [replace(chunk, data=chunk.data[start + 1 :]), *reversed(kept)]
         kept.append(chunk)
     return list(chunks)
+
+
+async def with_last_runs(client: AsyncClient, ids: Sequence[str]) -> list[str]:
+    """Return these ids, with the last run in the place of each schedule. Raises CliError if one has had no run."""
+    runs = {}
+    # A stale read, because output can be read while the cluster has no leader.
+    async for task in client.tasks(task_ids=[one for one in ids if not is_job(one)], stale=True):
+        if task.schedule is not None:
+            if task.schedule.last_run is None:
+                message = f"the schedule {task.task_id} has not run yet"
+                raise CliError(message, f"raftctl task info {task.task_id}", ExitCode.NOT_FOUND)
+            runs[task.task_id] = task.schedule.last_run
+    return list(dict.fromkeys(runs.get(one, one) for one in ids))
 
 
 async def print_output(

@@ -1,0 +1,71 @@
+"""The calendar of schedules: the dates of a cron expression in a time zone. Dates are Unix milliseconds."""
+
+from __future__ import annotations
+
+import os
+import re
+import time
+from collections.abc import Iterator
+from contextlib import suppress
+from datetime import UTC, datetime, tzinfo
+
+from raftd.errors import InvalidRequest
+
+MAX_CHARS = 200
+
+_EXAMPLE = "minute, hour, day, month and weekday, in quotes: --cron '30 2 * * *'"
+
+
+def dates_after(cron: str, zone: str, after_ms: int) -> Iterator[int]:
+    """Yield the dates that are later than this one, in ascending order and without end.
+
+    Raises:
+        InvalidRequest: the expression or the zone cannot be read, or there is no further date.
+    """
+    from cronsim import CronSim  # late, because few commands of raftctl need it
+
+    if len(cron) > MAX_CHARS:
+        raise InvalidRequest(f"a cron expression can have {MAX_CHARS} characters, not {len(cron)}", _EXAMPLE)
+    found = _zone(zone)
+    try:
+        for date in CronSim(cron, datetime.fromtimestamp(after_ms // 1000, found)):
+            # In the hour that is repeated in autumn, cronsim can return a past date.
+            if (date_ms := int(date.timestamp()) * 1000) > after_ms:
+                yield (after_ms := date_ms)
+    except Exception as error:  # any other error would stop each leader that reads this schedule
+        raise InvalidRequest(f"{cron!r} is not a cron expression: {str(error).lower()}", _EXAMPLE) from None
+    raise InvalidRequest(f"no date matches the cron expression {cron!r}", _EXAMPLE)
+
+
+def date_text(date_ms: int, zone: str) -> str:
+    """Return a date like ``2026-01-31 02:30 CET``; in UTC if this machine does not know the zone."""
+    date = datetime.fromtimestamp(date_ms // 1000, UTC)
+    with suppress(InvalidRequest):
+        date = date.astimezone(_zone(zone))
+    return date.strftime("%Y-%m-%d %H:%M:%S %Z" if date.second else "%Y-%m-%d %H:%M %Z")
+
+
+def local_zone() -> str:
+    """Return the name of this process's time zone. Raises InvalidRequest if it is not known."""
+    given = os.environ.get("TZ", "/etc/localtime").removeprefix(":")
+    if not given.startswith("/"):
+        return given or "UTC"
+    if found := re.search(r"/zoneinfo[^/]*/(.+)", os.path.realpath(given)):
+        return found[1]
+    if time.timezone or time.daylight:
+        raise InvalidRequest(f"{given} does not say which time zone it is", "add --zone Europe/Berlin")
+    return "UTC"
+
+
+def _zone(name: str) -> tzinfo:
+    if name in ("", "UTC"):  # also on machines without a database of zones
+        return UTC
+    from zoneinfo import ZoneInfo
+
+    with suppress(KeyError, ValueError, OSError):
+        if name != "localtime":  # it would mean another zone on each leader
+            return ZoneInfo(name)
+    raise InvalidRequest(
+        f"unknown time zone {name[:MAX_CHARS]!r}",
+        "--zone Europe/Berlin; the machine needs the package tzdata",
+    )

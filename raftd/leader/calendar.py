@@ -1,0 +1,65 @@
+"""Which schedules are due by the leader's wall clock. ``raftd.scheduler.schedules`` checks and applies the commands."""
+
+from __future__ import annotations
+
+from bisect import bisect_right
+from collections.abc import Iterator
+from collections.abc import Set as AbstractSet
+from itertools import islice, takewhile
+
+from raftd.base.cron import dates_after
+from raftd.errors import InvalidRequest
+from raftd.scheduler.commands import Cancel, Fire
+from raftd.scheduler.model import Schedule, Task
+from raftd.scheduler.schedules import MAX_MERGED, WRONG_CLOCK_MS, has_open_run
+from raftd.scheduler.state import State
+
+_FIRE_COST = 20
+"""Reading an expression and creating a run take about as long as counting this many missed times."""
+
+
+def due(state: State, date_ms: int, now_ms: int, in_flight: AbstractSet[int]) -> Iterator[Fire | Cancel]:
+    """Yield the commands for schedules to propose now. If there are many, a later call yields the rest.
+
+    Args:
+        date_ms: the leader's wall clock.
+        now_ms: cluster time.
+        in_flight: the schedules for which a command is not applied yet.
+    """
+    invitations, is_held, budget = state.valid_invitations(now_ms), state.awaits_uncordon, MAX_MERGED
+    for task, schedule in state.schedules():
+        if task.id in in_flight or budget <= 0:
+            continue
+        is_due = schedule.next_date_ms <= date_ms and not is_held and not has_open_run(state, schedule)
+        if schedule.invitation and schedule.invitation not in invitations:
+            yield Cancel(task.id, reason=f"the invitation of {task.spec.owner} has ended")
+        elif (is_due or _is_ahead(schedule, date_ms)) and (command := _fire(task, schedule, date_ms)):
+            budget -= _FIRE_COST + command.merged
+            yield command
+
+
+def _is_ahead(schedule: Schedule, date_ms: int) -> bool:
+    return schedule.last_date_ms > date_ms + WRONG_CLOCK_MS
+
+
+def _fire(task: Task, schedule: Schedule, date_ms: int) -> Fire | None:
+    """Return the command for a schedule; None if it is not due by the zone rules of this leader."""
+    cron, zone, last_ms = task.spec.cron, task.spec.zone, schedule.last_date_ms
+
+    def next_ms(after_ms: int) -> int:
+        return next(dates_after(cron, zone, after_ms))
+
+    try:
+        if _is_ahead(schedule, date_ms):
+            return Fire(task.id, last_ms, date_ms, next_ms(date_ms), is_reset=True)
+        passed = takewhile(lambda one_ms: one_ms <= date_ms, dates_after(cron, zone, last_ms))
+        times_ms = list(islice(passed, MAX_MERGED + 1))
+        if not times_ms:
+            return None
+        latest_ms = times_ms[-1]
+        if len(times_ms) > MAX_MERGED:  # the latest time is the first second whose next time is in the future
+            seconds_ms = range(latest_ms, date_ms + 1, 1_000)
+            latest_ms += 1_000 * bisect_right(seconds_ms, date_ms, key=next_ms)
+        return Fire(task.id, last_ms, latest_ms, next_ms(latest_ms), merged=len(times_ms) - 1)
+    except InvalidRequest as error:
+        return Fire(task.id, last_ms, error=f"the leader cannot read this schedule: {error.message}")

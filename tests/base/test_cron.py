@@ -1,0 +1,69 @@
+"""The dates of cron expressions, and the time zone of this process."""
+
+from datetime import datetime
+from itertools import takewhile
+from pathlib import Path
+
+import pytest
+
+from raftd.base.cron import date_text, dates_after, local_zone
+from raftd.errors import InvalidRequest
+
+BERLIN = "Europe/Berlin"
+SPRING, AUTUMN = "2027-03-28", "2027-10-31"
+
+
+def ms(text: str) -> int:
+    return int(datetime.fromisoformat(text).timestamp()) * 1000
+
+
+@pytest.mark.parametrize(
+    ("night", "cron", "in_utc"),
+    [
+        (SPRING, "30 2 * * *", "01:00"),
+        (SPRING, "0,30 2,3 * * *", "01:00 01:30"),
+        (SPRING, "15 * * * *", "00:15 01:15 02:15"),
+        (AUTUMN, "30 2 * * *", "00:30"),
+        (AUTUMN, "0,30 2,3 * * *", "00:00 00:30 02:00 02:30"),
+        (AUTUMN, "15 * * * *", "00:15 01:15 02:15"),
+    ],
+)
+def test_the_dates_are_the_same_from_each_minute_of_a_night_on_which_clocks_change(
+    night: str, cron: str, in_utc: str
+) -> None:
+    expected = [ms(f"{night}T{time}Z") for time in in_utc.split()]
+    end_ms = ms(f"{night}T03:00Z")
+    for now_ms in range(ms(f"{night}T00:00Z") - 1_800_000, end_ms, 60_000):
+        found = takewhile(lambda date_ms: date_ms < end_ms, dates_after(cron, BERLIN, now_ms))
+        assert list(found) == [date_ms for date_ms in expected if date_ms > now_ms]
+
+
+@pytest.mark.parametrize(
+    ("cron", "zone"),
+    [
+        ("61 * * * *", "UTC"),
+        ("0 0 30 2 *", "UTC"),
+        ("0 0 */31 2 1#5", "UTC"),
+        ("* * *", "UTC"),
+        ("0," * 200 + "0 * * * *", "UTC"),
+        *[("* * * * *", zone) for zone in ("Mars/Olympus", "Europe", "../etc/passwd", "localtime", "a\0")],
+    ],
+)
+def test_bad_input_is_refused_with_an_example(cron: str, zone: str) -> None:
+    with pytest.raises(InvalidRequest) as caught:
+        next(dates_after(cron, zone, ms("2027-01-01T00:00Z")))
+    assert ("--cron" if zone == "UTC" else "--zone") in caught.value.try_
+
+
+def test_a_date_is_shown_in_its_zone_if_this_machine_knows_it() -> None:
+    assert date_text(ms("2027-07-01T00:30Z"), BERLIN) == "2027-07-01 02:30 CEST"
+    assert date_text(ms("2027-07-01T00:30:02Z"), "Mars/Olympus") == "2027-07-01 00:30:02 UTC"
+
+
+def test_the_local_zone_is_a_name_or_a_link_to_a_zone(
+    monkeypatch: pytest.MonkeyPatch, tmp_path: Path
+) -> None:
+    (tmp_path / "localtime").symlink_to(tmp_path / "zoneinfo/Asia/Tokyo")
+    for given, zone in ((BERLIN, BERLIN), ("", "UTC"), (f":{tmp_path}/localtime", "Asia/Tokyo")):
+        monkeypatch.setenv("TZ", given)
+        assert local_zone() == zone

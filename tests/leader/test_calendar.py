@@ -1,0 +1,224 @@
+"""Schedules without a cluster: what leaders with different clocks propose, and what the state makes of it."""
+
+from random import Random
+from typing import Any
+
+import pytest
+from msgspec.structs import replace
+
+from raftd.base.cron import dates_after
+from raftd.leader.calendar import due
+from raftd.scheduler import queries
+from raftd.scheduler.commands import Command, Fire, GraphTask, Invite, Purge, SetSettings, Submit, Uninvite
+from raftd.scheduler.model import ArraySpec, BlobRef, Dependency, Eligibility, Schedule, TaskSpec, TaskState
+from raftd.scheduler.replies import TaskChanged
+from raftd.scheduler.schedules import MAX_MERGED
+from tests.base.test_cron import AUTUMN, BERLIN, SPRING, ms
+from tests.scheduler.world import GENESIS, World, graph, resubmission, submission
+from tests.support import EFFORT
+
+MINUTE = 60_000
+HOUR = 60 * MINUTE
+NOON = ms("2027-01-04T12:00Z")
+
+
+def new_schedule(cron: str, date_ms: int = NOON, invitation: str = "", **fields: Any) -> Submit:
+    spec = TaskSpec("noop", cron=cron, **fields)
+    first = Schedule(date_ms, next(dates_after(cron, spec.zone, date_ms)), invitation)
+    return replace(submission("schedule", spec), schedule=first, payload_holders=("n1",))
+
+
+class Scheduled(World):
+    """A world with the schedule t1.
+
+    Attributes:
+        dates: the dates of its runs so far.
+        events: what has happened to it, each with its message.
+    """
+
+    def __init__(self, command: Submit) -> None:
+        super().__init__(["n1"])
+        self.accept(command)
+        self.dates: list[int] = []
+        self.events: list[tuple[str, str]] = []
+
+    def due(self, date_ms: int) -> list[Command]:
+        return list(due(self.state, date_ms, self.now_ms, frozenset()))
+
+    def commit(self, commands: list[Command], *, ends: bool = True) -> None:
+        """Apply commands. With ``ends``, the run that they create ends at once, and its record is deleted."""
+        if not commands:
+            return
+        self.apply(*commands)
+        for change in self.caused(TaskChanged):
+            if change.task.id == 1:
+                self.events.append((change.change, change.message))
+            else:
+                self.dates.append(change.task.spec.scheduled_date_ms)
+                if ends:
+                    self.cancel(change.task.id)
+                    self.do(Purge((change.task.id,)))
+
+    def tick(self, *dates_ms: int, ends: bool = True) -> None:
+        """Let a leader plan whose clock shows these dates."""
+        for date_ms in dates_ms:
+            self.commit(self.due(date_ms), ends=ends)
+
+    @property
+    def merged(self) -> int:
+        return sum(int(message.partition("merged: ")[2] or 0) for _, message in self.events)
+
+
+def test_a_schedule_does_not_start_or_expire_and_its_run_is_a_copy_with_the_date() -> None:
+    world = Scheduled(new_schedule("30 * * * *", name="backup", queue_timeout_ms=5))
+    world.later(HOUR)
+    assert not world.plan()
+    assert queries.counts(world.state).pending == 0
+    assert not world.due(NOON + 30 * MINUTE - 1)
+    world.tick(NOON + 30 * MINUTE + 200, ends=False)
+    world.place()
+    assert (world.task(1).state, world.task(2).spec.name) == (TaskState.SCHEDULED, "backup")
+    assert queries.assignment(world.task(2)).env == {"RAFTD_SCHEDULED_AT": "2027-01-04T12:30:00Z"}
+
+
+def test_times_that_pass_during_a_run_become_one_run_after_it() -> None:
+    world = Scheduled(new_schedule("* * * * *"))
+    world.tick(NOON + MINUTE, NOON + 2 * MINUTE, NOON + 3 * MINUTE, ends=False)
+    world.refused(Fire(1, NOON + MINUTE, NOON + 2 * MINUTE))
+    assert "t2" in queries.explain(world.state, world.task(1), world.now_ms).summary
+    world.run(2)
+    world.tick(NOON + 4 * MINUTE + 5, NOON + 4 * MINUTE + 6)
+    assert (world.dates, world.merged) == ([NOON + MINUTE, NOON + 4 * MINUTE], 2)
+
+
+@pytest.mark.parametrize("missed", [MAX_MERGED, MAX_MERGED + 1, MAX_MERGED + 2, 10**8])
+def test_after_a_long_downtime_the_run_has_the_latest_date(missed: int) -> None:
+    world = Scheduled(new_schedule("*/2 * * * * *"))
+    assert world.due(NOON + 2_000 * missed + 1_999) == [
+        Fire(1, NOON, NOON + 2_000 * missed, NOON + 2_000 * missed + 2_000, min(missed - 1, MAX_MERGED))
+    ]
+
+
+def test_a_command_with_another_last_date_or_without_a_later_date_is_refused() -> None:
+    world = Scheduled(new_schedule("* * * * *"))
+    world.refused(Fire(1, NOON - 1, NOON + MINUTE))
+    world.refused(Fire(1, NOON, NOON))
+    world.refused(Fire(1, NOON, NOON - 4 * HOUR))
+    world.refused(Fire(1, NOON, NOON - 3 * HOUR, is_reset=True))
+    world.cancel(1)
+    world.refused(Fire(1, NOON, NOON + MINUTE))
+
+
+@pytest.mark.parametrize("seed", range(3 * EFFORT))
+def test_leaders_whose_clocks_differ_and_late_commands_give_each_time_one_run_or_count_it(seed: int) -> None:
+    random, world = Random(seed), Scheduled(new_schedule("* * * * *"))
+    proposed: list[Command] = []
+    for now_ms in range(NOON, NOON + 10 * HOUR, 5 * MINUTE):
+        proposed += world.due(now_ms + random.choice((0, 0, 900, -7 * MINUTE, 4 * MINUTE, -2 * HOUR)))
+        world.commit([random.choice(proposed[-4:]) for _ in range(random.randrange(3)) if proposed])
+    assert len(world.dates) > 10
+    assert world.dates == sorted(set(world.dates))
+    assert len(world.dates) + world.merged == (world.dates[-1] - NOON) // MINUTE
+
+
+@pytest.mark.parametrize(("night", "date"), [(SPRING, "01:00"), (AUTUMN, "00:30")])
+def test_a_time_that_is_skipped_or_repeated_when_clocks_change_gets_one_run(night: str, date: str) -> None:
+    start_ms = ms(f"{night}T00:00Z") - 2 * HOUR
+    world = Scheduled(new_schedule("30 2 * * *", start_ms, zone=BERLIN))
+    world.tick(*range(start_ms, start_ms + 8 * HOUR, MINUTE))
+    assert world.dates == [ms(f"{night}T{date}Z")]
+
+
+def test_after_a_clock_that_was_far_ahead_the_schedule_goes_on_without_the_date_of_that_run() -> None:
+    world = Scheduled(new_schedule("0 * * * *"))
+    world.tick(NOON + 4 * HOUR)
+    assert not world.due(NOON + HOUR), "three hours ahead are not too many"
+    world.tick(NOON + 5)
+    assert (world.events[-1][0], len(world.dates)) == ("reset", 1)
+    world.tick(*range(NOON, NOON + 6 * HOUR, HOUR))
+    assert [(date_ms - NOON) // HOUR for date_ms in world.dates] == [4, 1, 2, 3, 5]
+
+
+def test_a_leader_whose_clock_was_never_set_does_not_cause_a_second_run() -> None:
+    world = Scheduled(new_schedule("0 13 * * *"))
+    world.tick(NOON + HOUR, 5_000, NOON + 2 * HOUR, NOON + 25 * HOUR)
+    assert world.dates == [NOON + HOUR, NOON + 25 * HOUR]
+
+
+def test_a_schedule_that_the_leader_cannot_read_fails_with_the_reason() -> None:
+    command = new_schedule("* * * * *")
+    world = Scheduled(replace(command, spec=replace(command.spec, zone="Mars/Olympus")))
+    world.tick(NOON + MINUTE)
+    assert world.task(1).state is TaskState.FAILED
+    assert "Mars/Olympus" in world.task(1).reason
+
+
+def test_a_run_is_created_although_the_queue_is_full_and_finds_the_payload_of_its_schedule() -> None:
+    payload = BlobRef("a1" * 32, 5_000)
+    world = Scheduled(new_schedule("* * * * *", payload_ref=payload))
+    world.do(SetSettings((("max_queue", 1),)))
+    world.submit()
+    world.tick(NOON + MINUTE, NOON + 2 * MINUTE)
+    assert len(world.dates) == 2
+    assert world.state.blob(payload.digest) is not None
+    world.cancel(1)
+    world.do(Purge((1,)))
+    assert world.state.blob(payload.digest) is None
+
+
+def test_many_schedules_that_are_due_together_are_fired_in_several_plans() -> None:
+    world = World(["n1"])
+    world.apply(*[replace(new_schedule("* * * * *"), request_id=f"r{number}") for number in range(60)])
+    first = {command.task_id or 0 for command in due(world.state, NOON + MINUTE, 0, frozenset())}
+    second = {command.task_id or 0 for command in due(world.state, NOON + MINUTE, 0, first)}
+    assert second
+    assert sorted([*first, *second]) == list(range(1, 61))
+
+
+def invited(duration_ms: int) -> Scheduled:
+    world = Scheduled(new_schedule("* * * * *", invitation="07" * 16, owner="anna"))
+    world.do(Invite("anna", "submitter", b"\7" * 32, duration_ms))
+    return world
+
+
+def test_a_schedule_ends_with_its_invitation_even_if_the_name_is_invited_again() -> None:
+    world = invited(1_000)
+    late = world.due(NOON + MINUTE)
+    world.later(1_000)
+    world.do(Invite("anna", "submitter", b"\1" * 32))
+    world.commit(late)
+    world.tick(NOON)
+    assert (world.task(1).state, world.dates) == (TaskState.CANCELLED, [])
+
+
+def test_a_restored_schedule_waits_for_an_uncordoned_node_and_can_still_be_withdrawn() -> None:
+    world = invited(0)
+    world.machine.apply_restoration(world.state.applied_index + 1, replace(GENESIS, epoch=2), ())
+    world.register("n1")
+    assert not world.due(NOON + HOUR)
+    world.set_eligibility("n1", Eligibility.READY)
+    world.tick(NOON + HOUR)
+    assert (world.dates, world.merged) == ([NOON + HOUR], 59)
+    world.apply(Invite("anna", "submitter", b"\1" * 32), Uninvite("anna", with_attempts=True))
+    assert world.task(1).state is TaskState.CANCELLED
+
+
+def test_a_schedule_has_no_dependencies_no_dependents_and_no_client() -> None:
+    world = Scheduled(new_schedule("* * * * *"))
+    other = world.submit()
+    new = replace(new_schedule("* * * * *"), request_id="new")
+    changes: list[dict[str, Any]] = [{"delay_ms": 1}, {"client": "c"}, {"inputs": (f"t{other}:a",)}]
+    commands: list[Command] = [
+        replace(new, array=ArraySpec(0, 1)),
+        replace(new, after=(Dependency(other),)),
+        replace(new, schedule=None),
+        *[replace(new, spec=replace(new.spec, **change)) for change in changes],
+        submission("new", TaskSpec("noop", zone=BERLIN)),
+        submission("new", TaskSpec("noop"), after=(Dependency(1),)),
+        submission("new", TaskSpec("noop", inputs=("t1:a",))),
+        graph("new", GraphTask(new.spec)),
+    ]
+    for command in commands:
+        assert world.refused(command) == "invalid_request"
+    world.cancel(1)
+    world.refused(resubmission("new", 1))
