@@ -38,7 +38,7 @@ CREATED_BY_USERS = (RaftExecutor, Client, LocalCluster)
 
 VALUES = {
     "What you submit": "Submission ArrayRange Backoff Dependency Graph GraphTask GraphEdge",
-    "What you get": "Accepted Task TaskState Needs Attempt AttemptOutcome Job Status LogChunk",
+    "What you get": "Accepted Task TaskState Needs Usage Attempt AttemptOutcome Job Status LogChunk",
 }
 
 INTERNAL = {"batch", "prepare", "send", "on_end", "bind_to_thread"}

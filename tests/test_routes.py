@@ -76,14 +76,14 @@ ROUTES: dict[type[model.Record], dict[str, str]] = {
     },
     Attempt: {
         "number node slot token occupied_at_ms started_at_ms ended_at_ms outcome reason stopping extra_slots "
-        "exit_status": (f"{STORED} packed {SEEN}"),
+        "usage exit_status": (f"{STORED} packed {SEEN}"),
         "incarnation gpus": f"{STORED} packed {SEEN}",
         "seal": f"{STORED} packed",
     },
     Dependency: {"target job condition": f"log digest {STORED} {SEEN}"},
     Job: {
         "id name kind max_failures max_running first_task_id total pending running succeeded failed cancelled stopping "
-        "submitted_at_ms finished_at_ms": f"{STORED} {SEEN}",
+        "submitted_at_ms finished_at_ms usage": f"{STORED} {SEEN}",
         "changed_index": f"{STORED} {SEEN}",
         "forgotten uncreated returned": STORED,
     },
@@ -118,9 +118,9 @@ MOVED: dict[type[model.Record], str] = {
     Task: "id job_id state not_before_ms attempts failures crashes returns result reason finished_at_ms changed_index "
     "after output_files stored schedule",
     Attempt: "number node slot incarnation token occupied_at_ms started_at_ms ended_at_ms outcome reason stopping "
-    "extra_slots exit_status seal gpus",
+    "usage extra_slots exit_status seal gpus",
     Job: "id first_task_id total pending running succeeded failed cancelled forgotten stopping finished_at_ms "
-    "changed_index uncreated returned",
+    "changed_index uncreated returned usage",
     model.Node: "name store_id incarnation role health eligibility executing changed_index reserved "
     "waiting added_slots ended_at_ms invitation dismissal",
 }
@@ -133,6 +133,7 @@ PARTS = {
     model.ArraySpec,
     model.Backoff,
     model.Needs,
+    model.Usage,
     model.Parameter,
     model.Schedule,
     model.Value,

@@ -227,6 +227,16 @@ class Affected(Record):
     error: Exception | None
 
 
+class Usage(Record):
+    """The peak memory and the CPU time of an attempt. For a job: the highest peak, and the sum of all CPU times.
+
+    The peak is 0 if it was too little to measure. Without ``mem``, it is that of the largest process.
+    """
+
+    peak_memory_bytes: int = 0
+    cpu_ms: int = 0
+
+
 class Attempt(Record, kw_only=True):
     """One run of a task on a slot.
 
@@ -242,6 +252,7 @@ class Attempt(Record, kw_only=True):
         extra_slots: the other slots of a task that needs several.
         exit_status: how its program ended, as a shell shows it: 128 + N after signal N, and 126 or 127 if it could not
             be started. None if it has not ended, was not a program, or ended in a way that no node knows.
+        usage: what it has used. None if it has not ended, has crashed or was killed, or is a function without ``mem``.
         gpus: the names of the GPUs of the node that it has, wholly or in part.
     """
 
@@ -260,6 +271,7 @@ class Attempt(Record, kw_only=True):
     extra_slots: tuple[int, ...] = ()
     exit_status: int | None = None
     gpus: tuple[str, ...] = ()
+    usage: Usage | None = None
 
 
 class TaskResult(Record):
@@ -409,6 +421,7 @@ class Job(Answer):
     read: ReadInfo | None = None
     title: str = ""
     owner: str = ""
+    usage: Usage | None = None
 
     @property
     def task_ids(self) -> tuple[str, ...]:

@@ -20,10 +20,12 @@ from raftctl.client.models import (
     Job,
     ReadInfo,
     Task,
+    Usage,
 )
 from raftctl.views import data, failures, style
 from raftctl.views.reasons import Failures
 from raftd.base.cron import date_text
+from raftd.scheduler.resources import MIB, format_memory
 
 _COLUMNS = (("ID", 8), ("STATE", 10), ("NODE", 8), ("ATTEMPT", 8), ("TOOK", 8), ("SUBMITTED", 14))
 
@@ -149,6 +151,7 @@ def detail(task: Task, now: int) -> Group:
         ("submitted", _moment(task.submitted_at_ms, now)),
         ("not before", _moment(task.not_before_ms, now) if task.not_before_ms else None),
         ("finished", _moment(task.finished_at_ms, now) if task.finished_at_ms else None),
+        *_usage(next((one.usage for one in reversed(task.attempts) if one.usage), None)),
         ("result", _result(task)),
         ("input files", _lines(_input_names(task))),
         (
@@ -252,8 +255,19 @@ def job(found: Job, now: int, failed: Sequence[Failures] = ()) -> RenderableType
             ("at once", f"at most {count_of(found.max_running, 'task')}" if found.max_running else None),
             ("submitted", _moment(found.submitted_at_ms, now)),
             ("finished", _moment(found.finished_at_ms, now) if found.finished_at_ms else None),
+            *_usage(found.usage, " in one task", " in all"),
         ]
     )
+
+
+def _usage(usage: Usage | None, peak_of: str = "", time_of: str = "") -> list[tuple[str, str]]:
+    if usage is None:
+        return []
+    peak = format_memory(usage.peak_memory_bytes / MIB) + peak_of
+    return [
+        ("peak memory", peak if usage.peak_memory_bytes else "too little to measure"),
+        ("CPU time", format_duration(usage.cpu_ms) + time_of),
+    ]
 
 
 def _fields(fields: list[tuple[str, RenderableType | None]]) -> Table:

@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING
 from raftd.app.credentials import client_variables, member_node, worker_node
 from raftd.base.config import ALLOW_ALL, Config
 from raftd.base.filesystem import RealFileSystem
+from raftd.base.machine import gpu_variable
 from raftd.blobs.disk import DiskBlobs
 from raftd.blobs.local import LocalBlobs
 from raftd.blobs.packs import Packs
@@ -86,6 +87,7 @@ class Parts:
                 kinds=self.registry.offered(self._allow),
                 stall_timeouts_ms=self.registry.stall_timeouts_ms(),
                 client_variables=client_variables(config, local),
+                gpu_variable=gpu_variable(),
             ),
             incarnation=self.directory.incarnation,
             next_incarnation=self.next_incarnation,

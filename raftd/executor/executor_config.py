@@ -12,6 +12,7 @@ from pathlib import Path
 from typing import Protocol, TypeAlias
 
 from raftd.base.config import Config
+from raftd.base.machine import NVIDIA
 from raftd.scheduler.attach import AttachDown, AttachUp
 from raftd.scheduler.model import BlobRef
 from raftd.slot.usage import Limits
@@ -42,6 +43,7 @@ class ExecutorConfig:
         progress_ms: the shortest time between two progress messages.
         task_env: the environment of every task; None: this process's own, without RAFTD_* and RAFTCTL_*.
         client_variables: more environment variables with which clients in a task connect to the cluster.
+        gpu_variable: the environment variable that tells a task which GPUs it has.
     """
 
     node: Config
@@ -62,6 +64,7 @@ class ExecutorConfig:
     progress_ms: int = 500
     task_env: Mapping[str, str] | None = None
     client_variables: Mapping[str, str] = field(default_factory=dict)
+    gpu_variable: str = NVIDIA
 
     @property
     def limits(self) -> Limits:

@@ -56,7 +56,7 @@ from raftd.executor.slot_states import (
     SlotProcess,
 )
 from raftd.scheduler.attach import MAX_WAITING, Assignment, AttemptEnded
-from raftd.scheduler.model import AttemptOutcome, BlobRef, FencingToken, StopReason
+from raftd.scheduler.model import KILLED_AFTER_GRACE, AttemptOutcome, BlobRef, FencingToken, StopReason
 
 IDLE_MS = 10_000
 """How long to keep the process of an added slot after its last attempt, because the next one often comes soon."""
@@ -70,8 +70,6 @@ SIGTERM_WAIT_MS = 1_000
 
 TERM_MARGIN_MS = 250
 """Added to the grace period, so that the end of a task that ends at the last moment can still be reported."""
-
-KILLED = "killed after the grace period"
 
 
 class SlotPort(Protocol):
@@ -139,7 +137,7 @@ class SlotCore:
         name: the name of the node.
         slot_count: how many slots the node has without added ones.
         kinds: the kinds of task that the node offers.
-        stop_grace_ms: the time between SIGTERM and SIGKILL.
+        stop_grace_ms: the time between SIGTERM and SIGKILL, for attempts that do not have their own.
     """
 
     def __init__(
@@ -287,7 +285,11 @@ class SlotCore:
                     self._finish(attempt, AttemptOutcome.LOST)
 
     def shut_down(self, why: str, grace_ms: int) -> None:
-        """Stop all attempts and accept no more, because this node shuts down."""
+        """Stop all attempts and accept no more, because this node shuts down.
+
+        Args:
+            grace_ms: the time until SIGKILL, also for attempts that have asked for more and are already being stopped.
+        """
         self._closed = True
         attempts = list(self._attempts.values())
         with self._queues_taken_back(attempts):
@@ -295,6 +297,8 @@ class SlotCore:
                 # If no user has cancelled the task, the scheduler treats this outcome as a returned attempt, and starts
                 # the task elsewhere without using up one of its retries.
                 self._begin_stop(attempt, AttemptOutcome.CANCELLED, why, grace_ms)
+                if attempt.phase is Phase.SENT and attempt.kill_at_ms > self._port.now_ms() + grace_ms:
+                    self._begin_grace(attempt, grace_ms, "when its node shut down")
 
     # --- events from the slots --------------------------------------------------------------------------------------
 
@@ -367,7 +371,7 @@ class SlotCore:
         """Stop an attempt that runs, and let it fail for this reason. Return False if it has ended or is stopping."""
         if attempt.phase is not Phase.SENT or attempt.stop_outcome is not None:
             return False
-        self._begin_stop(attempt, AttemptOutcome.FAILED, why, self._grace_ms)
+        self._begin_stop(attempt, AttemptOutcome.FAILED, why, self._grace_of(attempt))
         return True
 
     def signal(self, token: FencingToken, number: int) -> bool:
@@ -513,7 +517,10 @@ class SlotCore:
         why = ""
         if reason is StopReason.TIMED_OUT:
             why = f"ran longer than its timeout of {attempt.assignment.run_timeout_ms / 1000:g} s"
-        self._begin_stop(attempt, STOPPED_AS[reason], why, self._grace_ms)
+        self._begin_stop(attempt, STOPPED_AS[reason], why, self._grace_of(attempt))
+
+    def _grace_of(self, attempt: Attempt) -> int:
+        return attempt.assignment.grace_ms or self._grace_ms
 
     def _time_out(self, attempt: Attempt) -> None:
         with self._queues_taken_back([attempt]):
@@ -528,12 +535,20 @@ class SlotCore:
         attempt.stop_outcome, attempt.stop_reason = outcome, why
         if attempt.phase is Phase.SENT:
             self._port.stop(attempt)
-            self._start_timer(attempt, grace_ms + TERM_MARGIN_MS, lambda: self._end_grace(attempt))
+            self._begin_grace(attempt, grace_ms, f"within the grace period of {grace_ms / 1000:g} s")
         else:
             self._finish(attempt, outcome, why)
 
-    def _end_grace(self, attempt: Attempt) -> None:
+    def _begin_grace(self, attempt: Attempt, grace_ms: int, when: str) -> None:
+        attempt.kill_at_ms = self._port.now_ms() + grace_ms
+        self._start_timer(attempt, grace_ms + TERM_MARGIN_MS, lambda: self._end_grace(attempt, when))
+
+    def _end_grace(self, attempt: Attempt, when: str) -> None:
         with self._queues_taken_back([attempt]):
+            if self._is_latest(attempt):
+                # Set the reason now: the slot may still report that its program was killed, before it is killed itself.
+                killed = f"{KILLED_AFTER_GRACE} {when}"
+                attempt.stop_reason = f"{attempt.stop_reason}; {killed}" if attempt.stop_reason else killed
             self._kill(attempt)
 
     def _is_latest(self, attempt: Attempt) -> bool:
@@ -545,8 +560,6 @@ class SlotCore:
         """Kill the slot's process, if it runs this attempt."""
         slot = self._slots[attempt.assignment.slot]
         if self._is_latest(attempt):
-            # Set the reason now: the slot may still report that its program was killed, before it is killed itself.
-            attempt.stop_reason = attempt.stop_reason or KILLED
             slot.process = SlotProcess.DYING
             self._port.kill(slot.index)
 

@@ -14,6 +14,7 @@ from typing import Protocol
 
 from raftd.executor.attach_loop import AttachLoop
 from raftd.executor.executor_config import Clock, ExecutorConfig
+from raftd.executor.idle_interpreters import IdleInterpreters
 from raftd.executor.memory import OomMonitor
 from raftd.executor.slot_core import SlotCore, SlotPort
 from raftd.executor.slot_link import Results, SlotLink
@@ -39,6 +40,7 @@ from raftd.slot.frames import (
     SignalRequest,
     StopRequest,
     StoreBlob,
+    owner_of,
 )
 from raftd.slot.shared_memory import remove_left
 from raftd.slot.usage import describe_status, limit_error
@@ -92,6 +94,7 @@ class SlotPool(SlotPort):
         self._links: dict[int, SlotLink] = {}  # the connection to the process of each slot that has one
         self._outputs: dict[Attempt, AttemptOutput] = {}
         self._storing: dict[Attempt, asyncio.Task[None]] = {}
+        self._idle = IdleInterpreters()
         self._work_dir = config.node.data_dir.absolute() / "work"
         self.core = SlotCore(self, config.name, config.node.slots, config.kinds, config.node.stop_grace_ms)
         self.control: SlotControl
@@ -312,6 +315,7 @@ class SlotPool(SlotPort):
             self._outputs.pop(attempt).end()
         if attempt in self._storing:
             self._storing.pop(attempt).cancel()
+        self._idle.on_ended(attempt)
         self.attach.on_ended(ended, can_wait)
 
     def report_waiting(self) -> None:
@@ -325,7 +329,7 @@ class SlotPool(SlotPort):
     def _request_for(self, attempt: Attempt, deadline_ms: int) -> RunRequest:
         """Return the message that starts an attempt on its slot."""
         assignment, config = attempt.assignment, self._config
-        return RunRequest(
+        request = RunRequest(
             task_id=assignment.task_id,
             attempt=assignment.attempt,
             token=attempt.token_text,
@@ -356,4 +360,10 @@ class SlotPool(SlotPort):
             is_last=assignment.is_last,
             limits_output=config.node.task_output_bytes > 0,
             allows_code="shell" in config.kinds or "python" in config.kinds,
+            memory_bytes=assignment.memory_bytes,
+            grace_ms=assignment.grace_ms,
         )
+        if assignment.gpus or assignment.memory_bytes:
+            request.gpus, request.gpu_variable = assignment.gpus, config.gpu_variable
+            request.end_first = self._idle.make_room(attempt, owner_of(request))
+        return request

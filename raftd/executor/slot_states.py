@@ -11,7 +11,7 @@ from typing import Literal, Protocol
 from msgspec import Struct, field
 
 from raftd.scheduler.attach import Assignment, AttemptEnded
-from raftd.scheduler.model import AttemptOutcome, BlobRef, FencingToken, StopReason
+from raftd.scheduler.model import AttemptOutcome, BlobRef, FencingToken, StopReason, Usage
 
 STOPPED_AS = {
     StopReason.CANCELLED: AttemptOutcome.CANCELLED,
@@ -84,6 +84,8 @@ class Report(Protocol):
     output_files: dict[str, tuple[str, int]]
     exit_status: int | None
     killed: str
+    usage: tuple[int, int] | None
+    interpreter: tuple[int, int] | None
 
 
 class Attempt(Struct, eq=False):
@@ -95,6 +97,7 @@ class Attempt(Struct, eq=False):
         stopping: why the leader wants it to stop.
         stop_outcome: the outcome that it gets because it was stopped; None if it was not.
         stop_reason: the reason that goes with ``stop_outcome``.
+        kill_at_ms: when its grace period ends; 0 if it has none.
         discarded: whether the cluster ignores the attempt from now on, for example because the lease has expired. Then
             its end is not reported.
         report: the report of its end, which is handled later.
@@ -108,6 +111,7 @@ class Attempt(Struct, eq=False):
     stopping: StopReason | None = None
     stop_outcome: AttemptOutcome | None = None
     stop_reason: str = ""
+    kill_at_ms: int = 0
     discarded: bool = False
     fraction: float = -1.0
     message: str = ""
@@ -126,6 +130,7 @@ class Attempt(Struct, eq=False):
         report = self.report
         output_files: tuple[tuple[str, BlobRef], ...] = ()
         exit_status = None if report is None else report.exit_status
+        usage = None if report is None or report.usage is None else Usage(*report.usage)
         if report is None:
             started_ms, ended_ms = self.started_at_ms, now_ms if self.started_at_ms else 0
         else:
@@ -142,7 +147,7 @@ class Attempt(Struct, eq=False):
                 )
         ids = (self.assignment.task_id, self.assignment.attempt, self.assignment.token)
         return AttemptEnded(
-            *ids, outcome, reason, result, (), started_ms, ended_ms, output_files, exit_status
+            *ids, outcome, reason, result, (), started_ms, ended_ms, output_files, exit_status, usage
         )
 
     def snapshot(self) -> RunningAttempt:

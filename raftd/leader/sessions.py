@@ -15,6 +15,7 @@ import asyncio
 import logging
 from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Sequence
 from contextlib import suppress
+from functools import partial
 from typing import Any
 
 from msgspec.structs import replace
@@ -62,7 +63,7 @@ from raftd.scheduler.attach import (
 )
 from raftd.scheduler.commands import Command, ForgetNode, NodeLost, SetWaiting
 from raftd.scheduler.file_names import STDIN
-from raftd.scheduler.model import MAX_DURATION_MS, FencingToken, Health
+from raftd.scheduler.model import MAX_DURATION_MS, FencingToken, Health, Task
 from raftd.scheduler.model import Node as Executor
 from raftd.scheduler.nodes import still_leaving
 from raftd.scheduler.queries import assignments
@@ -75,6 +76,8 @@ from raftd.scheduler.replies import (
     Refused,
     StopRequested,
 )
+from raftd.scheduler.resources import MIB
+from raftd.scheduler.room import offered
 from raftd.security.attempt_tokens import new_seal
 
 log = logging.getLogger(__name__)
@@ -194,7 +197,7 @@ class Sessions:
                 case Assigned():
                     session = self._registered(effect.node, effect.incarnation)
                     if session is not None:
-                        starts.setdefault(session, []).append(session.assignment(effect.task))
+                        starts.setdefault(session, []).append(self._assignment(session, effect.task))
                 case StopRequested():
                     session = self._registered(effect.node, effect.incarnation)
                     if session is not None:
@@ -376,7 +379,16 @@ class Sessions:
     def _desired(self, session: Session) -> tuple[Assignment, ...]:
         # A node that was unreachable must register again, but it keeps its attempts.
         known = self._known(session.hello) is not None
-        return assignments(self._member.state, session.hello.name, session.assignment) if known else ()
+        return (
+            assignments(self._member.state, session.hello.name, partial(self._assignment, session))
+            if known
+            else ()
+        )
+
+    def _assignment(self, session: Session, task: Task) -> Assignment:
+        made = session.assignment(task)
+        node = self._member.state.nodes.get(session.hello.name) if made.memory_bytes else None
+        return made if node is None else replace(made, node_memory_bytes=offered(node)[0] * MIB)
 
     async def _read(self, session: Session, incoming: AsyncIterator[AttachUp]) -> None:
         """Handle the executor's messages until the stream ends."""

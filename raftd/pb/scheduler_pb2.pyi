@@ -1324,9 +1324,35 @@ class KeepAliveResponse(_message.Message):
 Global___KeepAliveResponse: _TypeAlias = KeepAliveResponse  # noqa: Y015
 
 @_typing.final
-class Attempt(_message.Message):
-    """--- read -----------------------------------------------------------------------------------------------------------"""
+class Usage(_message.Message):
+    """--- read -----------------------------------------------------------------------------------------------------------
 
+    What an attempt has used. For a job: the highest peak and the sum of the CPU times of all its attempts.
+    """
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    PEAK_MEMORY_BYTES_FIELD_NUMBER: _builtins.int
+    CPU_MS_FIELD_NUMBER: _builtins.int
+    peak_memory_bytes: _builtins.int
+    """0 = too little to measure"""
+    cpu_ms: _builtins.int
+    def __init__(
+        self,
+        *,
+        peak_memory_bytes: _builtins.int = ...,
+        cpu_ms: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["cpu_ms", b"cpu_ms", "peak_memory_bytes", b"peak_memory_bytes"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___Usage: _TypeAlias = Usage  # noqa: Y015
+
+@_typing.final
+class Attempt(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
     NUMBER_FIELD_NUMBER: _builtins.int
@@ -1344,6 +1370,7 @@ class Attempt(_message.Message):
     EXTRA_SLOTS_FIELD_NUMBER: _builtins.int
     EXIT_STATUS_FIELD_NUMBER: _builtins.int
     GPUS_FIELD_NUMBER: _builtins.int
+    USAGE_FIELD_NUMBER: _builtins.int
     number: _builtins.int
     node: _builtins.str
     slot: _builtins.int
@@ -1372,6 +1399,10 @@ class Attempt(_message.Message):
     def gpus(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """the names of the GPUs of the node that it has, wholly or in part"""
 
+    @_builtins.property
+    def usage(self) -> Global___Usage:
+        """absent before its end, and if it was not measured"""
+
     def __init__(
         self,
         *,
@@ -1390,10 +1421,11 @@ class Attempt(_message.Message):
         extra_slots: _abc.Iterable[_builtins.int] | None = ...,
         exit_status: _builtins.int | None = ...,
         gpus: _abc.Iterable[_builtins.str] | None = ...,
+        usage: Global___Usage | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["_exit_status", b"_exit_status", "exit_status", b"exit_status", "fencing_token", b"fencing_token"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_exit_status", b"_exit_status", "exit_status", b"exit_status", "fencing_token", b"fencing_token", "usage", b"usage"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_exit_status", b"_exit_status", "ended_at_ms", b"ended_at_ms", "exit_status", b"exit_status", "extra_slots", b"extra_slots", "fencing_token", b"fencing_token", "gpus", b"gpus", "incarnation", b"incarnation", "node", b"node", "number", b"number", "occupied_at_ms", b"occupied_at_ms", "outcome", b"outcome", "reason", b"reason", "reserved", b"reserved", "slot", b"slot", "started_at_ms", b"started_at_ms", "stopping", b"stopping"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_exit_status", b"_exit_status", "ended_at_ms", b"ended_at_ms", "exit_status", b"exit_status", "extra_slots", b"extra_slots", "fencing_token", b"fencing_token", "gpus", b"gpus", "incarnation", b"incarnation", "node", b"node", "number", b"number", "occupied_at_ms", b"occupied_at_ms", "outcome", b"outcome", "reason", b"reason", "reserved", b"reserved", "slot", b"slot", "started_at_ms", b"started_at_ms", "stopping", b"stopping", "usage", b"usage"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__exit_status: _TypeAlias = _typing.Literal["exit_status"]  # noqa: Y015
     _WhichOneofArgType__exit_status: _TypeAlias = _typing.Literal["_exit_status", b"_exit_status"]  # noqa: Y015
@@ -1727,6 +1759,7 @@ class Job(_message.Message):
     MAX_RUNNING_FIELD_NUMBER: _builtins.int
     TITLE_FIELD_NUMBER: _builtins.int
     OWNER_FIELD_NUMBER: _builtins.int
+    USAGE_FIELD_NUMBER: _builtins.int
     job_id: _builtins.str
     name: _builtins.str
     kind: _builtins.str
@@ -1752,6 +1785,10 @@ class Job(_message.Message):
     """how to show it to people: its name, or else the program and the arguments of its tasks"""
     owner: _builtins.str
     """of its tasks"""
+    @_builtins.property
+    def usage(self) -> Global___Usage:
+        """of the attempts that have ended"""
+
     def __init__(
         self,
         *,
@@ -1774,10 +1811,11 @@ class Job(_message.Message):
         max_running: _builtins.int = ...,
         title: _builtins.str = ...,
         owner: _builtins.str = ...,
+        usage: Global___Usage | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["usage", b"usage"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["cancelled", b"cancelled", "changed_index", b"changed_index", "failed", b"failed", "finished_at_ms", b"finished_at_ms", "first_task_id", b"first_task_id", "graph", b"graph", "job_id", b"job_id", "kind", b"kind", "max_failures", b"max_failures", "max_running", b"max_running", "name", b"name", "owner", b"owner", "pending", b"pending", "running", b"running", "stopping", b"stopping", "submitted_at_ms", b"submitted_at_ms", "succeeded", b"succeeded", "title", b"title", "total", b"total"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["cancelled", b"cancelled", "changed_index", b"changed_index", "failed", b"failed", "finished_at_ms", b"finished_at_ms", "first_task_id", b"first_task_id", "graph", b"graph", "job_id", b"job_id", "kind", b"kind", "max_failures", b"max_failures", "max_running", b"max_running", "name", b"name", "owner", b"owner", "pending", b"pending", "running", b"running", "stopping", b"stopping", "submitted_at_ms", b"submitted_at_ms", "succeeded", b"succeeded", "title", b"title", "total", b"total", "usage", b"usage"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -3301,6 +3339,7 @@ class AttemptEnded(_message.Message):
     ENDED_AT_MS_FIELD_NUMBER: _builtins.int
     OUTPUT_FILES_FIELD_NUMBER: _builtins.int
     EXIT_STATUS_FIELD_NUMBER: _builtins.int
+    USAGE_FIELD_NUMBER: _builtins.int
     task_id: _builtins.str
     attempt: _builtins.int
     outcome: Global___AttemptOutcome.ValueType
@@ -3320,6 +3359,8 @@ class AttemptEnded(_message.Message):
 
     @_builtins.property
     def output_files(self) -> _containers.MessageMap[_builtins.str, Global___BlobRef]: ...
+    @_builtins.property
+    def usage(self) -> Global___Usage: ...
     def __init__(
         self,
         *,
@@ -3334,10 +3375,11 @@ class AttemptEnded(_message.Message):
         ended_at_ms: _builtins.int = ...,
         output_files: _abc.Mapping[_builtins.str, Global___BlobRef] | None = ...,
         exit_status: _builtins.int | None = ...,
+        usage: Global___Usage | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["_exit_status", b"_exit_status", "exit_status", b"exit_status", "result", b"result", "token", b"token"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_exit_status", b"_exit_status", "exit_status", b"exit_status", "result", b"result", "token", b"token", "usage", b"usage"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_exit_status", b"_exit_status", "attempt", b"attempt", "blob_holders", b"blob_holders", "ended_at_ms", b"ended_at_ms", "exit_status", b"exit_status", "outcome", b"outcome", "output_files", b"output_files", "reason", b"reason", "result", b"result", "started_at_ms", b"started_at_ms", "task_id", b"task_id", "token", b"token"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_exit_status", b"_exit_status", "attempt", b"attempt", "blob_holders", b"blob_holders", "ended_at_ms", b"ended_at_ms", "exit_status", b"exit_status", "outcome", b"outcome", "output_files", b"output_files", "reason", b"reason", "result", b"result", "started_at_ms", b"started_at_ms", "task_id", b"task_id", "token", b"token", "usage", b"usage"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__exit_status: _TypeAlias = _typing.Literal["exit_status"]  # noqa: Y015
     _WhichOneofArgType__exit_status: _TypeAlias = _typing.Literal["_exit_status", b"_exit_status"]  # noqa: Y015
@@ -3559,6 +3601,7 @@ class Assignment(_message.Message):
     GPUS_FIELD_NUMBER: _builtins.int
     MEMORY_BYTES_FIELD_NUMBER: _builtins.int
     GRACE_MS_FIELD_NUMBER: _builtins.int
+    NODE_MEMORY_BYTES_FIELD_NUMBER: _builtins.int
     task_id: _builtins.str
     attempt: _builtins.int
     slot: _builtins.int
@@ -3580,6 +3623,8 @@ class Assignment(_message.Message):
     """it fails if it uses more; 0 = no limit"""
     grace_ms: _builtins.int
     """time between SIGTERM and SIGKILL; 0 = that of the node"""
+    node_memory_bytes: _builtins.int
+    """the memory that the node offers, if memory_bytes is set"""
     @_builtins.property
     def token(self) -> Global___FencingToken: ...
     @_builtins.property
@@ -3626,10 +3671,11 @@ class Assignment(_message.Message):
         gpus: _abc.Iterable[_builtins.str] | None = ...,
         memory_bytes: _builtins.int = ...,
         grace_ms: _builtins.int = ...,
+        node_memory_bytes: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_array_index", b"_array_index", "array_index", b"array_index", "token", b"token"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_array_index", b"_array_index", "access_token", b"access_token", "args", b"args", "array_index", b"array_index", "attempt", b"attempt", "complete_output", b"complete_output", "env", b"env", "extra_slots", b"extra_slots", "files", b"files", "gpus", b"gpus", "grace_ms", b"grace_ms", "is_last", b"is_last", "job_id", b"job_id", "kind", b"kind", "memory_bytes", b"memory_bytes", "outputs", b"outputs", "payload", b"payload", "priority", b"priority", "program", b"program", "run_timeout_ms", b"run_timeout_ms", "slot", b"slot", "stop", b"stop", "task_id", b"task_id", "token", b"token"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_array_index", b"_array_index", "access_token", b"access_token", "args", b"args", "array_index", b"array_index", "attempt", b"attempt", "complete_output", b"complete_output", "env", b"env", "extra_slots", b"extra_slots", "files", b"files", "gpus", b"gpus", "grace_ms", b"grace_ms", "is_last", b"is_last", "job_id", b"job_id", "kind", b"kind", "memory_bytes", b"memory_bytes", "node_memory_bytes", b"node_memory_bytes", "outputs", b"outputs", "payload", b"payload", "priority", b"priority", "program", b"program", "run_timeout_ms", b"run_timeout_ms", "slot", b"slot", "stop", b"stop", "task_id", b"task_id", "token", b"token"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__array_index: _TypeAlias = _typing.Literal["array_index"]  # noqa: Y015
     _WhichOneofArgType__array_index: _TypeAlias = _typing.Literal["_array_index", b"_array_index"]  # noqa: Y015

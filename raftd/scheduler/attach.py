@@ -24,7 +24,16 @@ from dataclasses import dataclass
 
 from raftd import __version__
 from raftd.base.formats import FORMAT
-from raftd.scheduler.model import AttemptOutcome, BlobRef, FencingToken, JobId, Record, StopReason, TaskId
+from raftd.scheduler.model import (
+    AttemptOutcome,
+    BlobRef,
+    FencingToken,
+    JobId,
+    Record,
+    StopReason,
+    TaskId,
+    Usage,
+)
 
 MAX_ATTEMPT_LEASE_MS = 600_000
 """The longest lease of an attempt, unless the lease of its node is longer. A task waits this long at most, before it
@@ -105,7 +114,7 @@ class AttemptEnded(Message):
         blob_holders: the nodes that have the result. Empty if the log lists them already, as it does for a result that
             the executor has stored.
         started_at_ms, ended_at_ms: on the executor's monotonic clock; 0 if the attempt was not started.
-        exit_status: as in ``Attempt``.
+        exit_status, usage: as in ``Attempt``.
     """
 
     task_id: TaskId
@@ -119,6 +128,7 @@ class AttemptEnded(Message):
     ended_at_ms: int
     output_files: tuple[tuple[str, BlobRef], ...] = ()
     exit_status: int | None = None
+    usage: Usage | None = None
 
 
 class AttachUp(Message):
@@ -154,6 +164,7 @@ class Assignment(Message):
         gpus: the names of the GPUs that the attempt may use; empty if the task has asked for none.
         memory_bytes: the attempt fails if it uses more; 0 if the task has asked for no memory.
         grace_ms: the time between SIGTERM and SIGKILL; 0 means that of the node.
+        node_memory_bytes: the memory that the node offers, if the task has asked for memory. Operators can change it.
     """
 
     task_id: TaskId
@@ -180,6 +191,7 @@ class Assignment(Message):
     gpus: tuple[str, ...] = ()
     memory_bytes: int = 0
     grace_ms: int = 0
+    node_memory_bytes: int = 0
 
 
 class Welcome(Message):

@@ -22,6 +22,7 @@ from msgspec.structs import replace
 from raftd.scheduler.blob_records import is_valid_ref, record_holders
 from raftd.scheduler.commands import Occupy, OccupyNew, Vacate
 from raftd.scheduler.model import (
+    KILLED_AFTER_GRACE,
     MAX_FILE_NAME_CHARS,
     MAX_FILES,
     MAX_REASON_CHARS,
@@ -39,6 +40,7 @@ from raftd.scheduler.model import (
     Task,
     TaskSpec,
     TaskState,
+    Usage,
 )
 from raftd.scheduler.replies import (
     CHANGE_TO,
@@ -164,6 +166,8 @@ def settle(task: Task, outcome: AttemptOutcome, reason: str, crash_limit: int, r
     if outcome is AttemptOutcome.SUCCEEDED:
         return Settlement(TaskState.SUCCEEDED, Charge.NOTHING, 0, "")
     if attempt.stopping is StopReason.CANCELLED:
+        if attempt.reason and KILLED_AFTER_GRACE in reason:
+            return Settlement(TaskState.CANCELLED, Charge.NOTHING, 0, f"{attempt.reason}; {reason}")
         return Settlement(TaskState.CANCELLED, Charge.NOTHING, 0, attempt.reason or reason)
     if attempt.stopping is StopReason.DRAINED:
         # The attempt was stopped because its node is drained. So its outcome says nothing about the task.
@@ -343,11 +347,24 @@ def vacate(ctx: ApplyContext, command: Vacate) -> Reply:
     times_ms = None
     if command.started_at_ms:
         times_ms = slots.record_run(attempt.slots, command.started_at_ms, command.ended_at_ms, ctx.now_ms)
-    ended = end_attempt(ctx, task, outcome, reason, result, output_files, times_ms, command.exit_status)
+    ended = end_attempt(
+        ctx, task, outcome, reason, result, output_files, times_ms, command.exit_status, command.usage
+    )
+    if command.usage is not None and task.job_id is not None:
+        _add_usage(ctx, task.job_id, command.usage)
     if isinstance(ended.result, BlobRef):
         record_holders(state, ended.result, command.blob_holders)
     slots.remove(attempt.slots, task.id)
     return Vacated(task.id, ended.state)
+
+
+def _add_usage(ctx: ApplyContext, job_id: int, usage: Usage) -> None:
+    """Add what an attempt has used to the figures of its job, which may have too many tasks to read them all."""
+    job = ctx.state.jobs[job_id]
+    before = job.usage or Usage()
+    peak_bytes = max(before.peak_memory_bytes, usage.peak_memory_bytes)
+    total = Usage(peak_bytes, min(before.cpu_ms + usage.cpu_ms, MAX_TIME_MS))
+    ctx.state.put_job(replace(job, usage=total, changed_index=ctx.index))
 
 
 def write_slots(ctx: ApplyContext) -> None:
@@ -398,6 +415,7 @@ def end_attempt(
     output_files: tuple[tuple[str, BlobRef], ...] = (),
     times_ms: tuple[int, int] | None = None,
     exit_status: int | None = None,
+    usage: Usage | None = None,
 ) -> Task:
     """End the current attempt of a running or reserved task and update the task. The caller frees the slot.
 
@@ -420,6 +438,7 @@ def end_attempt(
         outcome=outcome,
         reason=reason or attempt.reason,
         exit_status=exit_status,
+        usage=usage,
         seal=b"",
     )
     settled = _settled_task(ctx, task, ended, settlement, result)

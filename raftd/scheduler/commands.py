@@ -28,6 +28,7 @@ from raftd.scheduler.model import (
     StopReason,
     TaskSpec,
     TaskState,
+    Usage,
 )
 
 
@@ -289,6 +290,7 @@ class Vacate(Record, tag=4):
     ended_at_ms: int = 0
     output_files: tuple[tuple[str, BlobRef], ...] = ()
     exit_status: int | None = None
+    usage: Usage | None = None
 
 
 class Cancel(Record, tag=5):

@@ -44,6 +44,9 @@ WHOLE_GPU = 1_000
 MAX_GRACE_MS = 600_000
 """The longest time between SIGTERM and SIGKILL that a task may ask for."""
 
+KILLED_AFTER_GRACE = "killed because it had not ended"
+"""The reason of an attempt contains these words if its grace period has passed."""
+
 MAX_LABELS = 64
 """The maximum number of labels of one node, and of labels that one task may require."""
 
@@ -446,6 +449,17 @@ class ArraySpec(Record):
         return (*range(self.first_index, self.last_index + 1), *self.further_indexes)
 
 
+class Usage(Record):
+    """What an attempt has used. For a job: the highest peak and the sum of the CPU times of all its attempts.
+
+    Attributes:
+        peak_memory_bytes: 0 if it was too little to measure.
+    """
+
+    peak_memory_bytes: int = 0
+    cpu_ms: int = 0
+
+
 class Attempt(Record):
     """One attempt to run a task on a slot.
 
@@ -463,6 +477,7 @@ class Attempt(Record):
             be started. None if it was not a program, or if its status is unknown.
         seal: with it, members check its access token (``raftd.security.attempt_tokens``). Empty after its end.
         gpus: the names of the GPUs of the node that it has, wholly or in part.
+        usage: what it has used, after its end; None if that was not measured.
     """
 
     number: int
@@ -480,6 +495,7 @@ class Attempt(Record):
     exit_status: int | None = None
     seal: bytes = b""
     gpus: tuple[str, ...] = ()
+    usage: Usage | None = None
 
     @property
     def slots(self) -> tuple[int, ...]:
@@ -570,6 +586,7 @@ class Job(Record):
             or as cancelled if the job is ``stopping``: then they will never have a record.
         returned: files of tasks whose records were deleted before the job has ended. They are kept until then, because
             later tasks may need them.
+        usage: what the ended attempts of its tasks have used; None if that was measured for none of them.
     """
 
     id: JobId
@@ -591,6 +608,7 @@ class Job(Record):
     max_running: int = 0
     uncreated: int = 0
     returned: tuple[ReceivedFile, ...] = ()
+    usage: Usage | None = None
 
     @property
     def unfinished_count(self) -> int:

@@ -35,7 +35,7 @@ _SHOWN = {
     ),
     Attempt: (
         "number", "node", "slot", "extra_slots", "incarnation", "token", "occupied_at_ms", "started_at_ms",
-        "ended_at_ms", "outcome", "stopping", "gpus",
+        "ended_at_ms", "outcome", "stopping", "usage", "gpus",
     ),
 }  # fmt: skip
 """The fields of other owners' tasks that are shown. Arguments can contain digests, and reasons can quote output."""

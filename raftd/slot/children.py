@@ -6,6 +6,7 @@ A slot has one thread and runs no code of users. So only this module starts no p
 from __future__ import annotations
 
 import os
+import resource
 import select
 import signal
 from collections.abc import Iterable, Mapping
@@ -15,6 +16,10 @@ from raftd.slot import kernel
 
 _PARENT_CHECK_MS = 1_000
 """How often to check whether the supervisor is alive. macOS sends no signal when a parent process dies."""
+
+_MAXRSS_BYTES = 1024 if kernel.LINUX else 1
+_INEXACT_BYTES = 2 << 20
+"""The kernel's counts of resident memory may be wrong by about this much."""
 
 
 class Children:
@@ -30,14 +35,16 @@ class Children:
         idle: the interpreters that ``wait`` kills when their program ends, each with a descriptor that shows this.
         was_terminated: whether this process has received SIGTERM since the caller last set this to False. The
             supervisor sends it to stop the attempt, and systemd to stop the node.
-        cpu_ms: the CPU time of all children that have ended, except those in ``kept``.
+        cpu_ms, peak_bytes: the CPU time of the processes that have ended since ``count_from_zero``, and the peak memory
+            of the largest one. Interpreters do not count.
     """
 
     def __init__(self, supervisor: int) -> None:
         self.kept: set[int] = set()
         self.idle: dict[int, int] = {}
         self.was_terminated = False
-        self.cpu_ms = 0
+        self.cpu_ms = self.peak_bytes = 0
+        self._counts_orphans = True  # False if they may be those of an interpreter that has ended
         self._supervisor = supervisor
         self._pid = os.getpid()
         self._statuses: dict[int, int] = {}  # of children in ``kept`` and awaited ones that have ended
@@ -98,9 +105,22 @@ class Children:
                 # `kill_others` would also find them, but a program may be running.
                 kernel.send_signal(kernel.descendants((pid,), kernel.process_table()), signal.SIGKILL)
                 self.kill(pid)
+                self._counts_orphans = False
         if not kernel.LINUX:
             self._exit_if_orphaned()
         return readable
+
+    def count_from_zero(self) -> None:
+        """Begin to count what the processes of the next program use."""
+        self.cpu_ms = self.peak_bytes = 0
+        self._counts_orphans = True
+
+    def _count(self, usage: resource.struct_rusage) -> None:
+        self.cpu_ms += round(1000 * (usage.ru_utime + usage.ru_stime))
+        # The peak of a child begins with that of this process, also after exec. So a small one says nothing.
+        peak_bytes = usage.ru_maxrss * _MAXRSS_BYTES
+        if peak_bytes > resource.getrusage(resource.RUSAGE_SELF).ru_maxrss * _MAXRSS_BYTES + _INEXACT_BYTES:
+            self.peak_bytes = max(self.peak_bytes, peak_bytes)
 
     def has_ended(self, pid: int) -> bool:
         """Return whether a child has ended. ``status_of`` returns its status then."""
@@ -116,8 +136,9 @@ class Children:
             if ended in self.kept:
                 # Its children are now those of this process. They must not count as those of a running program.
                 kernel.send_signal((-ended,), signal.SIGKILL)
-            else:
-                self.cpu_ms += int(1000 * (usage.ru_utime + usage.ru_stime))
+                self._counts_orphans = False
+            elif ended == pid or self._counts_orphans:
+                self._count(usage)
         return pid in self._statuses or not _is_child(pid)
 
     def status_of(self, pid: int) -> int | None:
@@ -160,7 +181,8 @@ class Children:
             names |= {pid: name for pid in tree if pid in table and (name := kernel.name_of(pid))}
             refused |= kernel.send_signal(tree, signal.SIGKILL)
             for pid in to_kill - refused:
-                _reap(pid)
+                if (usage := _reap(pid)) is not None and self._counts_orphans:
+                    self._count(usage)
         return {pid: name for pid, name in names.items() if pid not in refused}
 
 
@@ -173,8 +195,8 @@ def _is_child(pid: int) -> bool:
     return True
 
 
-def _reap(pid: int) -> None:
+def _reap(pid: int) -> resource.struct_rusage | None:
     try:
-        os.waitpid(pid, 0)
+        return os.wait4(pid, 0)[2]
     except ChildProcessError:
-        return  # something else has reaped it
+        return None  # something else has reaped it

@@ -13,12 +13,13 @@ import struct
 from collections import deque
 from collections.abc import Mapping, Sequence
 from pathlib import Path
-from typing import Any, Literal, TypeAlias, TypeVar
+from typing import Any, Literal, NamedTuple, TypeAlias, TypeVar
 
 import msgspec
 
 from raftd.base.replacing import replacing
-from raftd.scheduler.file_names import SURROUNDINGS_VARIABLE
+from raftd.scheduler.file_names import PROJECT, SURROUNDINGS_VARIABLE
+from raftd.slot.kernel import ProcessId
 from raftd.slot.stdio import OwnDescriptor
 from raftd.slot.usage import NONE, Limits
 
@@ -52,6 +53,9 @@ class RunRequest(Frame, tag=1):
         is_last: as in ``raftd.scheduler.attach.Assignment``.
         limits_output: whether raftd lets the attempt fail if it prints too much. It may notice that after the end.
         allows_code: whether the node offers programs or functions. If not, nothing else may run code of the submitter.
+        gpus, memory_bytes, grace_ms: as in ``raftd.scheduler.attach.Assignment``.
+        gpu_variable: the environment variable that gets ``gpus``.
+        end_first: idle interpreters of any slot that must have ended before the attempt begins.
     """
 
     task_id: int
@@ -77,6 +81,11 @@ class RunRequest(Frame, tag=1):
     is_last: bool = False
     limits_output: bool = False
     allows_code: bool = True
+    gpus: tuple[str, ...] = ()
+    gpu_variable: str = ""
+    memory_bytes: int = 0
+    grace_ms: int = 0
+    end_first: tuple[ProcessId, ...] = ()
 
     def environment(self, submitted: Mapping[bytes, bytes]) -> dict[str, str]:
         """Return the environment variables that the attempt gets in addition to those that its submitter has sent.
@@ -95,6 +104,45 @@ class RunRequest(Frame, tag=1):
         if self.array_index is not None:
             env["RAFTD_ARRAY_INDEX"] = str(self.array_index)
         return env
+
+
+class Owner(NamedTuple):
+    """To whom an interpreter belongs. It runs only attempts for which ``owner_of`` returns an equal value.
+
+    Attributes:
+        kind: the kind of the tasks. So a rendering does not see what a function has left.
+        program: the program that submitted them.
+        slots: how many slots each occupies. Numeric libraries read the number of their threads only once.
+        project: the digest of their Python project; empty if there is none.
+        gpus: their GPUs. CUDA reads them only once.
+        memory_bytes: how much memory each has asked for. What earlier attempts have left counts for this limit.
+        token: the fencing token, if the attempt needs an interpreter of its own.
+    """
+
+    kind: str
+    program: str
+    slots: int
+    project: str
+    gpus: tuple[str, ...]
+    memory_bytes: int
+    token: str
+
+
+def owner_of(request: RunRequest) -> Owner:
+    """Return to whom the interpreter for this attempt belongs.
+
+    Most functions of a Python project share an interpreter and a copy of the project. There are two exceptions:
+
+    - The task returns files. Otherwise it could return files that an earlier task has written.
+    - The node limits what a task may use, for example memory. The use is measured for a whole process, so each task
+      needs its own process.
+    """
+    project = request.files.get(PROJECT, "")
+    alone = not request.program or (project and (len(request.files) > 1 or request.outputs or request.limits))
+    token = request.token if alone else ""
+    return Owner(
+        request.kind, request.program, request.slots, project, request.gpus, request.memory_bytes, token
+    )
 
 
 class StopRequest(Frame, tag=2):
@@ -219,6 +267,8 @@ class EndReport(Frame, tag=21):
         traceback_bytes: as in ``raftd.tasks.context.TaskFailed``.
         killed: one line that names the processes that a program had left running, and that the slot has killed. raftd
             adds it to stderr and to the reason, whatever the outcome is.
+        usage: the fields of ``raftd.scheduler.model.Usage``; None if they were not measured.
+        interpreter: the interpreter that has run the attempt, if it stays and has given back the queue.
     """
 
     token: str
@@ -236,6 +286,8 @@ class EndReport(Frame, tag=21):
     exit_status: int | None = None
     traceback_bytes: int | None = None
     killed: str = ""
+    usage: tuple[int, int] | None = None
+    interpreter: ProcessId | None = None
 
     @property
     def times(self) -> tuple[int, int]:
@@ -247,8 +299,8 @@ class EndReport(Frame, tag=21):
 
 
 # An interpreter gets its first attempt from its slot, as a ``RunRequest``, and takes the next ones from the queue. It
-# gives the queue back with one of the messages below, with an ``EndReport`` after which the interpreter ends, or with
-# the ``RunRequest`` of another program.
+# gives the queue back with one of the messages below, with an ``EndReport`` that the slot passes on, or with the
+# ``RunRequest`` of another program.
 
 
 class Idle(Frame, tag=32):

@@ -5,6 +5,9 @@ the process, as in a process pool, but nothing of other programs. The interprete
 the slot's queue, and reports directly to raftd. When it finds an attempt of another program, it gives that attempt and
 the queue back to the slot.
 
+An interpreter with GPUs or a memory limit gives back the queue after each attempt, and the slot passes its report on.
+So the slot can measure each attempt, and another slot can kill the idle interpreter without hitting the next attempt.
+
 Threads and child processes stay between attempts, too. They end with the interpreter, and the slot ends it before it
 reports an attempt that was stopped or may run again.
 
@@ -23,9 +26,8 @@ import signal
 import sys
 import traceback
 from pathlib import Path
-from typing import Any, NamedTuple, NoReturn
+from typing import Any, NoReturn
 
-from raftd.scheduler.file_names import PROJECT
 from raftd.slot import kernel
 from raftd.slot.attempt_link import AttemptLink
 from raftd.slot.frames import (
@@ -42,6 +44,7 @@ from raftd.slot.frames import (
     add_failure_result,
     add_result,
     describe_error,
+    owner_of,
     shorten,
     take_request,
     write_report,
@@ -76,38 +79,6 @@ from raftd.tasks.kind import TaskKind
 MAX_CHILDREN = 500
 """An interpreter with more children ends after the attempt. Orphans of its tasks stay its children also when they have
 ended. It cannot reap them, because that could take the exit status of a child from the task that has started it."""
-
-
-class Owner(NamedTuple):
-    """To whom an interpreter belongs. It runs only attempts for which ``owner_of`` returns an equal value.
-
-    Attributes:
-        kind: the kind of the tasks. So a rendering does not see what a function has left.
-        program: the program that submitted them.
-        slots: how many slots each occupies. Numeric libraries read the number of their threads only once.
-        project: the digest of their Python project; empty if there is none.
-        token: the fencing token, if the attempt needs an interpreter of its own.
-    """
-
-    kind: str
-    program: str
-    slots: int
-    project: str
-    token: str
-
-
-def owner_of(request: RunRequest) -> Owner:
-    """Return to whom the interpreter for this attempt belongs.
-
-    Most functions of a Python project share an interpreter and a copy of the project. There are two exceptions:
-
-    - The task returns files. Otherwise it could return files that an earlier task has written.
-    - The node limits what a task may use, for example memory. The use is measured for a whole process, so each task
-      needs its own process.
-    """
-    project = request.files.get(PROJECT, "")
-    alone = not request.program or (project and (len(request.files) > 1 or request.outputs or request.limits))
-    return Owner(request.kind, request.program, request.slots, project, request.token if alone else "")
 
 
 class Interpreter:
@@ -176,7 +147,13 @@ class Interpreter:
                 continue
             report, can_continue = ended
             report.has_output = has_unread_output()
-            if owner.token or not can_continue or not self._channel.send(report):
+            can_continue = can_continue and not owner.token
+            if can_continue and (request.gpus or request.memory_bytes or request.limits.memory_bytes):
+                report.interpreter = kernel.process_id(self._pid)
+                self._slot.send(report)
+                request = self._receive_from_slot()
+                continue
+            if not can_continue or not self._channel.send(report):
                 # The slot passes the report on when nothing of this process is left, threads included.
                 if self._slot.intact and self._slot.send(report):
                     # Wait to be killed together with all children, so that none reacts to the end of this process.

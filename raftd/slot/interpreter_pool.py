@@ -1,7 +1,8 @@
 """The interpreters of a slot: how they are started, and when they end.
 
 Usually the slot forks, which takes about a millisecond. A fork has the Python, the options and the hash seed of the
-slot. So a program that needs others gets an interpreter that is started anew, and so does a Python project.
+slot. So a program that needs others gets an interpreter that is started anew, and so do a Python project and tasks
+with GPUs.
 """
 
 from __future__ import annotations
@@ -18,10 +19,10 @@ from pathlib import Path
 from raftd.scheduler.file_names import PROJECT
 from raftd.slot import kernel, shared_memory
 from raftd.slot.children import Children
-from raftd.slot.frames import Channel, Frame, QueueReader, RunRequest
-from raftd.slot.interpreter import Interpreter, Owner, main, owner_of, serve
+from raftd.slot.frames import Channel, Frame, Owner, QueueReader, RunRequest, owner_of
+from raftd.slot.interpreter import Interpreter, main, serve
 from raftd.slot.kernel import HASH_SEED
-from raftd.slot.launch import Environment, Launch
+from raftd.slot.launch import Environment, Launch, with_gpus
 from raftd.slot.programs import Programs, hangup_pipe
 from raftd.slot.stdio import descriptors_of_tasks
 from raftd.slot.usage import UsageMonitor
@@ -64,7 +65,7 @@ class InterpreterProcess:
         program_fd: becomes readable when the submitter's program has ended; -1 if the program is not on this machine.
         idle_since_ms: when it gave back the queue.
         is_isolated: whether it runs only one attempt, of an isolated kind.
-        usage: checks what its attempt uses, if it runs only this attempt and the node sets limits.
+        usage: checks what its attempts use; None if they have no limit that needs this.
     """
 
     def __init__(
@@ -227,6 +228,7 @@ class Interpreters:
         if (
             kernel.LINUX
             and not options
+            and not launch.request.gpus
             and _hash_seed(launch) == HASH_SEED
             and _start_variables(launch.env) == _start_variables(self._environment.original)
         ):
@@ -281,6 +283,8 @@ class Interpreters:
         env = self._environment.original | _start_variables(launch.env)
         if _has_own_python(launch):  # it may need any variable of its program, and none of the node
             env = launch.env_in(str(own_dir))
+        if launch.request.gpus:  # the module of a kind may use them as soon as it is imported
+            env = with_gpus(env, launch.request, self._environment.original)
         process = subprocess.Popen(
             [*command, *map(str, numbers), str(self._run_dir), str(own_dir)],
             stdin=subprocess.DEVNULL,

@@ -48,6 +48,7 @@ _PR_SET_PDEATHSIG = 1
 _PR_SET_NAME = 15
 _PR_SET_CHILD_SUBREAPER = 36
 _F_SETSIG = 10
+_END_POLL_S = 0.005
 _OOM_SCORE_ADDED = 500
 _OOM_SCORE_MAX = 1_000
 _HIGH_NUMBERS_END = 1_000
@@ -316,6 +317,25 @@ def read_stats() -> dict[int, bytes]:
     return stats
 
 
+ProcessId = tuple[int, int]
+"""A process id and the start time of its process. Unlike the id alone, this is never used again."""
+
+
+def process_id(pid: int) -> ProcessId:
+    """Return the identity of a process. The start time is 0 if it has ended, or if there is no /proc."""
+    try:
+        with open(f"/proc/{pid}/stat", "rb", buffering=0) as file:
+            fields = parse_stat(file.read(1024))
+    except (FileNotFoundError, ProcessLookupError):
+        return pid, 0
+    return pid, int(fields[19]) if is_alive(fields) else 0
+
+
+def is_running(process: ProcessId) -> bool:
+    """Return whether a process has not ended (Linux; elsewhere False)."""
+    return bool(process[1]) and process_id(process[0]) == process
+
+
 def parse_stat(stat: bytes) -> list[bytes]:
     """Return the fields of ``/proc/PID/stat`` (proc(5)) from the third on, which is the state."""
     # "pid (command) state ppid ...": the command may contain spaces and brackets, so look for the last bracket.
@@ -415,6 +435,20 @@ def kill_descendants() -> None:
     with suppress(ChildProcessError):  # a process without children has no descendants
         while not send_signal(descendants((os.getpid(),), process_table()), signal.SIGKILL):
             os.waitpid(-1, 0)
+
+
+def end_tree(process: ProcessId) -> None:
+    """Kill a process that adopts orphans and all its descendants, and wait until they have released what they had.
+
+    The process itself ends last. So other callers who see that it has ended need not wait for the descendants.
+    """
+    pid = process[0]
+    refused: set[int] = set()
+    while is_running(process) and pid not in refused:
+        send_signal((pid,), signal.SIGSTOP)  # otherwise a pool of processes would replace its killed workers
+        below = descendants((pid,), process_table()) - refused
+        refused |= send_signal(below or (pid,), signal.SIGKILL)
+        time.sleep(_END_POLL_S)
 
 
 def find_marked(mark: int) -> set[int]:

@@ -57,6 +57,18 @@ _MAKE_FLAGS = frozenset((b"MAKEFLAGS", b"MFLAGS", b"CARGO_MAKEFLAGS"))
 _JOBSERVER = rb"(-j\d* (-\S+ )*)?--jobserver-\S+"
 """The options with which make shares its limit of jobs with its children, through a pipe that attempts do not have."""
 
+_GPU_ORDER = b"CUDA_DEVICE_ORDER"
+_GPU_VARIABLES = frozenset(
+    (
+        b"CUDA_VISIBLE_DEVICES",
+        b"ROCR_VISIBLE_DEVICES",
+        b"HIP_VISIBLE_DEVICES",
+        b"GPU_DEVICE_ORDINAL",
+        _GPU_ORDER,
+    )
+)
+"""These variables choose GPUs. AMD's HIP reads the first four, and lets the others choose among those of the second."""
+
 _COUNT_EVERY_MS = 10_000
 
 
@@ -122,6 +134,8 @@ class Launch:
             self.env[os.fsencode(name)] = os.fsencode(value)
         if self.env.keys().isdisjoint(_encoded_relatives()):
             self.env.update(dict.fromkeys(map(str.encode, THREADS), b"%d" % threads))
+        if request.gpus:
+            self.env = with_gpus(self.env, request, node_env)
 
     def env_in(self, directory: str) -> dict[bytes, bytes]:
         """Return the environment variables for a process in this directory, which must be an absolute path.
@@ -162,6 +176,17 @@ class Launch:
                 top = hard if os.geteuid() == 0 else lower(hard, resource.getrlimit(number)[1])
                 found[number] = (lower(soft, top), top)
         return found
+
+
+def with_gpus(
+    env: dict[bytes, bytes], request: RunRequest, node_env: dict[bytes, bytes]
+) -> dict[bytes, bytes]:
+    """Return these variables, changed so that a process sees only the GPUs of an attempt."""
+    changed = {name: value for name, value in env.items() if name not in _GPU_VARIABLES}
+    changed[request.gpu_variable.encode()] = ",".join(request.gpus).encode()
+    if _GPU_ORDER in node_env:  # with the order of its submitter, GPU 0 could be GPU 1 of other tasks
+        changed[_GPU_ORDER] = node_env[_GPU_ORDER]
+    return changed
 
 
 def _without_code(request: RunRequest, found: Surroundings | None) -> tuple[RunRequest, Surroundings | None]:

@@ -45,14 +45,13 @@ from raftd.slot.interpreter_pool import InterpreterProcess, Interpreters
 from raftd.slot.kernel import LOCK_FD, QUEUE_FD, SOCKET_FD
 from raftd.slot.launch import Environment, Launch, Machine
 from raftd.slot.programs import (
-    USAGE_CHECK_MS,
     BuildFailed,
     Programs,
     start_failure,
     usage_monitor,
 )
 from raftd.slot.stdio import OwnDescriptor, has_unread_output, open_placeholders, set_up_stdio
-from raftd.slot.usage import describe_status
+from raftd.slot.usage import USAGE_CHECK_MS, Limits, describe_status
 from raftd.slot.work_dirs import make_run_dir
 from raftd.tasks import builtin
 from raftd.tasks.context import NotStarted, TaskCancelled, TaskFailed
@@ -117,6 +116,8 @@ class Slot:
         Returns:
             The next attempt, if an interpreter has taken one of another program from the queue.
         """
+        for idle in request.end_first:
+            kernel.end_tree(idle)
         # The slot knows only the kinds of this project. Those of other packages are imported by interpreters.
         kind = builtin.KINDS.get(request.kind)
         if kind is not None and kind.program is not None:
@@ -133,6 +134,8 @@ class Slot:
                 self._report(started)
                 return None
             process = started
+            # The interpreter itself limits the CPU time of each attempt.
+            self._watch(process, request, Limits(memory_bytes=request.limits.memory_bytes))
         process.channel.send(request)
         return self._follow(process, request)
 
@@ -176,7 +179,7 @@ class Slot:
     def _report(self, report: EndReport, *, of_interpreter: bool = False) -> None:
         """Report the end of an attempt of which no process is left, and wait until raftd has read its output."""
         # The slot cannot see whether the pipes of an interpreter are empty.
-        report.has_output = of_interpreter or has_unread_output()
+        report.has_output = report.has_output or of_interpreter or has_unread_output()
         if not self._channel.send(report):
             self._children.exit()
         if report.has_output:
@@ -188,6 +191,9 @@ class Slot:
 
     # --- interpreters -----------------------------------------------------------------------------------------------
 
+    def _watch(self, process: InterpreterProcess, request: RunRequest, limits: Limits) -> None:
+        process.usage = usage_monitor(limits, request.memory_bytes, lambda _: {process.pid})
+
     def _follow(self, process: InterpreterProcess, request: RunRequest) -> RunRequest | None:
         """Wait until an interpreter gives back the queue.
 
@@ -198,7 +204,7 @@ class Slot:
         Returns:
             The attempt of another program, if the interpreter has taken one from the queue.
         """
-        over = ""  # the error text of the limit that its attempt has exceeded
+        started_at_ms = kernel.boottime_ms()
         while True:
             has_ended = self._children.has_ended(process.pid)
             frame = process.receive()
@@ -211,15 +217,14 @@ class Slot:
                     self._report(self._run_program(frame.argv, request))
                     return None
                 case EndReport():
-                    self._interpreters.remove(process)
-                    self._report(frame, of_interpreter=True)
+                    self._end_call(process, frame)
                     return None
                 case Isolated():
                     process.is_isolated = True
-                    process.usage = usage_monitor(request.limits, lambda _: {process.pid})
+                    self._watch(process, request, request.limits)
                     continue
             if has_ended:
-                self._report_crash(process, request, over)
+                self._report_crash(process, request)
                 return None
             if self._children.was_terminated:
                 self._children.was_terminated = False
@@ -227,20 +232,40 @@ class Slot:
                 kernel.send_signal(
                     (process.pid,), signal.SIGCONT
                 )  # a suspended process handles SIGTERM only then
-            if process.usage is not None and (over := over or process.usage.exceeded()):
-                kernel.send_signal((process.pid,), signal.SIGKILL)
+            if process.usage is not None and (over := process.usage.exceeded()):
+                report = EndReport(request.token, "failed", over, started_at_ms=started_at_ms)
+                report.ended_at_ms = kernel.boottime_ms()
+                self._end_call(process, report)
+                return None
             timeout_ms = None if process.usage is None else USAGE_CHECK_MS
             self._children.wait([process.channel.fileno()], timeout_ms)
 
-    def _report_crash(self, process: InterpreterProcess, request: RunRequest, over: str) -> None:
+    def _end_call(self, process: InterpreterProcess, report: EndReport) -> None:
+        """Report the end of an attempt in an interpreter, with what it has used. Keep or end the interpreter."""
+        if process.usage is not None:
+            over, report.usage = process.usage.end_call(process.pid)
+            if over and report.outcome == "succeeded":
+                report.outcome, report.reason, report.output_files = "failed", over, {}
+                if report.result == "file":
+                    os.unlink(report.path)
+                report.result = "none"
+            if over:
+                report.interpreter = None
+        if report.interpreter is None:
+            self._interpreters.remove(process)
+        else:
+            self._interpreters.set_idle(process)
+        self._report(report, of_interpreter=report.interpreter is None)
+
+    def _report_crash(self, process: InterpreterProcess, request: RunRequest) -> None:
         """Tell raftd that an interpreter has ended while it had the queue."""
         status = self._children.status_of(process.pid)
         report = read_report(process.own_dir)
         self._interpreters.remove(process)
         if report is None and process.is_isolated:
             reason = describe_status(status, request.limits) or "ended without a result"
-            is_plain = not over and reason == describe_status(status)
-            report = EndReport(request.token, "failed", reason=over or reason, only_status=is_plain)
+            is_plain = reason == describe_status(status)
+            report = EndReport(request.token, "failed", reason=reason, only_status=is_plain)
         if report is not None:
             self._report(report, of_interpreter=True)
         else:

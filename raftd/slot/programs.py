@@ -8,7 +8,6 @@ import resource
 import signal
 import subprocess
 import sys
-import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager
 from functools import partial
@@ -23,11 +22,8 @@ from raftd.slot.children import Children
 from raftd.slot.frames import EndReport, describe_error, shorten
 from raftd.slot.launch import Launch, lower, set_limits
 from raftd.slot.scripts import describe_refusal, find_fault, refusal_status, with_shell
-from raftd.slot.usage import Limits, UsageMonitor, describe_status, shell_status
+from raftd.slot.usage import USAGE_CHECK_MS, Limits, UsageMonitor, describe_status, shell_status
 from raftd.tasks.context import TaskFailed
-
-USAGE_CHECK_MS = 200
-"""How often the slot checks what an attempt uses, if the node sets limits."""
 
 _INTERRUPTED_WAIT_MS = 500
 """How long to wait for the other processes of a stopped or interrupted program. They have got the signal, too."""
@@ -78,7 +74,9 @@ class Programs:
             try:
                 context.files.add_matching(request.outputs, workdir)
             except TaskFailed as error:  # a killed process may be the reason
-                return EndReport(request.token, "failed", shorten(str(error)), killed=report.killed)
+                return EndReport(
+                    request.token, "failed", shorten(str(error)), killed=report.killed, usage=report.usage
+                )
             report.output_files = context.output_files
         return report
 
@@ -134,6 +132,7 @@ class Programs:
         env = launch.env_in(str(directory)) | further
         path = search_path(env)
         children.was_terminated = False
+        children.count_from_zero()
         with hangup_pipe() as pipe, open_payload(request.payload, launch.context.payload_file) as stdin:
             try:
                 child = subprocess.Popen(
@@ -156,13 +155,15 @@ class Programs:
             kernel.kill_group_on_hangup(pipe, child.pid)
             child.returncode = 0  # `children` reaps the process, so Popen must not wait for it
             try:
-                usage = usage_monitor(limits, children.others, lambda: children.cpu_ms)
+                usage = usage_monitor(limits, request.memory_bytes, children.others, lambda: children.cpu_ms)
                 over = self._wait_for(child.pid, usage)
                 status = children.status_of(child.pid)
                 if over:  # the limit kills all processes, so do not name those that happen to die last
                     children.kill_others()
                 is_interrupted = self._link.stopped or shell_status(status) == 128 + signal.SIGINT
                 wait_ms = _INTERRUPTED_WAIT_MS if is_interrupted else request.leftover_wait_ms
+                if self._link.stopped:  # a shell ends at once, while its child may write a checkpoint
+                    wait_ms += request.grace_ms
                 over = self._wait_for_leftovers(child.pid, usage, wait_ms) or over
             finally:
                 killed = children.kill_others()  # before the pipe is closed, which would kill them unnamed
@@ -174,6 +175,7 @@ class Programs:
             sigterm=children.was_terminated or status == signal.SIGTERM,
             exit_status=shell_status(status),
             killed=_describe_killed(killed),
+            usage=(max(children.peak_bytes, 0 if usage is None else usage.peak_bytes), children.cpu_ms),
         )
         if reason:
             only_status = reason == describe_status(status)
@@ -201,14 +203,13 @@ class Programs:
 
     def _wait_for(self, pid: int, usage: UsageMonitor | None) -> str:
         """Wait until a program has ended, and pass on stops. Return the error text if it has exceeded a limit."""
-        over, next_check_s = "", 0.0
+        over = ""
         self._pass_on_requests(pid)  # a stop may have arrived together with the attempt
         while not self._children.has_ended(pid):
-            if usage is not None and time.monotonic() >= next_check_s:
-                next_check_s = time.monotonic() + USAGE_CHECK_MS / 1000
-                over = over or usage.exceeded()
-                if over:  # kill at every check until no process is left, because processes may fork
-                    self._signal_all(signal.SIGKILL)
+            if usage is not None and (over := over or usage.exceeded()):
+                self._signal_all(
+                    signal.SIGKILL
+                )  # repeat this until no process is left, because processes may fork
             self._receive(None if usage is None else USAGE_CHECK_MS)
             self._pass_on_requests(pid)
         return over
@@ -314,13 +315,14 @@ def open_payload(payload: bytes, payload_file: Path | None) -> IO[bytes]:
 
 def usage_monitor(
     limits: Limits,
+    asked_bytes: int,
     find_roots: Callable[[Mapping[int, int]], set[int]],
     reaped_ms: Callable[[], int] = lambda: 0,
 ) -> UsageMonitor | None:
-    """Return a monitor for an attempt with its own processes; None if the node does not limit what they use."""
-    if not (limits.cpu_ms or limits.memory_bytes or limits.processes):
+    """Return a ``UsageMonitor``; None if there is nothing to check, or on systems without /proc."""
+    if not (asked_bytes or limits.cpu_ms or limits.memory_bytes or limits.processes) or not kernel.LINUX:
         return None
-    return UsageMonitor(limits, find_roots, reaped_ms)
+    return UsageMonitor(limits, asked_bytes, find_roots, reaped_ms)
 
 
 def start_failure(error: Exception) -> str:

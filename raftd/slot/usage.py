@@ -1,9 +1,11 @@
 """The limits of one attempt: their values, how they are enforced, and how an error names them.
 
-Most Python tasks share an interpreter with others: ``ProcessLimits`` limits this process during one attempt. Programs
-and isolated kinds have processes of their own: ``UsageMonitor`` measures what these use. raftd itself limits the
-output. The limits protect a node from mistakes, not from attacks: a task runs as raftd's user and can do everything
-that this user can do.
+``UsageMonitor`` measures processes from their slot: the memory of all attempts, and everything else for programs and
+isolated kinds, which have processes of their own. Most Python tasks share an interpreter with others: ``ProcessLimits``
+limits its CPU time and its files during one attempt. raftd itself limits the output.
+
+The limits protect a node from mistakes, not from attacks: a task runs as raftd's user and can do everything that this
+user can do.
 """
 
 from __future__ import annotations
@@ -11,10 +13,12 @@ from __future__ import annotations
 import errno
 import math
 import os
+import re
 import resource
 import signal
+import time
 from collections.abc import Callable, Iterable, Iterator, Mapping
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from pathlib import Path
 from types import FrameType
@@ -23,9 +27,15 @@ import msgspec
 
 from raftd.slot.kernel import descendants, is_alive, parse_stat, read_stats
 
-_STATM = Path("/proc/self/statm")
 _TICK_MS = 1000 // os.sysconf("SC_CLK_TCK")
 _PAGE_BYTES = os.sysconf("SC_PAGE_SIZE")
+
+USAGE_CHECK_MS = 200
+"""How often the slot checks what an attempt uses, if it has a limit."""
+
+_LIMIT_SHARE, _PEAK_SHARE = 0.2, 0.01
+"""At most this share of one CPU is spent to enforce a memory limit, and to find the peak below it. Counting the pages
+of a process takes about 30 ms for each GiB."""
 
 CPU_GRACE_S = 1
 """After the CPU limit, a task gets an exception. If it continues for this much more CPU time, the kernel kills it."""
@@ -38,8 +48,7 @@ class Limits(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
     Attributes:
         cpu_ms: how much CPU time the attempt may use.
-        memory_bytes: how much the interpreter may grow; for an attempt with its own processes, the sum of their
-            resident memory.
+        memory_bytes: how much memory its processes may use together.
         file_bytes: the size of each file that the attempt writes.
         processes: how many processes run at once, for an attempt with its own processes.
     """
@@ -74,8 +83,6 @@ class Limits(msgspec.Struct, frozen=True, array_like=True, gc=False):
         link: BaseException | None = error
         while link is not None and id(link) not in seen:
             seen.add(id(link))
-            if self.memory_bytes and isinstance(link, MemoryError):
-                return self.memory_error()
             if self.file_bytes and isinstance(link, OSError) and link.errno == errno.EFBIG:
                 return self.file_error()
             link = link.__cause__ or link.__context__
@@ -87,8 +94,6 @@ class Limits(msgspec.Struct, frozen=True, array_like=True, gc=False):
             return self.cpu_error()
         if self.file_bytes and number == signal.SIGXFSZ:
             return self.file_error()
-        if self.memory_bytes and number in (signal.SIGABRT, signal.SIGSEGV, signal.SIGBUS):
-            return f"it may have run out of memory: {limit_hint(self.memory_bytes, 'bytes', 'task_memory_bytes')}"
         return ""
 
     def error_for_status(self, status: int) -> str:
@@ -111,9 +116,13 @@ def limit_error(limit: int, what: str, setting: str) -> str:
     return f"over this node's limit of {limit} {what} ({setting})"
 
 
-def limit_hint(limit: int, what: str, setting: str) -> str:
-    """Return a text that names a limit, for an attempt that may have exceeded it."""
-    return f"this node's limit is {limit} {what} ({setting})"
+def asked_memory_error(used_bytes: int, asked_bytes: int) -> str:
+    """Return the error text for an attempt that used more memory than its task has asked for."""
+    from raftd.scheduler.resources import MIB, format_memory, rounded_up  # slow to import
+
+    used, asked = format_memory(used_bytes / MIB), format_memory(asked_bytes / MIB)
+    enough = format_memory(rounded_up(math.ceil(1.25 * used_bytes / MIB)))
+    return f"used {'more than ' if used == asked else ''}{used}, asked for {asked}; try --mem {enough}"
 
 
 def describe_status(status: int | None, limits: Limits = NONE) -> str:
@@ -166,9 +175,6 @@ class ProcessLimits:
         limits = self._limits
         if limits.file_bytes:
             self._lower(resource.RLIMIT_FSIZE, limits.file_bytes)
-        if limits.memory_bytes:
-            pages = int(_STATM.read_bytes().split()[0])
-            self._lower(resource.RLIMIT_AS, pages * resource.getpagesize() + limits.memory_bytes)
         if limits.cpu_ms:
             used = resource.getrusage(resource.RUSAGE_SELF)
             end_s = used.ru_utime + used.ru_stime + limits.cpu_ms / 1000
@@ -220,38 +226,106 @@ class UsageMonitor:
     """Compares what the processes of an attempt use with its limits.
 
     The kernel cannot limit the sum of a process tree for an ordinary user, so the slot checks it several times a
-    second.
+    second. An interpreter has one monitor for all its attempts, because each may be too short for a check.
 
     Args:
-        limits: the limits of the attempt.
+        limits: the limits of the node.
+        asked_bytes: the memory that the task has asked for, or 0.
         find_roots: returns the first process of each tree that belongs to the attempt. It gets the process table.
         reaped_ms: returns the CPU time of processes that have ended and that no process in these trees has reaped.
+
+    Attributes:
+        peak_bytes: the most memory that a check has found.
     """
 
     def __init__(
         self,
         limits: Limits,
+        asked_bytes: int,
         find_roots: Callable[[Mapping[int, int]], set[int]],
         reaped_ms: Callable[[], int] = lambda: 0,
     ) -> None:
+        self.peak_bytes = 0
         self._limits = limits
+        self._asked_bytes = asked_bytes
+        self._most_bytes = min(asked_bytes or math.inf, limits.memory_bytes or math.inf)
         self._find_roots = find_roots
         self._reaped_ms = reaped_ms
-        self._reaped_before_ms = reaped_ms()
+        self._cpu_ms = self._taken_ms = 0
+        self._due_s = self._peak_due_s = time.monotonic() + USAGE_CHECK_MS / 1000
 
     def exceeded(self) -> str:
-        """Return the error text of the limit that the processes exceed; empty if they exceed none."""
-        limits = self._limits
+        """Return the error text of the limit that the processes exceed; empty if none, or if no check is due."""
+        begun_s, limits = time.monotonic(), self._limits
+        if begun_s < self._due_s:
+            return ""
+        self._due_s = begun_s + USAGE_CHECK_MS / 1000
         table = _processes()
         parents = {pid: one.parent for pid, one in table.items()}
         roots = self._find_roots(parents) & table.keys()
-        tree = [table[pid] for pid in roots | descendants(roots, parents)]
-        if limits.processes and sum(one.alive for one in tree) > limits.processes:
+        tree = {pid: table[pid] for pid in roots | descendants(roots, parents)}
+        self._cpu_ms = sum(one.cpu_ms for one in tree.values()) + self._reaped_ms()
+        if limits.processes and sum(one.alive for one in tree.values()) > limits.processes:
             return limits.process_count_error()
-        if limits.memory_bytes and sum(one.memory_bytes for one in tree) > limits.memory_bytes:
-            return limits.memory_error()
-        cpu_ms = sum(one.cpu_ms for one in tree) + self._reaped_ms() - self._reaped_before_ms
-        return limits.cpu_error() if limits.cpu_ms and cpu_ms > limits.cpu_ms else ""
+        if (used_bytes := self._memory_bytes(tree)) > self._most_bytes:
+            is_asked = self._most_bytes == self._asked_bytes
+            return asked_memory_error(used_bytes, self._asked_bytes) if is_asked else limits.memory_error()
+        return limits.cpu_error() if limits.cpu_ms and self._cpu_ms > limits.cpu_ms else ""
+
+    def _memory_bytes(self, tree: Mapping[int, _Process]) -> int:
+        """Return how much memory these processes use; 0 if that is within the limit and was not counted."""
+        begun_s = time.monotonic()
+        # This sum is quick to get and never too low, but it counts a page once for each process that shares it.
+        resident_bytes = sum(one.memory_bytes for one in tree.values())
+        if resident_bytes <= self._most_bytes and begun_s < self._peak_due_s:
+            return 0
+        used_bytes = sum(map(_own_bytes, tree))
+        if used_bytes > self._most_bytes:
+            # If processes end during the count, the later ones have a larger share of pages that were counted already.
+            used_bytes = min(used_bytes, sum(map(_own_bytes, tree)))
+        took_s = time.monotonic() - begun_s
+        self._due_s = max(self._due_s, begun_s + took_s / _LIMIT_SHARE)
+        self._peak_due_s = begun_s + took_s / _PEAK_SHARE
+        self.peak_bytes = max(self.peak_bytes, used_bytes)
+        return used_bytes
+
+    def end_call(self, pid: int) -> tuple[str, tuple[int, int]]:
+        """End the measurement of an attempt in the interpreter with this process id, and begin the next one.
+
+        Returns:
+            What ``exceeded`` returns, and the peak memory and the CPU time of the attempt.
+        """
+        with suppress(OSError, KeyError):  # the interpreter has died, or a sandbox hides these files
+            self._cpu_ms = max(self._cpu_ms, _parse(Path(f"/proc/{pid}/stat").read_bytes()).cpu_ms)
+            sizes = _sizes(pid, "status")
+            self.peak_bytes = max(self.peak_bytes, sizes[b"VmHWM"] - sizes[b"RssFile"])
+            if sizes[b"VmRSS"] > self._most_bytes:
+                self._due_s = 0
+            Path(f"/proc/{pid}/clear_refs").write_bytes(b"5")  # this resets VmHWM, the peak (proc(5))
+        over = self.exceeded() if not self._due_s else ""
+        usage = self.peak_bytes, max(0, self._cpu_ms - self._taken_ms)
+        self.peak_bytes, self._taken_ms = 0, self._cpu_ms
+        return over, usage
+
+
+def _own_bytes(pid: int) -> int:
+    """Return the memory of a process, with its share of the pages that it has in common with others (PSS).
+
+    Mapped files do not count, because the kernel drops their pages when it needs the memory.
+    """
+    with suppress(OSError, KeyError):
+        sizes = _sizes(pid, "smaps_rollup")
+        return sizes[b"Pss"] - sizes.get(b"Pss_File", 0)
+    with suppress(OSError, KeyError):  # everybody may read this file, also if the process hides its pages
+        sizes = _sizes(pid, "status")
+        return sizes[b"VmRSS"] - sizes.get(b"RssFile", 0)
+    return 0  # it has ended
+
+
+def _sizes(pid: int, name: str) -> dict[bytes, int]:
+    """Return the sizes in a file of ``/proc/PID``, in bytes."""
+    found = re.findall(rb"(?m)^(\w+):\s+(\d+) kB$", Path(f"/proc/{pid}/{name}").read_bytes())
+    return {key: 1024 * int(kib) for key, kib in found}
 
 
 def cpu_ms_of_waiting(roots: Iterable[int]) -> dict[int, int]:
@@ -285,11 +359,10 @@ def _waits(pid: int) -> bool:
 
 
 def _processes() -> dict[int, _Process]:
-    found = {}
-    for pid, stat in read_stats().items():
-        fields = parse_stat(stat)
-        ticks = sum(int(field) for field in fields[11:15])
-        found[pid] = _Process(
-            int(fields[1]), is_alive(fields), ticks * _TICK_MS, int(fields[21]) * _PAGE_BYTES
-        )
-    return found
+    return {pid: _parse(stat) for pid, stat in read_stats().items()}
+
+
+def _parse(stat: bytes) -> _Process:
+    fields = parse_stat(stat)
+    ticks = sum(int(field) for field in fields[11:15])
+    return _Process(int(fields[1]), is_alive(fields), ticks * _TICK_MS, int(fields[21]) * _PAGE_BYTES)

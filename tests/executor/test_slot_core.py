@@ -6,7 +6,7 @@ import pytest
 from msgspec.structs import replace
 
 from raftd.errors import StaleToken, TooManyWaiting
-from raftd.executor.slot_core import IDLE_MS, KILLED, RESUME_MS, SIGTERM_WAIT_MS, TERM_MARGIN_MS
+from raftd.executor.slot_core import IDLE_MS, RESUME_MS, SIGTERM_WAIT_MS, TERM_MARGIN_MS
 from raftd.scheduler.attach import MAX_WAITING, Assignment
 from raftd.scheduler.model import AttemptOutcome, BlobRef, StopReason
 from tests.executor.fakes import assignment, token
@@ -163,6 +163,49 @@ def test_only_an_attempt_that_has_not_begun_can_be_withdrawn() -> None:
     assert world.asked == ["stop 1"], "an attempt that was withdrawn too late can still be cancelled"
 
 
+def with_long_grace() -> SlotWorld:
+    """Return a world in which attempt 1 runs. It has a timeout of 1 s, and a grace period of 2 minutes."""
+    world = SlotWorld()
+    world.start(replace(assignment(1, run_timeout_ms=1_000), grace_ms=120_000))
+    world.begin()
+    return world
+
+
+@pytest.mark.parametrize("reason", [StopReason.CANCELLED, StopReason.DRAINED, None])
+def test_an_attempt_can_have_its_own_grace_period(reason: StopReason | None) -> None:
+    world = with_long_grace()
+    if reason is None:
+        world.wait(1_000)
+    else:
+        world.stop(1, reason)
+    world.wait(10_000)
+    world.stop(1, StopReason.TIMED_OUT)  # the leader asks for this, too, if the attempt still runs
+    world.wait(110_000)
+    assert world.asked == ["stop 1"]
+    world.wait(TERM_MARGIN_MS)
+    assert world.asked == ["stop 1", "kill slot 0"]
+    world.exit()
+    assert world.ended[1].reason.endswith("within the grace period of 120 s")
+    assert ("timeout" in world.ended[1].reason) == (reason is None)
+
+
+@pytest.mark.parametrize("is_stopping", [False, True])
+def test_a_node_that_shuts_down_does_not_wait_for_a_long_grace_period(is_stopping: bool) -> None:
+    world = with_long_grace()
+    if is_stopping:
+        world.stop(1)
+    world.shut_down("n1 is shutting down")
+    world.wait(KILL_AFTER_MS)
+    assert world.asked == ["stop 1", "kill slot 0"]
+
+
+def test_a_grace_period_does_not_delay_the_end_of_a_lease() -> None:
+    world = with_long_grace()
+    world.stop(1)
+    world.discard(1)
+    assert world.asked == ["stop 1", "kill slot 0"]
+
+
 def test_an_attempt_that_does_not_stop_is_killed_after_the_grace_period() -> None:
     world = SlotWorld()
     world.assign(1, 2)
@@ -173,7 +216,7 @@ def test_an_attempt_that_does_not_stop_is_killed_after_the_grace_period() -> Non
     world.wait(1)
     assert world.asked == ["stop 1", "kill slot 0"]
     world.exit()
-    assert (world.ended[1].outcome, world.ended[1].reason) == (CANCELLED, KILLED)
+    assert world.ended[1].reason == "killed because it had not ended within the grace period of 1 s"
     world.start_process()
     world.run()
     assert world.outcomes() == {1: CANCELLED, 2: SUCCEEDED}

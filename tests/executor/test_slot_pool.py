@@ -228,7 +228,8 @@ async def test_program_that_ignores_term_is_killed_and_its_slot_replaced(
         await eventually(lambda: rig.output(1) == b"up\n", WAIT_S, "the program to be up")
         rig.leader.stop(token(1))
         end = await rig.leader.end_of(token(1))
-        assert (end.outcome, end.reason) == (AttemptOutcome.CANCELLED, "killed after the grace period")
+        assert end.outcome is AttemptOutcome.CANCELLED
+        assert end.reason.endswith("within the grace period of 0.1 s")
         assert (await rig.run(assignment(2))).outcome is AttemptOutcome.SUCCEEDED
         assert slot_pid(rig) != before
 

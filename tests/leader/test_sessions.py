@@ -52,6 +52,7 @@ from raftd.scheduler.model import (
     Settings,
     StopReason,
     TaskState,
+    Usage,
 )
 from raftd.scheduler.replies import Accepted
 from tests.node.cluster import Cluster, Member
@@ -340,6 +341,12 @@ def test_an_exit_status_that_no_program_can_have_does_not_get_into_the_log() -> 
     for found, kept in ((0, 0), (255, 255), (None, None), (256, None), (-5, None), (1 << 40, None)):
         end = replace(an_end(FencingToken(1, 1)), exit_status=found)
         assert vacate(end, Settings()).exit_status == kept
+
+
+def test_an_impossible_usage_does_not_get_into_the_log() -> None:
+    end = an_end(FencingToken(1, 1))
+    for usage in (Usage(1 << 63, 1), Usage(1, (1 << 64) - 1)):
+        assert vacate(replace(end, usage=usage), Settings()).usage is None
 
 
 def test_the_number_of_unanswered_messages_of_an_executor_is_limited() -> None:

@@ -277,7 +277,7 @@ async def test_others_are_listed_without_their_data(cluster: Cluster, connect: C
 
 
 CHECKED_FIELDS: dict[Any, int] = {
-    pb.Job: 19,
+    pb.Job: 20,
     pb.JobRow: 10,
     pb.ExecutingRow: 11,
     pb.StatusResponse: 19,

@@ -1,6 +1,7 @@
 """Python functions as tasks: arguments, results, exceptions, the task's context, and other Python versions."""
 
 import os
+import signal
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any
@@ -169,8 +170,8 @@ async def test_function_can_check_for_a_stop_and_report_progress(tmp_path: Path)
 
 
 async def test_exception_of_a_function_names_the_limit(tmp_path: Path) -> None:
-    def grow() -> int:
-        return len(bytearray(800 * 1024 * 1024))
+    def grow() -> object:
+        return b"x" * (210 * 1024 * 1024), signal.pause()
 
     def burn() -> None:
         while True:
@@ -179,7 +180,6 @@ async def test_exception_of_a_function_names_the_limit(tmp_path: Path) -> None:
     async with rig(tmp_path, limits=Limits(memory_bytes=200 * 1024 * 1024, cpu_ms=500)) as one:
         end = await one.run(call(1, grow))
         assert end.reason.endswith("bytes of memory (task_memory_bytes)")
-        assert isinstance(error_of(end)[0], MemoryError)
         end = await one.run(call(2, burn))
         assert end.reason == "over this node's limit of 500 ms of CPU time (task_cpu_ms)"
         assert (await one.run(call(3, abs, -1))).outcome is AttemptOutcome.SUCCEEDED

@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 from raftd.scheduler.model import AttemptOutcome, BlobRef
-from raftd.slot.usage import NONE, Limits, ProcessLimits, UsageMonitor, describe_status
+from raftd.slot.usage import NONE, Limits, ProcessLimits, describe_status
 from tests.executor.fakes import Rig, assignment, token
 from tests.executor.test_slot_pool import (
     interpreters,
@@ -36,8 +36,8 @@ def rig(directory: Path, limits: Limits = NONE, **more: Any) -> Rig:
         (Limits(cpu_ms=300), ("cpu", "0"), "over this node's limit of 300 ms of CPU time (task_cpu_ms)"),
         (
             Limits(memory_bytes=100 * MIB),
-            ("memory", str(400 * MIB)),
-            "MemoryError: over this node's limit of 104857600 bytes of memory (task_memory_bytes)",
+            ("held", str(110 * MIB)),
+            "over this node's limit of 104857600 bytes of memory (task_memory_bytes)",
         ),
         (
             Limits(file_bytes=10_000),
@@ -70,13 +70,13 @@ async def test_task_that_ignores_the_cpu_limit_is_killed_by_the_kernel(tmp_path:
 async def test_limits_apply_to_one_attempt_and_not_to_its_interpreter(tmp_path: Path) -> None:
     limits = Limits(cpu_ms=60_000, memory_bytes=200 * MIB, file_bytes=30_000)
     async with rig(tmp_path, limits) as one:
-        before = resource.prlimit(slot_pid(one), resource.RLIMIT_AS)
+        before = resource.prlimit(slot_pid(one), resource.RLIMIT_CPU)
         for counter in range(1, 4):
             end = await one.run(assignment(counter, "test-greedy", "memory", str(100 * MIB)))
             assert (end.outcome, end.reason) == (AttemptOutcome.SUCCEEDED, "")
         assert keeps_first_interpreter(one)
         (pid,) = interpreters(one)
-        for number in (resource.RLIMIT_AS, resource.RLIMIT_CPU, resource.RLIMIT_FSIZE):
+        for number in (resource.RLIMIT_CPU, resource.RLIMIT_FSIZE):
             assert resource.prlimit(pid, number) == before
 
 
@@ -155,13 +155,6 @@ async def test_too_much_output_fails_also_if_the_task_has_ended(tmp_path: Path) 
         assert (await one.run(assignment(3, "sleep", "0.01"))).outcome is AttemptOutcome.SUCCEEDED
 
 
-async def test_abort_under_a_memory_limit_names_the_limit(tmp_path: Path) -> None:
-    async with rig(tmp_path, Limits(memory_bytes=500 * MIB)) as one:
-        end = await one.run(assignment(1, "test-greedy", "abort", "0"))
-        assert end.outcome is AttemptOutcome.CRASHED
-        assert "(SIGABRT): it may have run out of memory: this node's limit is" in end.reason
-
-
 async def test_stop_decides_the_outcome_also_over_a_limit(tmp_path: Path) -> None:
     async with rig(tmp_path, Limits(cpu_ms=100), stop_grace_ms=100) as one:
         one.leader.start(assignment(1, "test-greedy", "deaf", "0"))
@@ -197,12 +190,3 @@ def test_process_limits_never_raise_a_limit_and_are_removed() -> None:
         resource.setrlimit(resource.RLIMIT_FSIZE, before[2])
         signal.signal(signal.SIGPROF, was)
     assert [resource.getrlimit(number) for number in numbers] == before
-
-
-def test_cpu_time_of_reaped_processes_counts_from_the_start_of_the_attempt() -> None:
-    reaped_ms = [100]
-    monitor = UsageMonitor(Limits(cpu_ms=150), lambda _: set(), lambda: reaped_ms[0])
-    reaped_ms[0] += 150
-    assert monitor.exceeded() == ""
-    reaped_ms[0] += 1
-    assert "task_cpu_ms" in monitor.exceeded()

@@ -113,6 +113,9 @@ def greedy(args: Args) -> None:
     elif what == "memory":
         kept = bytearray(amount)
         print(len(kept))
+    elif what == "held":
+        kept = bytearray(b"x") * amount
+        signal.pause()
     elif what == "file":
         with open("large", "wb") as file:
             file.write(b"x" * amount)

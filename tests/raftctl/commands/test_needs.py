@@ -10,6 +10,7 @@ import pytest
 from raftctl import Client, Submission
 from raftctl.client.errors import InvalidRequest
 from raftctl.client.models import Graph, GraphTask, Needs
+from raftd.pb import scheduler_pb2 as pb
 from tests.raftctl.commands.conftest import Shell
 from tests.raftctl.harness.cluster import Cluster
 
@@ -40,6 +41,27 @@ def test_a_wrong_value_is_refused_with_an_example(shell: Shell, typed: str) -> N
     assert answer.code == 2
     assert "\ntry: " in answer.err
     assert shell("task", "list", "-o", "json").value == []
+
+
+def test_info_shows_what_tasks_have_used(shell: Shell, cluster: Cluster) -> None:
+    shell("submit", "noop", "--array", "1-4")
+    cluster.end("t1", pb.TASK_STATE_FAILED, usage=(3 << 30, 1_500))
+    cluster.end("t2", usage=(500 << 20, 2_000))
+    cluster.end("t3", usage=(0, 0))
+    cluster.end("t4")
+    found = [task["attempts"][0]["usage"] for task in shell("task", "info", "t1-t4", "-o", "json").value]
+    assert [one and tuple(one.values()) for one in found] == [
+        (3 << 30, 1_500),
+        (500 << 20, 2_000),
+        (0, 0),
+        None,
+    ]
+    assert shell("job", "info", "j1", "-o", "json").value["usage"] == {
+        "peak_memory_bytes": 3 << 30,
+        "cpu_ms": 3_500,
+    }
+    assert "500M" in shell("task", "info", "t2").out
+    assert "3G" in shell("job", "info", "j1").out
 
 
 @pytest.fixture

@@ -444,6 +444,7 @@ class Cluster:
         reason: str = "",
         *,
         exit_status: int | None = None,
+        usage: tuple[int, int] | None = None,
         files: Mapping[str, bytes] = {},
     ) -> None:
         """Start a task, unless it runs, and let its attempt end.
@@ -455,7 +456,7 @@ class Cluster:
             files: the files that the task returns, by name.
         """
         node, request = self.run(self._start(parse_id(task_id, "t")))
-        report = EndReport(request.token, "succeeded", reason, exit_status=exit_status)
+        report = EndReport(request.token, "succeeded", reason, exit_status=exit_status, usage=usage)
         if state == pb.TASK_STATE_SUCCEEDED:
             result, mode = (inline, "auto") if blob is None else (blob, "blob")
             add_result(report, result, mode, request, self.path)
