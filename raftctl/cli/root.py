@@ -69,6 +69,7 @@ _MORE = {
     "events": Word("status.events", "Print what happens to tasks, jobs and nodes, and elections"),
     "isolate": Word("node.chaos", "Cut a node off from all others", "isolate"),
     "kinds": Word("kinds", "Explain the kinds of tasks and their arguments"),
+    "pool": Word("pool.command", "Start workers in Slurm or Kubernetes while tasks wait"),
     "raft": Word("raft", "Show terms, logs and members; transfer leadership"),
     "record": Word("dashboard.recording", "Record what the web page shows to a file", "record"),
     "render": Word("render.command", "Render a picture, with one task per tile"),

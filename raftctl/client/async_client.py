@@ -7,7 +7,7 @@ The methods for operators are in `administration`.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncGenerator, Callable, Iterable, Sequence
+from collections.abc import AsyncGenerator, Callable, Iterable, Mapping, Sequence
 from contextlib import aclosing
 from functools import partial
 from typing import Any, Never, Self, TypeVar
@@ -358,6 +358,27 @@ class AsyncClient(Caller, FileTransfers):
         """
         request = pb.ExplainRequest(task_id=task_id, options=pb.ReadOptions(stale=stale))
         return wire.EXPLANATION.from_message(await self._sender.call(lambda s: s.scheduler.Explain, request))
+
+    async def demand(
+        self,
+        slots: int = 1,
+        *,
+        labels: Mapping[str, str] | None = None,
+        kinds: Iterable[str] = (),
+        time_limit_ms: int = 0,
+    ) -> m.Demand:
+        """Return which tasks wait for a slot, and how many more workers with this many slots they would fill.
+
+        Args:
+            labels: those of such a worker, with ``mem`` and ``gpus`` if it has any.
+            kinds: the kinds of tasks that it offers; empty for all.
+            time_limit_ms: how long it runs; 0 for no limit.
+
+        Raises:
+            InvalidRequest: no node can have these slots or labels.
+        """
+        request = pb.GetDemandRequest(slots=slots, labels=labels, kinds=kinds, time_limit_ms=time_limit_ms)
+        return wire.DEMAND.from_message(await self._sender.call(lambda s: s.scheduler.GetDemand, request))
 
     async def tasks(
         self,

@@ -696,6 +696,30 @@ class Explanation(Record):
     read: ReadInfo
 
 
+class WaitingClass(Record):
+    """Tasks that may start now, and that need the same from a node.
+
+    Attributes:
+        task_id: one of them.
+        reasons: why the worker of the question could not run them; empty if it could.
+    """
+
+    task_id: str
+    count: int
+    reasons: tuple[str, ...]
+
+
+class Demand(Record):
+    """The tasks that wait for a slot.
+
+    Attributes:
+        workers: how many more workers they would fill now, within their limits. The cluster counts up to 32.
+    """
+
+    classes: tuple[WaitingClass, ...]
+    workers: int
+
+
 def now_ms(read: ReadInfo | None = None) -> int:
     """Return the current time in Unix milliseconds.
 

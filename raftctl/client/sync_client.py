@@ -190,6 +190,7 @@ class Client(Caller, _Blocking[AsyncClient]):
     job = _waiting(AsyncClient.job)
     jobs = _iterating(AsyncClient.jobs)
     explain = _waiting(AsyncClient.explain)
+    demand = _waiting(AsyncClient.demand)
     status = _waiting(AsyncClient.status)
     cluster_view = _waiting(AsyncClient.cluster_view)
     attempts = _waiting(AsyncClient.attempts)

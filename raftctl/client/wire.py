@@ -48,6 +48,7 @@ _MEMBERSHIP = Mirror(n.Membership, admin_pb2.MembersResponse, only_record=["answ
 READ_INFO = Mirror(m.ReadInfo, pb.ReadInfo)
 _JOB = Mirror(m.Job, pb.Job, only_record=["read"])
 EXPLANATION = Mirror(m.Explanation, pb.ExplainResponse)
+DEMAND = Mirror(m.Demand, pb.GetDemandResponse)
 LOG_CHUNK = Mirror(m.LogChunk, pb.LogsResponse)
 NODE_INFO = Mirror(n.NodeInfo, admin_pb2.NodeInfoResponse, only_message=["clock_ms"])
 SETTING = Mirror(n.Setting, admin_pb2.Setting)

@@ -14,6 +14,7 @@ from raftd.pb import scheduler_pb2 as pb
 from raftd.scheduler import job_progress
 from raftd.scheduler.commands import GraphEdge, GraphTask, Purge, Retry, Submit, SubmitGraph
 from raftd.scheduler.dates import Dates
+from raftd.scheduler.demand import Demand, Offer
 from raftd.scheduler.file_names import SURROUNDINGS_VARIABLE, files_for
 from raftd.scheduler.model import (
     ArraySpec,
@@ -47,6 +48,8 @@ from raftd.scheduler.values import fill_all, task_args, task_title
 
 TOKEN = Mirror(FencingToken, pb.FencingToken)
 BLOB = Mirror(BlobRef, pb.BlobRef)
+OFFER = Mirror(Offer, pb.GetDemandRequest)
+DEMAND = Mirror(Demand, pb.GetDemandResponse)
 _ARRAY = Mirror(ArraySpec, pb.Array)
 _EDGE = Mirror(GraphEdge, pb.GraphEdge)
 _REFUSAL = Mirror(Refused, pb.Refusal)

@@ -114,6 +114,11 @@ class SchedulerStub(object):
                 request_serializer=raftd_dot_pb_dot_scheduler__pb2.ExplainRequest.SerializeToString,
                 response_deserializer=raftd_dot_pb_dot_scheduler__pb2.ExplainResponse.FromString,
                 _registered_method=True)
+        self.GetDemand = channel.unary_unary(
+                '/raftd.v1.Scheduler/GetDemand',
+                request_serializer=raftd_dot_pb_dot_scheduler__pb2.GetDemandRequest.SerializeToString,
+                response_deserializer=raftd_dot_pb_dot_scheduler__pb2.GetDemandResponse.FromString,
+                _registered_method=True)
         self.Watch = channel.unary_stream(
                 '/raftd.v1.Scheduler/Watch',
                 request_serializer=raftd_dot_pb_dot_scheduler__pb2.WatchRequest.SerializeToString,
@@ -264,6 +269,13 @@ class SchedulerServicer(object):
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def GetDemand(self, request, context):
+        """Says which tasks wait for a slot, and how many more workers of one sort they would fill.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
     def Watch(self, request, context):
         """Sends the changes of tasks and nodes, in the order of the log.
         """
@@ -397,6 +409,11 @@ def add_SchedulerServicer_to_server(servicer, server):
                     servicer.Explain,
                     request_deserializer=raftd_dot_pb_dot_scheduler__pb2.ExplainRequest.FromString,
                     response_serializer=raftd_dot_pb_dot_scheduler__pb2.ExplainResponse.SerializeToString,
+            ),
+            'GetDemand': grpc.unary_unary_rpc_method_handler(
+                    servicer.GetDemand,
+                    request_deserializer=raftd_dot_pb_dot_scheduler__pb2.GetDemandRequest.FromString,
+                    response_serializer=raftd_dot_pb_dot_scheduler__pb2.GetDemandResponse.SerializeToString,
             ),
             'Watch': grpc.unary_stream_rpc_method_handler(
                     servicer.Watch,
@@ -866,6 +883,33 @@ class Scheduler(object):
             '/raftd.v1.Scheduler/Explain',
             raftd_dot_pb_dot_scheduler__pb2.ExplainRequest.SerializeToString,
             raftd_dot_pb_dot_scheduler__pb2.ExplainResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def GetDemand(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/raftd.v1.Scheduler/GetDemand',
+            raftd_dot_pb_dot_scheduler__pb2.GetDemandRequest.SerializeToString,
+            raftd_dot_pb_dot_scheduler__pb2.GetDemandResponse.FromString,
             options,
             channel_credentials,
             insecure,

@@ -53,6 +53,8 @@ class SchedulerStub:
     Status: _aio.UnaryUnaryMultiCallable[_scheduler_pb2.StatusRequest, _scheduler_pb2.StatusResponse]
     Explain: _aio.UnaryUnaryMultiCallable[_scheduler_pb2.ExplainRequest, _scheduler_pb2.ExplainResponse]
     """Explains why a task waits, and which nodes could run it. Only the leader knows which nodes it cannot reach."""
+    GetDemand: _aio.UnaryUnaryMultiCallable[_scheduler_pb2.GetDemandRequest, _scheduler_pb2.GetDemandResponse]
+    """Says which tasks wait for a slot, and how many more workers of one sort they would fill."""
     Watch: _aio.UnaryStreamMultiCallable[_scheduler_pb2.WatchRequest, _scheduler_pb2.WatchResponse]
     """Sends the changes of tasks and nodes, in the order of the log."""
     Logs: _aio.UnaryStreamMultiCallable[_scheduler_pb2.LogsRequest, _scheduler_pb2.LogsResponse]
@@ -200,6 +202,14 @@ class SchedulerServicer(metaclass=_abc_1.ABCMeta):
         context: _aio.ServicerContext[_scheduler_pb2.ExplainRequest, _abc.Awaitable[_scheduler_pb2.ExplainResponse]],
     ) -> _abc.Awaitable[_scheduler_pb2.ExplainResponse]:
         """Explains why a task waits, and which nodes could run it. Only the leader knows which nodes it cannot reach."""
+
+    @_abc_1.abstractmethod
+    def GetDemand(
+        self,
+        request: _scheduler_pb2.GetDemandRequest,
+        context: _aio.ServicerContext[_scheduler_pb2.GetDemandRequest, _abc.Awaitable[_scheduler_pb2.GetDemandResponse]],
+    ) -> _abc.Awaitable[_scheduler_pb2.GetDemandResponse]:
+        """Says which tasks wait for a slot, and how many more workers of one sort they would fill."""
 
     @_abc_1.abstractmethod
     def Watch(

@@ -345,7 +345,7 @@ def _placements(
     if reservable is not None:
         reservable.begin_plan(state, in_flight.reserved, in_flight.stopping, ranking.excluded, now_ms)
     commands: list[Command] = []
-    due = _due(state, now_ms, limit + len(in_flight.tasks))
+    due = due_tasks(state, now_ms, limit + len(in_flight.tasks))
     if limit <= 0 or not (state.indexes.queue or due):
         return commands
     queues: dict[TaskClass, Iterable[int]] = {**state.indexes.queue}
@@ -409,7 +409,7 @@ def _make_way(
         reservable.close(names)
 
 
-def _due(state: State, now_ms: int, limit: int) -> dict[TaskClass, list[int]]:
+def due_tasks(state: State, now_ms: int, limit: int) -> dict[TaskClass, list[int]]:
     """Return the delayed tasks that may start now, as queue keys by class.
 
     They are not in the queue yet: only applying the next entry moves them there. At most ``limit`` tasks are returned:

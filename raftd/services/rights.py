@@ -34,6 +34,7 @@ RIGHTS: dict[str, tuple[Role, ...]] = {
     "Scheduler/ListAttempts": _VIEWERS,
     "Scheduler/Status": _VIEWERS,
     "Scheduler/Explain": _VIEWERS,
+    "Scheduler/GetDemand": _VIEWERS,
     "Scheduler/Watch": _VIEWERS,
     "Scheduler/Logs": _VIEWERS,
     "Scheduler/WhoAmI": _VIEWERS,

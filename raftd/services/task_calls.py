@@ -13,6 +13,8 @@ from dataclasses import replace
 
 from raftd import errors
 from raftd.codec.api import (
+    DEMAND,
+    OFFER,
     decode_purge,
     decode_states,
     encode_change,
@@ -39,6 +41,7 @@ from raftd.pb import scheduler_pb2 as pb
 from raftd.pb.scheduler_pb2_grpc import SchedulerServicer
 from raftd.scheduler import commands, job_progress, queries
 from raftd.scheduler.dates import Dates
+from raftd.scheduler.demand import demand
 from raftd.scheduler.model import Job, Task
 from raftd.scheduler.replies import Affected, Refused, Reply, TaskChanged
 from raftd.services import owners
@@ -279,6 +282,13 @@ class SchedulerService(AttemptCalls, SchedulerServicer):
         if not request.options.stale:
             await self._member.node.read_barrier(timeout=remaining_s(context))
         return self._view.explanation(self._task(task_id), request.options.stale)
+
+    @served
+    async def GetDemand(self, request: pb.GetDemandRequest, context: Context) -> pb.GetDemandResponse:
+        """Return which tasks wait for a slot. Submitters see all owners: a pool that is a task has their role."""
+        await self._member.forwarder.until_current(context)
+        offer, now_ms = OFFER.from_message(request), self._member.cluster_clock.now_ms()
+        return DEMAND.to_message(demand(self._member.state, offer, now_ms))
 
     async def _until_current(self, options: pb.ReadOptions, context: Context) -> None:
         if not options.stale:

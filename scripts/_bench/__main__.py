@@ -7,7 +7,7 @@ import os
 import sys
 import tempfile
 
-from scripts._bench import clusters, overload, peers, state
+from scripts._bench import clusters, overload, peers, pool, state
 
 MEASUREMENTS = {
     one.__name__: one
@@ -15,6 +15,7 @@ MEASUREMENTS = {
         *(clusters.start, clusters.failover, clusters.idle, clusters.growth, clusters.render),
         *(state.placement, state.snapshot, state.memory),
         overload.overload,
+        pool.pool,
     )
 }
 

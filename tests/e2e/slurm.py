@@ -1,82 +1,83 @@
-"""The workers in a Slurm allocation from ``docs/many-machines.md``, with a real Slurm on a host of its own.
+"""``raftctl pool slurm`` with a real Slurm on a host of its own.
 
 Only ``scripts/nightly`` runs this file, because it needs the packages of Slurm.
 """
 
 import json
-import re
+from collections.abc import Iterator
+from dataclasses import dataclass
 from pathlib import Path
+from typing import Any
 
 import pytest
 
-from tests.e2e.test_many_machines import FOUNDERS, PAGE, follow, typed
 from tests.hosts import Host, network
+from tests.slurm import start_slurm
 from tests.support import wait_until
 
-CONFIG = """
-ClusterName=test
-SlurmctldHost=c1
-SlurmUser=root
-AuthType=auth/none
-CredType=cred/none
-StateSaveLocation={home}/state
-SlurmdSpoolDir={home}/spool
-SlurmctldPidFile={home}/slurmctld.pid
-SlurmdPidFile={home}/slurmd.pid
-ProctrackType=proctrack/linuxproc
-TaskPlugin=task/none
-MpiDefault=none
-SelectType=select/cons_tres
-SelectTypeParameters=CR_Core
-SlurmdParameters=config_overrides
-NodeName=c1 CPUs=8
-PartitionName=main Nodes=ALL Default=YES
-"""
-SETTINGS = "export SLURM_CONF=$PWD/slurm.conf TMPDIR=$PWD"
+pytestmark = [pytest.mark.hosts, pytest.mark.timeout(600)]
+
+POOL = "raftctl pool slurm cpu --interval 1s --idle-timeout 5s"
 
 
-def start_slurm(host: Host) -> None:
-    """Start Slurm with one machine of 8 CPUs, on which two workers of 4 CPUs can run."""
-    (host.home / "slurm.conf").write_text(CONFIG.format(home=host.home))
-    (host.home / "state").mkdir()
-    (host.home / "spool").mkdir()
-    host.start(f"{SETTINGS}; exec slurmctld -D -c")
-    host.start(f"{SETTINGS}; exec slurmd -D -N c1")
-    wait_until(
-        lambda: host.run(f"{SETTINGS}; sinfo -h -t idle -o %D 2>&1 || true") == "1\n", 60, "Slurm is up"
-    )
+@dataclass(frozen=True)
+class Site:
+    """The member m1, the login nodes l1 and l2, and Slurm on c1."""
+
+    hosts: dict[str, Host]
+    settings: str
+
+    def run(self, line: str, code: int = 0) -> str:
+        return self.hosts["m1"].run(f"{self.settings}; {line}", code=code, timeout_s=240)
+
+    def value(self, line: str) -> Any:
+        return json.loads(self.run(f"{line} -o json"))
+
+    def busy_allocations(self) -> list[str]:
+        """Return Slurm's ids of the workers that run tasks."""
+        workers = [row for row in self.value("raftctl node list") if row["labels"].get("pool") == "cpu"]
+        return [row["id"].removeprefix("c1-") for row in workers if row["slots_free"] < row["slots"]]
 
 
-@pytest.mark.hosts
-def test_workers_run_in_an_allocation_and_take_the_names_of_earlier_ones(tmp_path: Path) -> None:
-    (script,) = re.findall(r"^```bash\n(.*?)^```$", PAGE.read_text(), re.MULTILINE | re.DOTALL)
-    with network(*FOUNDERS, "c1", directory=tmp_path) as hosts:
-        settings, _ = follow(hosts, typed(PAGE, "Three machines"))
-        slurm = hosts["c1"]
-        hosts["m1"].run(f"{settings}; raftctl cluster invite workers --role worker")
-        (hosts["m1"].home / "workers.join").rename(slurm.home / "workers.join")
-        (slurm.home / "workers.sh").write_text(script)
-        start_slurm(slurm)
+@pytest.fixture
+def site(tmp_path: Path) -> Iterator[Site]:
+    with network("m1", "l1", "l2", "c1", directory=tmp_path) as hosts:
+        site = Site(hosts, start_slurm(hosts["c1"]) + " RAFTCTL_JOIN_FILE=m1.join")
+        hosts["m1"].run("raftctl cluster prepare farm m1:7411")
+        hosts["m1"].start("exec raftd run --join-file m1.join --slots 0")
+        site.run("raftctl cluster wait --for healthy && raftctl cluster invite workers --role worker")
+        yield site
 
-        def stores() -> dict[str, str]:
-            """Return the store ids of the workers that are up."""
-            rows = json.loads(hosts["m1"].run(f"{settings}; raftctl node list -o json"))
-            return {
-                row["id"]: row["store_id"]
-                for row in rows
-                if row["role"] == "worker" and row["health"] == "up"
-            }
 
-        slurm.run(f"{SETTINGS}; sbatch workers.sh")
-        first = wait_until(
-            lambda: (found := stores()).keys() == {"slurm-1", "slurm-2"} and found, 60, "two workers"
-        )
-        assert isinstance(first, dict)
-        slurm.run(f"{SETTINGS}; scancel --name=workers.sh")
-        slurm.run(f"{SETTINGS}; sbatch workers.sh")
-        wait_until(
-            lambda: (found := stores()).keys() == first.keys() and not {*found.values()} & {*first.values()},
-            60,
-            "two new workers with the same names",
-        )
-        assert hosts["m1"].run(f"{settings}; raftctl submit --wait sleep 0 --array 1-9")
+def test_all_tasks_succeed_although_an_allocation_and_the_node_of_the_pool_are_lost(site: Site) -> None:
+    for name in ("l1", "l2"):
+        worker = "raftd run --join-file ../m1/workers.join --slots 1 --label login=yes"
+        site.hosts[name].start(f"{site.settings}; exec {worker}")
+    site.run(f"raftctl run -d --require login=yes --cwd . {POOL} --max 3 --slots 4 -- --partition=main")
+    # No task ends before both faults have happened.
+    program = "'until [ -e go ]; do sleep 1; done; echo $SLURM_JOB_ID'"
+    site.run(f"raftctl run -d --require pool=cpu --cwd . --array 1-60 {program}")
+    wait_until(lambda: len(site.busy_allocations()) == 3, 120, "three workers")
+    first = site.busy_allocations()
+
+    site.hosts[site.value("raftctl task info t1")["attempts"][-1]["node"]].crash()
+    site.run(f"scancel {first[0]}")
+    wait_until(lambda: {*site.busy_allocations()} - {*first}, 120, "the second attempt starts a worker")
+    assert len(site.value("raftctl task info t1")["attempts"]) == 2
+    assert len(site.run("squeue -h -t pending,running").splitlines()) == 3
+
+    site.run("touch go && raftctl wait j1")
+    assert site.value("raftctl job info j1")["succeeded"] == 60
+    wait_until(lambda: not site.run("squeue -h"), 120, "Slurm's queue is empty")
+
+
+def test_wrong_options_and_a_join_file_that_is_not_valid_end_the_pool(site: Site) -> None:
+    site.run("raftctl run -d true")
+    assert "invalid partition" in site.run(f"{POOL} --max 1 -- --partition=nowhere", code=2)
+    assert "would submit 1 allocation" in site.run(f"{POOL} --max 1 --mem 1G --time-limit 1h --dry-run")
+    assert not site.run("squeue -h")
+
+    site.run("raftctl cluster uninvite workers")
+    said = site.run(f"{POOL} --max 1", code=1)
+    assert said.count("submitted") == 3
+    assert "invitation" in said

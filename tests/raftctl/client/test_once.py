@@ -59,7 +59,7 @@ REPEATED = {
 """Requests that change something and can be repeated, with the reason."""
 
 READS = (
-    "Get GetJob ListJobs List Status Explain Watch Logs NodeInfo Members WatchMembers GetSettings "
+    "Get GetJob ListJobs List Status Explain GetDemand Watch Logs NodeInfo Members WatchMembers GetSettings "
     "Stat GetCopies GetInvitations WatchRaft ReadLog ListAttempts Backup WhoAmI"
 )
 

@@ -1,0 +1,123 @@
+"""``raftctl pool``: the options, and their checks."""
+
+import re
+from pathlib import Path
+from typing import Annotated, Any
+
+import typer
+from msgspec.structs import replace
+
+from raftctl.base.durations import parse_duration_ms
+from raftctl.cli.commands import Commands
+from raftctl.cli.options import Invocation
+from raftctl.client.async_client import AsyncClient
+from raftctl.commands.pool.core import POOL_LABEL, TICKET_LABEL
+from raftctl.commands.pool.engines import ENGINES, SLURM, Allocations, Engine, Workers, slurm_time_ms
+from raftctl.commands.pool.loop import PoolLoop
+from raftctl.commands.submit.option_values import pair
+from raftctl.discovery.choice import NAME
+from raftctl.errors import UsageError
+from raftd.scheduler.resources import MAX_GPUS, MEMORY_LABEL, check_labels, parse_memory_mib
+from raftd.security import join_file
+
+app = Commands()
+
+
+def _option(name: str, metavar: str, help: str, **limits: Any) -> Any:
+    return typer.Option(name, metavar=metavar, help=help, **limits)
+
+
+@app.command()
+async def pool(
+    asked: Invocation,
+    client: AsyncClient,
+    system: Annotated[str, typer.Argument(metavar="slurm|kubernetes", help="What starts the workers.")],
+    name: Annotated[str, typer.Argument(metavar="NAME", help="All your jobs with this name are the pool's.")],
+    options: Annotated[
+        list[str] | None, typer.Argument(metavar="[-- OPTION...]", help="For sbatch, or for each kubectl.")
+    ] = None,
+    *,
+    most: Annotated[int, _option("--max", "N", "Have at most N allocations, each with one worker.", min=1)],
+    slots: Annotated[int, _option("--slots", "N", "Slots (cores) of each worker.", min=1, max=1024)] = 1,
+    mem: Annotated[str, _option("--mem", "64G", "Memory of each worker.")] = "",
+    gpus: Annotated[int, _option("--gpus", "N", "GPUs of each worker.", min=0, max=MAX_GPUS)] = 0,
+    label: Annotated[
+        list[str] | None, _option("--label", "K=V", "A label of each worker; repeatable.")
+    ] = None,
+    time_limit: Annotated[str, _option("--time-limit", "8h", "Each worker ends after this time.")] = "",
+    idle_timeout: Annotated[str, _option("--idle-timeout", "TIME", "An idle worker ends after this.")] = "5m",
+    worker_file: Annotated[
+        str, _option("--worker-file", "FILE", "Their join file (workers.join) or secret (raft-workers).")
+    ] = "",
+    image: Annotated[str, _option("--image", "IMAGE", "The image of the pods.")] = "",
+    interval: Annotated[str, _option("--interval", "TIME", "The time between two rounds.")] = "30s",
+    submit: Annotated[str, _option("--submit", "LINE", "Reads a script or manifest; prints an id.")] = "",
+    list_: Annotated[str, _option("--list", "LINE", "Prints `ID STATE` for each allocation of {name}.")] = "",
+    cancel: Annotated[str, _option("--cancel", "LINE", "Cancels the allocation {id}.")] = "",
+    dry_run: Annotated[bool, typer.Option("--dry-run", help="Print and check what it would submit.")] = False,
+) -> None:
+    """Start workers in Slurm or Kubernetes while tasks wait.
+
+    The pool runs until Ctrl-C, and keeps no state. It counts only tasks that its workers could run. They end by
+    themselves when they are idle. --submit, --list and --cancel replace the commands of the engine.
+
+    Examples:
+      raftctl pool slurm cpu --max 100 --slots 64 -- --time=8:00:00
+      raftctl pool kubernetes gpu --max 8 --gpus 1 --image example.org/raft
+    """
+    engine = _engine(system, submit, list_, cancel)
+    is_slurm = ENGINES[system] is SLURM
+    if not re.fullmatch(NAME, name):
+        raise UsageError(f"{name!r} is not a valid name", "up to 40 lower-case letters, digits and dashes")
+    if is_slurm == bool(image):
+        raise UsageError("kubernetes needs --image, and slurm takes none", "raftctl pool --help")
+    limits_ms = (time_limit and _ms("--time-limit", time_limit), is_slurm and slurm_time_ms(options or ()))
+    workers = Workers(
+        pool=name,
+        file=_join_file(worker_file or "workers.join") if is_slurm else worker_file or "raft-workers",
+        slots=slots,
+        memory_mib=parse_memory_mib(mem) if mem else 0,
+        gpus=gpus,
+        labels={**_labels(label or []), **({MEMORY_LABEL: mem} if mem else {}), POOL_LABEL: name},
+        idle_timeout_ms=_ms("--idle-timeout", idle_timeout),
+        time_limit_ms=min([ms for ms in limits_ms if ms], default=0),
+        image=image,
+    )
+    allocations = Allocations(engine, name, options or ())
+    loop = PoolLoop(asked, client, allocations, workers, most, _ms("--interval", interval) / 1000)
+    await (loop.dry_run() if dry_run else loop.run())
+
+
+def _engine(system: str, submit: str, list_: str, cancel: str) -> Engine:
+    if system not in ENGINES:
+        raise UsageError(f"{system!r} is not slurm or kubernetes", "raftctl pool slurm NAME --max 10")
+    engine = ENGINES[system]
+    if submit:
+        engine = replace(engine, submit=submit if "{options}" in submit else submit + " {options}", check="")
+    if cancel:
+        engine = replace(engine, cancel=cancel if "{id}" in cancel else cancel + " {id}")
+    return replace(engine, list=list_ or engine.list)
+
+
+def _ms(option: str, text: str) -> int:
+    if not (ms := parse_duration_ms(text)):
+        raise UsageError(f"{option} must be longer than 0", f"{option} 5m")
+    return ms
+
+
+def _labels(words: list[str]) -> dict[str, str]:
+    labels = dict(pair("--label", word) for word in words)
+    if taken := labels.keys() & {POOL_LABEL, TICKET_LABEL}:
+        raise UsageError(f"the pool sets the label {min(taken)} itself", "choose another name")
+    check_labels(labels.items())
+    return labels
+
+
+def _join_file(text: str) -> str:
+    """Return the absolute path of the workers' join file. It need not exist here: compute nodes may have their own."""
+    path = Path(text).absolute()
+    if path.exists() and (role := join_file.read(path).role) != join_file.WORKER:
+        raise UsageError(
+            f"{text} is not for workers: its role is {role}", "raftctl cluster invite workers --role worker"
+        )
+    return str(path)

@@ -1,0 +1,103 @@
+"""What a pool submits and cancels. This module does no input or output.
+
+The numbers come only from the engine's list and from the cluster, so a pool that was started again asks for nothing
+twice. The pool remembers only what it needs to notice that its workers do not work.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping
+from typing import NamedTuple
+
+from raftctl.client.models import NodeRow
+
+MAX_WAITING = 4
+"""How many allocations may wait in the engine."""
+
+MAX_FAILURES = 3
+"""The pool ends after this many allocations in a row whose worker never joined."""
+
+POOL_LABEL = "pool"
+TICKET_LABEL = "ticket"
+"""A random value for each allocation. The engine's id cannot connect it with its worker: it is not known in advance."""
+
+_SLOW_ANSWER_S = 30.0
+
+
+class Plan(NamedTuple):
+    """How many allocations to submit, and the ids of those to cancel."""
+
+    submit: int = 0
+    cancel: tuple[str, ...] = ()
+
+
+class Pool:
+    """The decisions of one pool.
+
+    Args:
+        most: the maximum number of allocations.
+        look_s: how often the caller calls `note_nodes`. Each worker must stay in the cluster for longer than this.
+
+    Attributes:
+        workers: those of this pool that are up.
+        kinds: the kinds of tasks that its workers offer; empty until one has joined.
+        failed: the ids of the allocations that have ended without a worker since the last worker joined.
+    """
+
+    def __init__(self, name: str, most: int, look_s: float) -> None:
+        self._name, self._most, self._look_s = name, most, look_s
+        self._looked_s = 0.0
+        self._expected: dict[str, str] = {}
+        """The tickets of the submitted allocations whose worker has not joined yet, by id."""
+        self.workers: list[NodeRow] = []
+        self.kinds: tuple[str, ...] = ()
+        self.failed: list[str] = []
+
+    def note_nodes(self, nodes: Iterable[NodeRow], now_s: float) -> None:
+        """Take in the present nodes of the cluster. `now_s` is from a monotonic clock."""
+        if now_s - self._looked_s > self._look_s + _SLOW_ANSWER_S:
+            # This process was paused, or the cluster was down. Workers may have joined and left in this time.
+            self._expected.clear()
+        self._looked_s = now_s
+        own = [node for node in nodes if node.labels.get(POOL_LABEL) == self._name]
+        self.workers = [node for node in own if node.health == "up"]
+        if self.workers:
+            self.kinds = tuple(sorted({kind for node in self.workers for kind in node.kinds}))
+        tickets = {node.labels.get(TICKET_LABEL) for node in own}
+        for allocation in [one for one, ticket in self._expected.items() if ticket in tickets]:
+            del self._expected[allocation]
+            self.failed.clear()
+
+    def note_submitted(self, allocation: str, ticket: str) -> None:
+        """Expect a worker with this ticket."""
+        self._expected[allocation] = ticket
+
+    def note_cancelled(self, allocation: str) -> None:
+        """Do not expect the worker of this allocation any more."""
+        self._expected.pop(allocation, None)
+
+    @property
+    def gives_up(self) -> bool:
+        """Whether further allocations would probably fail, too."""
+        return len(self.failed) >= MAX_FAILURES
+
+    def plan(self, listed: Mapping[str, bool], missing: int) -> Plan:
+        """Return what to do now. Read the list first, then the nodes, then the demand.
+
+        In another order, a worker that joins between two of these reads could be counted as missing.
+
+        Args:
+            listed: for each allocation that the engine lists, whether it waits for its start.
+            missing: how many empty workers the waiting tasks would fill.
+        """
+        for allocation in [one for one in self._expected if one not in listed]:
+            del self._expected[allocation]
+            self.failed.append(allocation)
+        waiting = tuple(allocation for allocation, waits in listed.items() if waits)
+        if not missing or self.gives_up:
+            return Plan(cancel=waiting)
+        # A list that lacks allocations, for example because of a wrong --list, must not lift the maximum.
+        count = max(len(listed), len(self.workers))
+        # An idle worker counts like one that is starting. If it does not take the tasks, another one would not either.
+        coming = count - sum(node.slots_free < node.slots for node in self.workers)
+        return Plan(max(0, min(missing - coming, self._most - count, MAX_WAITING - len(waiting))))

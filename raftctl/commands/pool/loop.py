@@ -1,0 +1,153 @@
+"""The loop of a pool: reads the engine's list and the cluster's demand, and carries out the plan of the core."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import secrets
+import time
+from contextlib import suppress
+
+from msgspec.structs import replace
+
+from raftctl.base.durations import clock, format_duration
+from raftctl.base.text import count_of
+from raftctl.cli import output
+from raftctl.cli.options import Invocation
+from raftctl.cli.running import alongside
+from raftctl.client.async_client import AsyncClient
+from raftctl.commands.pool.core import TICKET_LABEL, Plan, Pool
+from raftctl.commands.pool.engines import Allocations, CommandFailed, Workers
+from raftctl.errors import CliError, UsageError
+from raftd.errors import RaftdError, Unavailable
+from raftd.scheduler.resources import GPUS_LABEL
+
+MAX_PAUSE_S = 900.0
+
+
+class PoolLoop:
+    """One run of a pool.
+
+    Args:
+        most: the maximum number of allocations.
+        interval_s: the time between two rounds.
+    """
+
+    def __init__(
+        self,
+        asked: Invocation,
+        client: AsyncClient,
+        allocations: Allocations,
+        workers: Workers,
+        most: int,
+        interval_s: float,
+    ) -> None:
+        self._asked, self._client, self._allocations, self._workers = asked, client, allocations, workers
+        self._engine = allocations.engine
+        self._interval_s = interval_s
+        stay_ms = min(workers.idle_timeout_ms, workers.time_limit_ms or workers.idle_timeout_ms)
+        self._look_s = max(stay_ms, 1000) / 2000
+        self._pool = Pool(workers.pool, most, self._look_s)
+        self._is_checked = False
+        self._unfit: set[str] = set()
+
+    async def dry_run(self) -> None:
+        """Print what the first round would do, and let the engine check an allocation."""
+        await self._check()
+        plan = await self._plan(await self._allocations.listed())
+        line, text = self._allocations.line(self._engine.submit), self._engine.describe(self._workers)
+        checked = "the engine accepts it" if self._engine.check else "--submit cannot be checked"
+        summary = f"would submit {count_of(plan.submit, 'allocation')} now, and cancel {len(plan.cancel)}; {checked}"
+        value = {"command": line, "input": text, **plan._asdict()}
+        output.emit(self._asked, value, [], lambda: f"{line} <<'END'\n{text}END\n# {summary}")
+
+    async def run(self) -> None:
+        """Run until Ctrl-C.
+
+        Raises:
+            RaftdError: the engine refuses the options, the workers do not join, or the cluster refuses the pool.
+        """
+        self._say(f"the pool {self._workers.pool} runs. After its end, its workers stay until they are idle")
+        pause_s = self._interval_s
+        async with alongside(self._watch_nodes()):
+            while not self._pool.gives_up:
+                try:
+                    await self._round()
+                    pause_s = self._interval_s
+                except RaftdError as error:
+                    if not error.retryable:
+                        raise
+                    if isinstance(error, CommandFailed):
+                        pause_s = min(2 * pause_s, max(MAX_PAUSE_S, self._interval_s))
+                    again = f"trying again in {format_duration(round(pause_s * 1000))}"
+                    output.print_error(f"{clock(time.time() * 1000)} {error.message}; {again}")
+                await asyncio.sleep(0 if self._pool.gives_up else pause_s)
+            raise await self._never_joined([*self._pool.failed])
+
+    async def _round(self) -> None:
+        listed = await self._allocations.listed()
+        # A pool that starts again may be at the engine's limit of jobs. The check would then fail for no good reason.
+        if not self._is_checked and not listed:
+            await self._check()
+        self._is_checked = True
+        plan = await self._plan(listed)
+        for allocation in plan.cancel:
+            await self._allocations.run(self._engine.cancel, allocation)
+            self._pool.note_cancelled(allocation)
+            self._say(f"cancelled {allocation}, which had not started")
+        for _ in range(plan.submit):
+            ticket = secrets.token_hex(4)
+            one = replace(self._workers, labels={**self._workers.labels, TICKET_LABEL: ticket})
+            allocation = await self._allocations.submit(one)
+            self._pool.note_submitted(allocation, ticket)
+            self._say(f"submitted {allocation}")
+
+    async def _check(self) -> None:
+        if self._engine.check:
+            try:
+                await self._allocations.run(self._engine.check, stdin=self._engine.describe(self._workers))
+            except CommandFailed as error:
+                raise UsageError(error.message, "correct the options of the pool") from None
+
+    async def _plan(self, listed: dict[str, bool]) -> Plan:
+        await self._note_nodes()
+        workers = self._workers
+        if any(node.name == os.environ.get("RAFTD_NODE") for node in self._pool.workers):
+            raise UsageError(
+                "the pool runs as a task on one of its own workers, which would never become idle",
+                "submit it with --require and a label that only other nodes have",
+            )
+        demand = await self._client.demand(
+            slots=workers.slots,
+            labels={GPUS_LABEL: ",".join(map(str, range(workers.gpus))), **workers.labels},
+            kinds=self._pool.kinds,
+            time_limit_ms=workers.time_limit_ms,
+        )
+        unfit = {"; ".join(one.reasons): one.task_id for one in demand.classes if one.reasons}
+        for reasons in sorted(unfit.keys() - self._unfit)[:5]:
+            self._say(f"no worker for tasks like {unfit[reasons]}: {reasons}")
+        self._unfit = set(unfit)
+        return self._pool.plan(listed, demand.workers)
+
+    async def _note_nodes(self) -> None:
+        self._pool.note_nodes((await self._client.status(recent_count=0)).nodes, time.monotonic())
+
+    async def _watch_nodes(self) -> None:
+        """Notice workers that join and end between two rounds. The cluster keeps no record of them."""
+        while True:
+            await asyncio.sleep(self._look_s)
+            with suppress(Unavailable):  # the next round reports it
+                await self._note_nodes()
+
+    async def _never_joined(self, failed: list[str]) -> CliError:
+        try:
+            words = f"The last one wrote: {await self._allocations.run(self._engine.output, failed[-1])}"
+        except CliError as error:
+            words = f"Their output is not in the usual place: {error.message}"
+        return CliError(
+            f"the allocations {', '.join(failed)} have ended, and their workers never joined. {words}",
+            f"read their output, from {os.getcwd()}: {self._allocations.line(self._engine.output, failed[-1])}",
+        )
+
+    def _say(self, text: str) -> None:
+        output.say(self._asked, f"{clock(time.time() * 1000)} {text}")

@@ -1,0 +1,54 @@
+"""Short programs through ``raftctl pool slurm``, and as an array of Slurm. Slurm runs in namespaces of its own."""
+
+from __future__ import annotations
+
+import os
+import shutil
+import tempfile
+from pathlib import Path
+
+from scripts._bench.clusters import figure, seconds
+from tests.hosts import network
+from tests.slurm import start_slurm
+
+LIMIT_S = 3600.0
+
+
+def pool(programs: int = 2_000) -> None:
+    """Programs of 0 s through a pool of four allocations, and as an array of Slurm."""
+    if os.getuid() or not shutil.which("slurmctld"):
+        figure(
+            "a pool in Slurm", "left out", "this needs root and Slurm, which `scripts/nightly slurm` installs"
+        )
+        return
+    with tempfile.TemporaryDirectory() as scratch, network("c1", directory=Path(scratch)) as hosts:
+        host = hosts["c1"]
+        settings = start_slurm(host) + " RAFTCTL_JOIN_FILE=c1.join"
+
+        def run(line: str) -> str:
+            return host.run(f"set -e; {settings}; {line}", timeout_s=LIMIT_S)
+
+        def through_array() -> None:
+            # `sbatch --wait` would ask less and less often, and so add up to 32 s.
+            run(f"sbatch --array=1-{programs} --output=/dev/null --wrap true")
+            run('while [ -n "$(squeue -h)" ]; do sleep 0.5; done')
+
+        def through_pool() -> None:
+            run(f"raftctl run -d --array 1-{programs} true")
+            host.start(f"{settings}; exec raftctl pool slurm bench --max 4 --slots 4")
+            run("raftctl wait j1")
+
+        array_s = seconds(through_array)
+        run("raftctl cluster prepare farm c1:7411")
+        host.start("exec raftd run --join-file c1.join --slots 0")
+        run("raftctl cluster wait --for healthy; raftctl cluster invite workers --role worker")
+        pool_s = seconds(through_pool)
+    figure(
+        f"{programs} programs as an array of Slurm",
+        f"{array_s:.1f} s",
+        "1 run, 16 at a time, default settings",
+    )
+    figure(
+        "the same through a pool of 4 allocations", f"{pool_s:.1f} s", "1 run, with the start of the workers"
+    )
+    figure("time of the pool, relative to the array", f"{pool_s / array_s:.3f}", "the goal is at most 0.1")
