@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Collection
+from collections.abc import Awaitable, Callable, Collection
 from typing import Any
 
 from raftd.executor.executor import Executor
@@ -111,7 +111,7 @@ class PlayedExecutor(Executor):
         for slot in range(self.config.node.slots):
             self.slots.on_slot_ready(slot)
 
-    async def stop(self, grace_ms: int) -> None:
+    async def stop(self, grace_ms: int, leave: Callable[[], Awaitable[None]] | None = None) -> None:
         if self._attaching is not None:
             self._attaching.cancel()
             await asyncio.wait([self._attaching])
