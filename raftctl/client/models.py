@@ -505,6 +505,8 @@ class NodeRow(Record):
         reserved: how many attempts wait until a slot of this node is free.
         lease_left_ms: if the node stays silent, the first of its tasks starts on another node after this time. None if
             a follower answered.
+        memory_mib, gpus: the memory and the number of GPUs that it offers.
+        memory_free_mib, gpus_free: how much of these its running tasks have not asked for.
     """
 
     name: str
@@ -525,6 +527,10 @@ class NodeRow(Record):
     drain_deadline_ms: int | None = None
     reserved: int = 0
     lease_left_ms: int | None = None
+    memory_mib: int = 0
+    memory_free_mib: int = 0
+    gpus: int = 0
+    gpus_free: float = 0
 
     @property
     def is_member(self) -> bool:
@@ -560,6 +566,7 @@ class Status(Record):
         jobs: the oldest jobs whose tasks have not all ended.
         job_count: how many such jobs there are.
         schedules, scheduled: the schedules that are due next, and the number of all schedules.
+        needs_memory, needs_gpus: whether a task that runs or could start asks for memory, or for GPUs.
     """
 
     cluster_id: str
@@ -583,6 +590,8 @@ class Status(Record):
     job_count: int = 0
     schedules: tuple[Task, ...] = ()
     scheduled: int = 0
+    needs_memory: bool = False
+    needs_gpus: bool = False
 
 
 class Change(Record):

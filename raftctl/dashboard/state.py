@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Mapping, Sequence
 from typing import Any
 
 from raftctl.base.identifiers import number_of
 from raftctl.client.models import Job, NodeRow, Status, WhoAmI
+from raftctl.views import resources
 
 Data = dict[str, Any]
 
@@ -30,13 +31,24 @@ def cluster_state(status: Status, jobs: Iterable[Job], absent: Mapping[str, str]
         "running": status.running,
         "succeeded": status.succeeded,
         "failed": status.failed,
-        "nodes": [_node(row, absent) for row in status.nodes if not row.is_removed],
+        "free": _free(status, [row for row in status.nodes if _takes_tasks(row, absent)]),
+        "nodes": [_node(status, row, absent) for row in status.nodes if not row.is_removed],
         "jobs": [_job(job) for job in jobs],
         "waiting": [{"task": number_of(task.task_id), "title": task.title} for task in status.next_pending],
     }
 
 
-def _node(row: NodeRow, absent: Mapping[str, str]) -> Data:
+def _takes_tasks(row: NodeRow, absent: Mapping[str, str]) -> bool:
+    return (absent.get(row.name, row.health), row.eligibility) == ("up", "ready") and row.slots > 0
+
+
+def _free(status: Status, rows: Sequence[NodeRow]) -> list[tuple[str, str]]:
+    """Return the free memory and GPUs of these nodes as names and texts, if tasks ask for them."""
+    memory, gpus = resources.free(rows)
+    return [("memory", memory)] * status.needs_memory + [("GPUs", gpus)] * status.needs_gpus
+
+
+def _node(status: Status, row: NodeRow, absent: Mapping[str, str]) -> Data:
     return {
         "name": row.name,
         "role": row.role,
@@ -44,6 +56,7 @@ def _node(row: NodeRow, absent: Mapping[str, str]) -> Data:
         "eligibility": row.eligibility,
         "slots": row.slots,
         "slots_free": row.slots_free,
+        "free": _free(status, [row]),
     }
 
 

@@ -69,6 +69,7 @@ def _unknown(node: NodeRecord) -> Data:
         "reachable": False,
         "kinds": [],
         "leads": False,
+        **dict.fromkeys(("memory_mib", "memory_free_mib", "gpus", "gpus_free")),
         **dict.fromkeys(("incarnation", "slots", "slots_free", "last_seen_ms", *_ANSWERED, "stale")),
     }
 

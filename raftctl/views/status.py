@@ -26,7 +26,7 @@ from raftctl.client.models import Change, ExecutingRow, FreeNodeRow, JobRow, Nod
 from raftctl.client.progress import rough_time
 from raftctl.client.reads.cluster_view import ClusterView, with_lost_entries
 from raftctl.cluster.cuts import in_words
-from raftctl.views import style
+from raftctl.views import resources, style
 from raftctl.views.failures import short_title
 from raftctl.views.places import AwayNode, Places, places
 from raftctl.views.reasons import brief
@@ -163,21 +163,26 @@ def _noted(name: str, found: Places) -> Text:
 
 
 def free_nodes(view: ClusterView, found: Places, since_ms: int = 0) -> Section:
-    """Return the *Free Nodes* table."""
+    """Return the *Free Nodes* table. It has memory and GPUs only if tasks ask for them."""
+    status = view.status
+    free = {node.name: resources.free([node]) for node in status.nodes}
     rows = [
         (
             Text(row.node, style="bold"),
             style.slots(row.slots_free, row.slots),
+            *free[row.node],
             row.role,
             style.state(found.notes.get(row.node, "ready")),
             _silence(row, since_ms),
         )
         for row in found.free
     ]
-    only_voters = all(node.role == "voter" for node in view.status.nodes)
-    columns = {
+    only_voters = all(node.role == "voter" for node in status.nodes)
+    columns: dict[str, str | bool] = {
         "NODE": "",
         ">SLOTS": "",
+        ">MEMORY": status.needs_memory,
+        ">GPUS": status.needs_gpus,
         "ROLE": "voter" if only_voters else "",
         "STATE": "ready",
         ">LAST SEEN": "now",
@@ -389,7 +394,7 @@ class Section(Record):
     """
 
     title: str
-    columns: Mapping[str, str]
+    columns: Mapping[str, str | bool]
     rows: Sequence[Sequence[RenderableType]]
     note: Callable[[int], str] = lambda _: ""
     if_empty: str = ""

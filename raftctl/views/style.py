@@ -148,7 +148,7 @@ def table(title: str, *columns: str, note: str = "") -> Table:
 
 def filled(
     title: str,
-    columns: Mapping[str, str],
+    columns: Mapping[str, str | bool],
     rows: Iterable[Sequence[RenderableType]],
     steady: Steady,
     *,
@@ -158,14 +158,20 @@ def filled(
 
     Args:
         columns: the names of the columns, as for `table`. If a column has only the value that is given here, it is left
-            out. Without such a value, it is always shown.
+            out. Without such a value, it is always shown. A bool says whether it is needed.
         steady: the memory of the page.
     """
     cells = list(rows)
+
+    def is_needed(position: int, usual: str | bool) -> bool:
+        if isinstance(usual, bool):
+            return usual
+        return not usual or any(str(row[position]) != usual for row in cells)
+
     kept = [
         position
         for position, (name, usual) in enumerate(columns.items())
-        if not usual or steady.needs_column(title, name, any(str(row[position]) != usual for row in cells))
+        if steady.needs_column(title, name, is_needed(position, usual))
     ]
     names = list(columns)
     made = table(title, *(names[position] for position in kept), note=note)

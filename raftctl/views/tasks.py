@@ -22,7 +22,7 @@ from raftctl.client.models import (
     Task,
     Usage,
 )
-from raftctl.views import data, failures, style
+from raftctl.views import data, failures, resources, style
 from raftctl.views.reasons import Failures
 from raftd.base.cron import date_text
 from raftd.scheduler.resources import MIB, format_memory
@@ -144,6 +144,9 @@ def detail(task: Task, now: int) -> Group:
         ("waits for", " ".join(_dependency(task, one) for one in task.waiting_for) or None),
         ("requires", " ".join(f"{key}={value}" for key, value in sorted(task.require.items())) or None),
         ("slots", str(task.slots) if task.slots > 1 else None),
+        ("needs", None if task.needs is None else resources.needs(task.needs)),
+        ("gpus", ",".join(task.attempts[-1].gpus) or None if task.attempts else None),
+        ("grace", format_duration(task.grace_ms) if task.grace_ms else None),
         ("job", _job_words(task)),
         ("request id", task.request_id or None),
         ("owner", task.owner or None),

@@ -48,7 +48,8 @@ _BOOLEANS = {"yes": True, "on": True, "no": False, "off": False}
 
 def default_slots() -> int:
     """Return how many slots a node has that has the machine to itself."""
-    return min(machine.cores(), MAX_SLOTS)
+    # An idle slot needs about 11 MiB. A small container on a large machine would be killed during its start.
+    return min(machine.cores(), max(1, machine.memory_mib() // 32), MAX_SLOTS)
 
 
 class Duration(int):

@@ -94,24 +94,36 @@ def _ask_driver(command: tuple[str, ...]) -> tuple[str, ...]:
     if not _is_installed(command[0]):
         return ()
     try:
-        process = subprocess.Popen(
-            command, stdin=subprocess.DEVNULL, stdout=subprocess.PIPE, stderr=subprocess.STDOUT
-        )
-        said = process.communicate(timeout=DRIVER_TIMEOUT_S)[0].decode(errors="replace")
+        said = _output_of(command)
+        if names := re.findall(r"^(?:card)?([0-9]+)\b", said, re.MULTILINE):
+            return tuple(dict.fromkeys(names))
+        problem = f"it said {said.strip()[:200]!r}"
     except OSError as error:
-        problem = f"cannot be started: {error.strerror}"
+        problem = str(error)
+    _warn(
+        "no GPU is offered, because %s failed: %s; to name them, set %s=0,1",
+        command[0],
+        problem,
+        gpu_variable(),
+    )
+    return ()
+
+
+def _output_of(command: tuple[str, ...]) -> str:
+    """Run a command, and return what it has printed. Raises OSError if it fails or takes too long."""
+    process = subprocess.Popen(
+        command, stdin=subprocess.DEVNULL, stdout=subprocess.PIPE, stderr=subprocess.STDOUT
+    )
+    try:
+        said = process.communicate(timeout=DRIVER_TIMEOUT_S)[0].decode(errors="replace")
     except subprocess.TimeoutExpired:
         process.kill()
         # Do not wait here: a process that hangs in the driver does not even end after SIGKILL.
         threading.Thread(target=process.communicate, daemon=True).start()
-        problem = f"has not answered in {DRIVER_TIMEOUT_S:g} s"
-    else:
-        names = re.findall(r"^(?:card)?([0-9]+)\b", said, re.MULTILINE)
-        if names and not process.returncode:
-            return tuple(dict.fromkeys(names))
-        problem = f"has ended with status {process.returncode} and said {said.strip()[:200]!r}"
-    _warn("no GPU is offered: %s %s; to name the GPUs, set %s=0,1", command[0], problem, gpu_variable())
-    return ()
+        raise TimeoutError(f"it has not answered in {DRIVER_TIMEOUT_S:g} s") from None
+    if process.returncode:
+        raise ChildProcessError(f"exit status {process.returncode}, {said.strip()[:200]!r}")
+    return said
 
 
 def _is_installed(program: str) -> bool:

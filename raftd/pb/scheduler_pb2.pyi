@@ -2628,6 +2628,10 @@ class NodeRow(_message.Message):
     DRAIN_DEADLINE_MS_FIELD_NUMBER: _builtins.int
     RESERVED_FIELD_NUMBER: _builtins.int
     LEASE_LEFT_MS_FIELD_NUMBER: _builtins.int
+    MEMORY_MIB_FIELD_NUMBER: _builtins.int
+    MEMORY_FREE_MIB_FIELD_NUMBER: _builtins.int
+    GPUS_FIELD_NUMBER: _builtins.int
+    GPUS_FREE_FIELD_NUMBER: _builtins.int
     name: _builtins.str
     store_id: _builtins.str
     role: _builtins.str
@@ -2654,6 +2658,14 @@ class NodeRow(_message.Message):
     """attempts that wait on this node until a slot is free"""
     lease_left_ms: _builtins.int
     """time until the first of its tasks starts elsewhere; only the leader knows it"""
+    memory_mib: _builtins.int
+    """what it offers to tasks, according to its label "mem" """
+    memory_free_mib: _builtins.int
+    """what running tasks have not asked for"""
+    gpus: _builtins.int
+    """how many its label "gpus" names"""
+    gpus_free: _builtins.float
+    """tasks can ask for a share of one"""
     @_builtins.property
     def kinds(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
     @_builtins.property
@@ -2679,10 +2691,14 @@ class NodeRow(_message.Message):
         drain_deadline_ms: _builtins.int = ...,
         reserved: _builtins.int = ...,
         lease_left_ms: _builtins.int | None = ...,
+        memory_mib: _builtins.int = ...,
+        memory_free_mib: _builtins.int = ...,
+        gpus: _builtins.int = ...,
+        gpus_free: _builtins.float = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_last_seen_ms", b"_last_seen_ms", "_lease_left_ms", b"_lease_left_ms", "last_seen_ms", b"last_seen_ms", "lease_left_ms", b"lease_left_ms"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_last_seen_ms", b"_last_seen_ms", "_lease_left_ms", b"_lease_left_ms", "address", b"address", "drain_deadline_ms", b"drain_deadline_ms", "eligibility", b"eligibility", "health", b"health", "incarnation", b"incarnation", "kinds", b"kinds", "labels", b"labels", "last_seen_ms", b"last_seen_ms", "lease_left_ms", b"lease_left_ms", "name", b"name", "pid", b"pid", "raft_role", b"raft_role", "reachable", b"reachable", "reserved", b"reserved", "role", b"role", "slots", b"slots", "slots_free", b"slots_free", "store_id", b"store_id"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_last_seen_ms", b"_last_seen_ms", "_lease_left_ms", b"_lease_left_ms", "address", b"address", "drain_deadline_ms", b"drain_deadline_ms", "eligibility", b"eligibility", "gpus", b"gpus", "gpus_free", b"gpus_free", "health", b"health", "incarnation", b"incarnation", "kinds", b"kinds", "labels", b"labels", "last_seen_ms", b"last_seen_ms", "lease_left_ms", b"lease_left_ms", "memory_free_mib", b"memory_free_mib", "memory_mib", b"memory_mib", "name", b"name", "pid", b"pid", "raft_role", b"raft_role", "reachable", b"reachable", "reserved", b"reserved", "role", b"role", "slots", b"slots", "slots_free", b"slots_free", "store_id", b"store_id"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__last_seen_ms: _TypeAlias = _typing.Literal["last_seen_ms"]  # noqa: Y015
     _WhichOneofArgType__last_seen_ms: _TypeAlias = _typing.Literal["_last_seen_ms", b"_last_seen_ms"]  # noqa: Y015
@@ -2797,6 +2813,8 @@ class StatusResponse(_message.Message):
     SCHEDULES_FIELD_NUMBER: _builtins.int
     SCHEDULED_FIELD_NUMBER: _builtins.int
     FAILURES_FIELD_NUMBER: _builtins.int
+    NEEDS_MEMORY_FIELD_NUMBER: _builtins.int
+    NEEDS_GPUS_FIELD_NUMBER: _builtins.int
     cluster_id: _builtins.str
     leader: _builtins.str
     term: _builtins.int
@@ -2810,6 +2828,10 @@ class StatusResponse(_message.Message):
     """how many such jobs there are"""
     scheduled: _builtins.int
     """how many schedules there are"""
+    needs_memory: _builtins.bool
+    """whether a task that runs or could start asks for memory"""
+    needs_gpus: _builtins.bool
+    """the same for GPUs"""
     @_builtins.property
     def quorum(self) -> Global___Quorum: ...
     @_builtins.property
@@ -2860,10 +2882,12 @@ class StatusResponse(_message.Message):
         schedules: _abc.Iterable[Global___Task] | None = ...,
         scheduled: _builtins.int = ...,
         failures: _abc.Iterable[Global___Task] | None = ...,
+        needs_memory: _builtins.bool = ...,
+        needs_gpus: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["quorum", b"quorum", "read", b"read"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["cancelled", b"cancelled", "cluster_id", b"cluster_id", "commit_index", b"commit_index", "executing", b"executing", "failed", b"failed", "failures", b"failures", "free_nodes", b"free_nodes", "job_count", b"job_count", "jobs", b"jobs", "leader", b"leader", "next_pending", b"next_pending", "nodes", b"nodes", "pending", b"pending", "quorum", b"quorum", "read", b"read", "recent", b"recent", "running", b"running", "scheduled", b"scheduled", "schedules", b"schedules", "succeeded", b"succeeded", "term", b"term"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["cancelled", b"cancelled", "cluster_id", b"cluster_id", "commit_index", b"commit_index", "executing", b"executing", "failed", b"failed", "failures", b"failures", "free_nodes", b"free_nodes", "job_count", b"job_count", "jobs", b"jobs", "leader", b"leader", "needs_gpus", b"needs_gpus", "needs_memory", b"needs_memory", "next_pending", b"next_pending", "nodes", b"nodes", "pending", b"pending", "quorum", b"quorum", "read", b"read", "recent", b"recent", "running", b"running", "scheduled", b"scheduled", "schedules", b"schedules", "succeeded", b"succeeded", "term", b"term"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -13,9 +13,10 @@ from raftd.raft.ready import Status
 from raftd.raft.types import Role
 from raftd.scheduler import queries
 from raftd.scheduler.job_progress import title, unfinished
+from raftd.scheduler.model import WHOLE_GPU, Task
 from raftd.scheduler.model import Node as Executor
-from raftd.scheduler.model import Task
 from raftd.scheduler.queries import explain
+from raftd.scheduler.room import offered, room_of
 from raftd.scheduler.state import State
 from raftd.scheduler.values import task_title
 from raftd.services.owners import is_hidden, shown, shown_spec
@@ -52,6 +53,8 @@ class ClusterView(MemberService):
         """
         state, status = self._member.state, self._member.node.status()
         counts = queries.counts(state)
+        needs = {wanted.needs for wanted in state.indexes.queue}
+        needs |= {state.tasks[one].spec.needs for node in state.nodes.values() for one in node.occupants}
         return pb.StatusResponse(
             cluster_id=f"{state.cluster_id:016x}",
             leader=self._member.members.name_of(status.leader),
@@ -74,6 +77,8 @@ class ClusterView(MemberService):
             job_count=len(state.indexes.unfinished_jobs),
             schedules=self._list(task for task, _ in islice(state.schedules(), recent_count)),
             scheduled=len(state.indexes.schedules),
+            needs_memory=any(one and one.memory_mib for one in needs),
+            needs_gpus=any(one and one.milli_gpus for one in needs),
         )
 
     def _list(self, tasks: Iterable[Task]) -> list[pb.Task]:
@@ -202,6 +207,10 @@ class ClusterView(MemberService):
             row.incarnation = node.incarnation
             row.slots = node.slots
             row.slots_free = node.slots_free
+            if row.role != REMOVED:  # another node may have its share of the machine by now
+                (row.memory_mib, gpus), room = offered(node), room_of(self._member.state, node)
+                row.memory_free_mib = max(room.memory_mib, 0)
+                row.gpus, row.gpus_free = len(gpus), room.milli_gpus / WHOLE_GPU
             row.kinds.extend(node.kinds)
             row.labels.update(dict(node.all_labels))
             row.drain_deadline_ms = self._member.state.dates.date_ms(node.drain_deadline_ms)

@@ -104,12 +104,12 @@ def test_a_node_offers_its_machine_unless_its_settings_say_otherwise(
 
     monkeypatch.setattr(process, "_serve", serve)
     monkeypatch.setattr(machine, "cores", lambda: 128)
-    monkeypatch.setattr(machine, "memory_mib", lambda: 4000)
+    monkeypatch.setattr(machine, "memory_mib", lambda: 8000)
     monkeypatch.setattr(machine, "gpus", lambda: ("2", "3"))
     raftd(*node(tmp_path))
     monkeypatch.setenv("RAFTD_LABELS", "gpus=0,1,mem=2G")
     raftd(*node(tmp_path), "--slots", "0")
-    assert configs == [(128, {"mem": "4000M", "gpus": "2,3"}), (0, {"mem": "2G", "gpus": "0,1"})]
+    assert configs == [(128, {"mem": "8000M", "gpus": "2,3"}), (0, {"mem": "2G", "gpus": "0,1"})]
 
 
 def test_every_founder_gets_the_same_first_entry(tmp_path: Path) -> None:

@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from raftd.base import addresses, config
+from raftd.base import addresses, config, machine
 from raftd.base.addresses import split_address
 from raftd.base.config import SETTINGS, Config, is_loopback, split_reachable_address
 from raftd.errors import ConfigError
@@ -211,6 +211,12 @@ def test_an_unreadable_settings_file_is_reported(tmp_path: Path) -> None:
     binary = tmp_path / "binary.toml"
     binary.write_bytes(b"\xff\xfe")
     assert "is not valid TOML" in refused(file=binary)
+
+
+def test_a_small_container_on_a_large_machine_gets_few_slots(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(machine, "cores", lambda: 128)
+    monkeypatch.setattr(machine, "memory_mib", lambda: 256)
+    assert load(DATA, {}, None).slots == 8
 
 
 def test_settings_and_records_have_the_same_limits_for_labels() -> None:

@@ -17,7 +17,7 @@ from raftctl.client.async_client import AsyncClient
 from raftctl.client.models import Attempt, AttemptOutcome, LogChunk, Task
 from raftctl.client.reads.task_output import Seen
 from raftctl.client.wire import refuse_hidden
-from raftctl.commands.waiting.messages import waiting_text
+from raftctl.commands.waiting.messages import say_why_waiting
 from raftctl.commands.waiting.printing import LogWriter, last_lines
 from raftctl.commands.waiting.transcript import Transcript
 from raftd.base.pauses import GrowingPause
@@ -229,7 +229,7 @@ async def _until_begun(asked: Invocation, client: AsyncClient, watch: TaskWatch,
     with contextlib.suppress(errors.Unavailable):  # `watching` reports a lost connection
         explanation = await client.explain(task_id)
         if not begun(explanation.task):
-            output.say(asked, waiting_text(explanation))
+            await say_why_waiting(asked, client, explanation)
     return await watch.until(begun)
 
 

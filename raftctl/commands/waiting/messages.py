@@ -3,6 +3,7 @@
 import asyncio
 import re
 from collections.abc import Iterable, Sequence
+from contextlib import suppress
 from itertools import islice
 
 from raftctl import views
@@ -11,8 +12,10 @@ from raftctl.cli import output
 from raftctl.cli.options import Invocation
 from raftctl.client.async_client import AsyncClient
 from raftctl.client.errors import WaitTimedOut
-from raftctl.client.models import Accepted, Explanation, Submission, TaskState, now_ms
+from raftctl.client.models import Accepted, Explanation, NodeRow, Submission, TaskState, now_ms
+from raftctl.discovery.cluster_record import HOST
 from raftctl.errors import CliError, system_error
+from raftctl.views import resources
 from raftd.base import cron
 from raftd.errors import RaftdError
 
@@ -72,6 +75,7 @@ def note_dates(asked: Invocation, submitted: Iterable[tuple[Submission, str]]) -
 
 EXPLAIN_S = 1.0
 MAX_EXPLAINED = 5
+_DIVIDED = "the nodes of a local cluster divide the machine; for one node with all of it: raftctl cluster up -n 1 NAME"
 
 
 async def note_problems(
@@ -97,7 +101,7 @@ async def note_problems(
         wanted = (
             submission.kind,
             frozenset(submission.require.items()),
-            submission.slots,
+            (submission.slots, submission.cpus, submission.mem, submission.gpus),
             tuple(submission.after),
         )
         needs.setdefault(wanted, task_id)
@@ -110,15 +114,25 @@ async def note_problems(
         if explanation.task.state is TaskState.CANCELLED and not waits:
             output.say(asked, f"note: {views.tasks.ending(explanation.task)}")
         elif explanation.nodes and not any(one.fits for one in explanation.nodes):
-            output.say(asked, f"note: {waiting_text(explanation)}")
+            await say_why_waiting(asked, client, explanation, "note: ")
 
 
-def waiting_text(found: Explanation) -> str:
-    """Return why a task waits: ``no node can run t3 now (label gpu=yes is missing), so it waits; for details: ...``."""
+async def say_why_waiting(
+    asked: Invocation, client: AsyncClient, found: Explanation, start: str = ""
+) -> None:
+    """Print why a task waits: ``no node can run t3 now (label gpu=yes is missing), so it waits; for details: ...``."""
     task_id = found.task.task_id
     explain = f"raftctl task explain {task_id}"
     if not found.nodes or any(one.fits for one in found.nodes):
-        return f"{found.summary}; for details: {explain}"
+        output.say(asked, f"{start}{found.summary}; for details: {explain}")
+        return
+    nodes: list[NodeRow] = []
+    with suppress(RaftdError, TimeoutError):  # the reasons of the explanation are enough
+        async with asyncio.timeout(EXPLAIN_S):
+            nodes = [node for node in (await client.status()).nodes if node.health == "up"]
+    too_large = resources.too_large(found.task, nodes)
     common = [why for why in found.nodes[0].reasons if all(why in one.reasons for one in found.nodes)]
-    why = f" ({printable(', '.join(common))})" if common else ""
-    return f"no node can run {task_id} now{why}, so it waits; for details: {explain}"
+    why = f" ({printable(too_large or ', '.join(common))})" if too_large or common else ""
+    output.say(asked, f"{start}no node can run {task_id} now{why}, so it waits; for details: {explain}")
+    if too_large and len(nodes) > 1 and all(node.address.startswith(f"{HOST}:") for node in nodes):
+        output.say(asked, f"note: {_DIVIDED}")

@@ -67,6 +67,7 @@ export class Chosen {
     this.box.append(table([
       ['State', node.health === 'up' ? node.eligibility : node.health],
       ['Slots', `${node.slots - node.slots_free} of ${node.slots} busy`],
+      ...(node.free ?? []).map(([what, text]) => [`Free ${what}`, text]),
       ...(info ? [
         ['Raft', info.raft_role],
         ['Disk', info.disk_full ? 'full' : `the last write took ${duration(info.fsync_ms)}`],

@@ -1,4 +1,4 @@
-/** The head of the page: whether all is well, in one sentence and five numbers. */
+/** The head of the page: whether all is well, in one sentence and a few numbers. */
 
 import { summary } from './elections.js'
 import { create, find, showList, write } from './elements.js'
@@ -25,6 +25,7 @@ export function showHead(cluster, connectionProblem) {
   const numbers = [
     ['waiting', count(state.pending)], ['running', count(state.running)], ['succeeded', count(state.succeeded)],
     ['failed', count(state.failed)], ['ended per second', rate.toFixed(1)],
+    ...(state.free ?? []).map(([what, text]) => [`free ${what}`, text]),
   ]
   showList(find('numbers'), numbers, ([word]) => word,
     ([word]) => create('div', {}, create('dt', { textContent: word }), create('dd')),

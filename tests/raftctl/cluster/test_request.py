@@ -25,6 +25,7 @@ def test_without_slots_on_members_each_worker_has_one(directory: ClusterDirector
 
 def test_only_a_single_node_gets_all_cores(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(machine, "cores", lambda: 128)
+    monkeypatch.setattr(machine, "memory_mib", lambda: 8000)
     requests = (
         UpRequest(size=1),
         UpRequest(size=1, slots=0),
