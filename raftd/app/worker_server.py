@@ -139,10 +139,10 @@ class WorkerServer:
         seen, since_ms = None, 0
         while True:
             # A worker without a leader has had no chance to get a task. Its time begins again when it finds one.
-            activity = attach.ended_count, bool(attach.attached_to)
+            activity = attach.ended_count, attach.lease_valid
             if activity != seen or self._is_read or not attach.is_idle:
                 seen, since_ms = activity, boottime_ms()
-            elif boottime_ms() - since_ms >= max(timeout_ms, 0 if attach.attached_to else NO_LEADER_MS):
+            elif boottime_ms() - since_ms >= max(timeout_ms, 0 if attach.lease_valid else NO_LEADER_MS):
                 await self._copy_output()
                 if attach.is_idle and attach.ended_count == activity[0]:
                     # In this turn of the loop: a task that arrives from now on must not begin.

@@ -12,7 +12,7 @@ import pytest
 from google.protobuf.message import Message
 from msgspec.structs import replace
 
-from raftd.app import credentials
+from raftd.app import credentials, worker_server
 from raftd.app.credentials import accept_invitation
 from raftd.app.founding import create_worker_dir
 from raftd.app.member_server import MemberServer
@@ -144,6 +144,32 @@ def test_a_worker_runs_tasks_and_its_output_is_read_from_any_member(tmp_path: Pa
             status = await stub.Status(pb.StatusRequest(), timeout=20)
             assert {row.name: row.role for row in status.nodes} == {"n1": "voter", "w1": "worker"}
             await stub.Cancel(pb.CancelRequest(ids=[holder]), timeout=20)
+
+    run(scenario())
+
+
+def test_an_idle_worker_ends_only_after_its_output_was_read_and_copied(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def scenario() -> None:
+        monkeypatch.setattr(worker_server, "CHECK_S", 0.01)
+        member = founded(tmp_path, 1, allow=("shell",), slots=0)
+        config = worker_config(tmp_path, member.listen, allow=("shell",), temporary=True, idle_timeout=1)
+        async with running(member) as (server, stub):
+            async with working(config) as worker:
+                await eventually(lambda: worker.node.slots_ready, 30, "its slot")
+                read_by_run = pb.Submission(kind="shell", args=["echo", "hello"], complete_output=True)
+                await stub.Submit(pb.SubmitRequest(submissions=[read_by_run]), timeout=20)
+                await eventually(lambda: worker.executor.logs.unread, 30, "the end of the task")
+                finished = asyncio.ensure_future(worker.finished())
+                await done(stub, "noop")
+                await asyncio.wait((finished,), timeout=0.1)
+                assert not finished.done()
+                worker.executor.logs.confirm(1, 1, len(b"hello\n"), 0)
+                await asyncio.wait_for(finished, 30)
+                assert server.member.copies.open(1, 1).end("stdout") == len(b"hello\n")
+            await eventually(lambda: "w1" not in server.member.state.nodes, 30, "its removal")
+            assert await log_of(stub, "t1", 0) == b"hello\n"
 
     run(scenario())
 

@@ -1,6 +1,10 @@
 """Workers on real clusters. They continue after the loss of the leader, of another worker, or of all known members."""
 
+import subprocess
+import sys
 from collections.abc import Iterator
+from contextlib import ExitStack
+from pathlib import Path
 
 import pytest
 
@@ -72,6 +76,32 @@ def test_workers_continue_after_a_change_of_leader_and_can_be_restarted(mixed: C
     (mixed.home / "go on").touch()
     mixed.run("task", "wait", lost, "--timeout", "60s")
     assert [one["outcome"] for one in mixed.task(lost)["attempts"]] == ["lost", "succeeded"]
+
+
+def test_workers_without_options_end_when_idle_and_leave_no_trace(
+    mixed: Cluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.chdir(mixed.home)
+    temporary = tmp_path / "t m p"
+    temporary.mkdir()
+    mixed.run("cluster", "invite", "workers", "--role", "worker")
+    command = [sys.executable, "-m", "raftd", "run", "--join-file", "workers.join", "--idle-timeout", "1s"]
+    with ExitStack() as stack:
+        workers = []
+        for more in ({}, {"RAFTD_NAME": "w1"}):  # this name is taken, whichever worker is faster
+            environment = {**mixed.environment, "TMPDIR": str(temporary), **more}
+            workers.append(subprocess.Popen(command, env=environment, stderr=subprocess.PIPE, text=True))
+            stack.enter_context(workers[-1])
+            stack.callback(workers[-1].kill)
+        logs = [worker.communicate(timeout=90)[1] for worker in workers]
+    assert [worker.returncode for worker in workers] == [0, 0], logs
+    assert "w1." in logs[1]
+    assert not [*temporary.iterdir()]
+    wait_until(lambda: mixed.nodes().keys() == {"n1", "n2", "n3", "w1", "w2"}, 30, "their removal")
+
+    mixed.run("node", "stop", "w1")
+    wait_until(lambda: mixed.nodes()["w1"]["health"] == "stopped", 30, "a worker with a directory stays")
+    mixed.run("cluster", "wait", "--for", "healthy")
 
 
 @pytest.mark.nightly  # tests/transport/test_discovery.py has faster tests of this, without processes

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from functools import partial
+
 from msgspec.structs import replace
 
 from raftd.blobs.ref import NotEnoughReplicas, ref_of
@@ -196,6 +198,43 @@ def test_a_new_worker_takes_the_name_of_one_that_has_shut_down() -> None:
             await eventually(lambda: new.started, 10, "assignment to the new worker")
             assert (new.error, back.started) == (None, {})
             await new.detach()
+
+    run(scenario())
+
+
+def test_a_temporary_worker_takes_no_name_and_leaves_nothing_behind() -> None:
+    async def scenario() -> None:
+        async with Cluster(1) as cluster:
+            leader = await cluster.leader()
+            lasting = a_worker(101).attach(leader)
+            lasting.say(AttachUp(leaving=True, stopped=True))
+            await eventually(lambda: lasting.error, 10, "its end")
+            errors = []
+            for name in ("n1", "w1", "w2"):
+                worker = a_worker(102)
+                worker.hello = replace(worker.hello, name=name, temporary=True)
+                worker.attach(leader).say(AttachUp(leaving=True, stopped=True))
+                errors.append(type(await eventually(partial(getattr, worker, "error"), 10, "the answer")))
+            assert errors == [NameTaken, NameTaken, IncarnationLost]
+            assert {name: node.store_id for name, node in leader.state.nodes.items()} == {"w1": 101}
+            assert leader.sessions.silence_ms("w2") is None
+
+    run(scenario())
+
+
+def test_the_time_limit_of_a_worker_is_corrected_when_it_connects_again() -> None:
+    async def scenario() -> None:
+        async with Cluster(1) as cluster:
+            leader = await cluster.leader()
+            worker = a_worker(101)
+            for left_ms in (7_200_000, 3_600_000):
+                worker.hello = replace(worker.hello, left_ms=left_ms)
+                worker.keeps_beating, worker.renewals = False, []
+                worker.attach(leader)
+                await eventually(lambda: worker.renewals, 10, "a renewal")
+                recorded_ms = leader.state.nodes["w1"].ends_at_ms - leader.state.cluster_time_ms
+                assert left_ms / 2 < recorded_ms <= left_ms
+                await worker.detach()
 
     run(scenario())
 

@@ -517,6 +517,8 @@ class Historian:
         kinds = random.choice((("noop", "sleep", "render-tile"), ("noop",), ("sleep", "noop")))
         known = registration(name, min(max(incarnation, 0), _U64), random.choice((1, 2, 2, 0)), kinds)
         invitations = [] if state.member(store_id) else [one.id for one in state.invitations]
+        ends_at_ms = 0 if store_id % 3 else state.cluster_time_ms + 2_000
+        known = replace(known, temporary=bool(store_id % 2), ends_at_ms=ends_at_ms)
         return replace(known, store_id=store_id, invitation=random.choice(("", *invitations, *invitations)))
 
     def _lose(self, state: State) -> Command:
@@ -524,7 +526,8 @@ class Historian:
         node = state.nodes.get(name)
         incarnation = self._random.choice((0 if node is None else node.incarnation, 1))
         running = [] if node is None else [state.tasks[task].attempts[-1].token for task in node.occupants]
-        return NodeLost(name, incarnation, tuple(token for token in running if self._random.random() < 0.3))
+        kept = tuple(token for token in running if self._random.random() < 0.3)
+        return NodeLost(name, incarnation, kept, stopped=state.applied_index % 4 == 0)
 
     def _record(self, state: State) -> Command:
         digest = self._random.choice(("ab" * 32, "cd" * 32, "", "xy" * 32))

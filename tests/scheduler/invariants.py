@@ -67,6 +67,9 @@ def tables_partition(state: State, tasks: Tasks) -> None:
     for node in state.nodes.values():
         busy = any(task_id is not None for task_id in node.executing)
         _check_added_slots(node)
+        is_lost = node.health is Health.LOST
+        ends_well = bool(node.forget_at_ms) == (node.temporary and is_lost) and (is_lost or not node.stopped)
+        _require(ends_well, "TablesPartition", "the record of {} does not fit its health", node.name)
         _require(
             node.health is not Health.LOST or not busy,
             "TablesPartition",
@@ -371,6 +374,7 @@ def indexes_derived(state: State, tasks: Tasks) -> None:
         "run_deadlines",
         "schedules",
         "unready",
+        "forgettable",
     ):
         _same(name, getattr(kept, name), getattr(fresh, name))
     for ended_state, ended in fresh.ended.items():

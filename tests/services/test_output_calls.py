@@ -251,6 +251,18 @@ def test_a_node_cannot_send_output_for_an_attempt_that_does_not_exist_yet(tmp_pa
     run(scenario())
 
 
+def test_a_worker_that_ends_copies_its_output_to_a_majority_whichever_voter_is_down(tmp_path: Path) -> None:
+    async def scenario(down: str) -> None:
+        net = Net(tmp_path / down, "n1", "n2", "n3", "w7")
+        task_id = net.run("w7", b"why\n")
+        net.down.add(down)
+        await net.nodes["w7"].copier.until_on_majority()
+        assert sum(node.has_copy(task_id) for node in net.nodes.values()) == 2
+
+    for down in ("n1", "n2", "n3", "none"):
+        run(scenario(down))
+
+
 def test_output_is_copied_later_if_it_cannot_be_read_now(tmp_path: Path) -> None:
     async def scenario() -> None:
         net = Net(tmp_path, "n1", "n2", "n3")
