@@ -9,7 +9,7 @@ from collections.abc import Collection, Mapping
 from raftctl.base.record import Record
 from raftctl.discovery.cluster_files import BrokenState, ClusterDirectory, write_json
 from raftctl.discovery.cluster_record import ClusterRecord
-from raftd.base import machine
+from raftd.base import capacity
 from raftd.base.config import labels_in
 from raftd.base.reading import decode, read_small
 from raftd.scheduler import resources
@@ -93,7 +93,7 @@ def _read(directory: ClusterDirectory) -> Shares | None:
 
 
 def _whole(given: Mapping[str, str]) -> Share:
-    labels = machine.with_offers(given)
+    labels = capacity.with_offers(given)
     resources.check_labels(labels.items())
     memory_mib = resources.parse_memory_mib(labels[MEMORY_LABEL])
     return Share(memory_mib, resources.parse_gpus(labels.get(GPUS_LABEL, "")))

@@ -10,9 +10,9 @@ from contextlib import AsyncExitStack, asynccontextmanager
 from typing import TYPE_CHECKING
 
 from raftd.app.credentials import client_variables, member_node, worker_node
+from raftd.base.capacity import gpu_variable
 from raftd.base.config import ALLOW_ALL, Config
 from raftd.base.filesystem import RealFileSystem
-from raftd.base.machine import gpu_variable
 from raftd.blobs.disk import DiskBlobs
 from raftd.blobs.local import LocalBlobs
 from raftd.blobs.packs import Packs

@@ -21,7 +21,7 @@ from msgspec.structs import replace
 from raftd.app import worker_settings
 from raftd.app.founding import open_member, open_worker
 from raftd.app.parts import Fatal
-from raftd.base import machine
+from raftd.base import capacity
 from raftd.base.config import Config
 from raftd.base.descriptors import raise_limit
 from raftd.errors import (
@@ -113,7 +113,7 @@ async def _serve_worker(given: Config, joined: JoinFile, moved: bool) -> None:
 
 def _with_offers(config: Config) -> Config:
     """Add the labels with which a node offers its memory and GPUs. Raises ConfigError if given ones are invalid."""
-    labels = machine.with_offers(config.labels)
+    labels = capacity.with_offers(config.labels)
     try:
         check_labels(labels.items())
     except InvalidRequest as error:

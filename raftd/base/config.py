@@ -17,7 +17,7 @@ from typing import Annotated, Any, Literal, cast, get_args, get_origin
 import msgspec
 from msgspec import Meta
 
-from raftd.base import machine
+from raftd.base import capacity
 from raftd.base.addresses import DEFAULT_PORT, MAX_PORT, MAX_TEXT_CHARS, node_port, split_address
 from raftd.base.durations import parse_duration_ms
 from raftd.base.reading import decode, read_small
@@ -49,7 +49,7 @@ _BOOLEANS = {"yes": True, "on": True, "no": False, "off": False}
 def default_slots() -> int:
     """Return how many slots a node has that has the machine to itself."""
     # An idle slot needs about 11 MiB. A small container on a large machine would be killed during its start.
-    return min(machine.cores(), max(1, machine.memory_mib() // 32), MAX_SLOTS)
+    return min(capacity.cores(), max(1, capacity.memory_mib() // 32), MAX_SLOTS)
 
 
 class Duration(int):

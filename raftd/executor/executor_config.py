@@ -11,8 +11,8 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Protocol, TypeAlias
 
+from raftd.base.capacity import NVIDIA
 from raftd.base.config import Config
-from raftd.base.machine import NVIDIA
 from raftd.scheduler.attach import AttachDown, AttachUp
 from raftd.scheduler.model import BlobRef
 from raftd.slot.usage import Limits

@@ -16,7 +16,7 @@ from functools import cache
 
 from msgspec.structs import replace
 
-from raftd.base import machine
+from raftd.base import capacity
 from raftd.scheduler.file_names import PROJECT
 from raftd.slot import kernel
 from raftd.slot.frames import RunRequest
@@ -76,7 +76,7 @@ class Machine:
     """Divides the cores of this machine among the slots of all nodes on it."""
 
     def __init__(self) -> None:
-        self._core_count = machine.cores()
+        self._core_count = capacity.cores()
         self._slot_count = 0
         self._count_again_ms = 0
 

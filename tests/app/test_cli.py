@@ -12,7 +12,7 @@ from typing import Any
 import pytest
 
 from raftd.app import cli, founding, process
-from raftd.base import machine
+from raftd.base import capacity
 from raftd.base.config import SETTINGS, Config
 from raftd.errors import (
     ConfigError,
@@ -103,9 +103,9 @@ def test_a_node_offers_its_machine_unless_its_settings_say_otherwise(
         return 0
 
     monkeypatch.setattr(process, "_serve", serve)
-    monkeypatch.setattr(machine, "cores", lambda: 128)
-    monkeypatch.setattr(machine, "memory_mib", lambda: 8000)
-    monkeypatch.setattr(machine, "gpus", lambda: ("2", "3"))
+    monkeypatch.setattr(capacity, "cores", lambda: 128)
+    monkeypatch.setattr(capacity, "memory_mib", lambda: 8000)
+    monkeypatch.setattr(capacity, "gpus", lambda: ("2", "3"))
     raftd(*node(tmp_path))
     monkeypatch.setenv("RAFTD_LABELS", "gpus=0,1,mem=2G")
     raftd(*node(tmp_path), "--slots", "0")

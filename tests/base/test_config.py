@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from raftd.base import addresses, config, machine
+from raftd.base import addresses, capacity, config
 from raftd.base.addresses import split_address
 from raftd.base.config import SETTINGS, Config, is_loopback, split_reachable_address
 from raftd.errors import ConfigError
@@ -214,8 +214,8 @@ def test_an_unreadable_settings_file_is_reported(tmp_path: Path) -> None:
 
 
 def test_a_small_container_on_a_large_machine_gets_few_slots(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(machine, "cores", lambda: 128)
-    monkeypatch.setattr(machine, "memory_mib", lambda: 256)
+    monkeypatch.setattr(capacity, "cores", lambda: 128)
+    monkeypatch.setattr(capacity, "memory_mib", lambda: 256)
     assert load(DATA, {}, None).slots == 8
 
 

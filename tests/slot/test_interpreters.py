@@ -17,7 +17,7 @@ import cloudpickle
 import pytest
 from msgspec.structs import replace
 
-from raftd.base import machine
+from raftd.base import capacity
 from raftd.scheduler.attach import Assignment
 from raftd.scheduler.model import AttemptOutcome
 from raftd.slot import interpreter_pool as kept
@@ -260,7 +260,7 @@ async def test_task_gets_the_umask_and_the_resource_limits_of_its_submitter(
 def test_the_cores_are_divided_among_the_slots_of_all_nodes(
     monkeypatch: pytest.MonkeyPatch, cores: int, slots_on_machine: int, slots_of_task: int, threads: int
 ) -> None:
-    monkeypatch.setattr(machine, "cores", lambda: cores)
+    monkeypatch.setattr(capacity, "cores", lambda: cores)
     monkeypatch.setattr(kernel, "count_slots", lambda: slots_on_machine)
     assert Machine().threads_for(slots_of_task) == threads
 

@@ -9,7 +9,7 @@ import cloudpickle
 import pytest
 from msgspec.structs import replace
 
-from raftd.base.machine import AMD, NVIDIA
+from raftd.base.capacity import AMD, NVIDIA
 from raftd.scheduler.attach import Assignment
 from raftd.scheduler.model import AttemptOutcome
 from raftd.scheduler.resources import MIB

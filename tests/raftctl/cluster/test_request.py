@@ -11,7 +11,7 @@ from raftctl.cluster.spawn import run_options
 from raftctl.discovery.cluster_files import ClusterDirectory
 from raftctl.discovery.cluster_record import ClusterOptions, ClusterRecord, NodeRecord
 from raftctl.errors import CliError, UsageError
-from raftd.base import machine
+from raftd.base import capacity
 from raftd.errors import ExitCode
 
 RECORD = ClusterRecord("c", "c" * 16, "now", ClusterOptions(), (NodeRecord("n1", "1" * 16, 4001),), True)
@@ -24,8 +24,8 @@ def test_without_slots_on_members_each_worker_has_one(directory: ClusterDirector
 
 
 def test_only_a_single_node_gets_all_cores(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(machine, "cores", lambda: 128)
-    monkeypatch.setattr(machine, "memory_mib", lambda: 8000)
+    monkeypatch.setattr(capacity, "cores", lambda: 128)
+    monkeypatch.setattr(capacity, "memory_mib", lambda: 8000)
     requests = (
         UpRequest(size=1),
         UpRequest(size=1, slots=0),

@@ -11,7 +11,7 @@ from raftctl.cluster.shares import Share, Shares, divide, node_labels
 from raftctl.discovery.cluster_files import BrokenState, ClusterDirectory
 from raftctl.discovery.cluster_record import ClusterOptions, ClusterRecord, NodeRecord
 from raftctl.discovery.process import identify
-from raftd.base import machine
+from raftd.base import capacity
 
 WHOLE = Share(9000, ("0", "1", "2", "3"))
 NAMES = ("n1", "n2", "n3")
@@ -71,9 +71,9 @@ def test_the_machine_is_looked_at_again_only_if_no_node_runs(
     def gpus() -> list[str]:
         return [labels["gpus"] for labels in node_labels(directory, stopped, stopped.names).values()]
 
-    monkeypatch.setattr(machine, "gpus", lambda: ("0", "1"))
+    monkeypatch.setattr(capacity, "gpus", lambda: ("0", "1"))
     assert gpus() == ["0", "1", "", ""]
-    monkeypatch.setattr(machine, "gpus", lambda: ("GPU-a", "GPU-b"))
+    monkeypatch.setattr(capacity, "gpus", lambda: ("GPU-a", "GPU-b"))
     process = identify(os.getpid())
     assert process is not None
     directory.write_process("n1", process)

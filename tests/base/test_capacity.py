@@ -5,9 +5,9 @@ from pathlib import Path
 
 import pytest
 
-from raftd.base import machine
+from raftd.base import capacity
 from raftd.base.addresses import MAX_TEXT_CHARS
-from raftd.base.machine import AMD, NVIDIA
+from raftd.base.capacity import AMD, NVIDIA
 
 GIB = 1 << 30
 UUIDS = [f"GPU-{number:08x}-d72c-4106-c12f-20bd9faed9f6" for number in range(30)]
@@ -55,7 +55,7 @@ def test_the_lowest_limit_of_all_cgroups_counts(
     for name, text in (contents | {"proc/self/cgroup": cgroups} if cgroups else {}).items():
         (tmp_path / name).parent.mkdir(parents=True, exist_ok=True)
         (tmp_path / name).write_text(f"{text}\n")
-    assert (machine.cores(tmp_path), machine.memory_mib(tmp_path)) == (cores, gib * 1024)
+    assert (capacity.cores(tmp_path), capacity.memory_mib(tmp_path)) == (cores, gib * 1024)
 
 
 @pytest.mark.parametrize(
@@ -71,7 +71,7 @@ def test_slurm_limits_cores_and_memory(
     tmp_path: Path, variables: dict[str, str], cores: int, mib: int
 ) -> None:
     os.environ.update({f"SLURM_{name}": value for name, value in variables.items()})
-    assert (machine.cores(tmp_path), machine.memory_mib(tmp_path)) == (cores, mib)
+    assert (capacity.cores(tmp_path), capacity.memory_mib(tmp_path)) == (cores, mib)
 
 
 @pytest.mark.parametrize(
@@ -95,31 +95,31 @@ def test_variables_come_before_the_driver(
 ) -> None:
     install(tmp_path / "nvidia-smi", r"printf '0\n1\n2\n'")
     os.environ.update(variables)
-    assert machine.with_offers({}).get("gpus") == names
+    assert capacity.with_offers({}).get("gpus") == names
 
 
 def test_given_labels_come_before_the_machine() -> None:
     os.environ[NVIDIA] = "0"
     given = {"mem": "1G", "gpus": "", "zone": "a"}
-    assert machine.with_offers(given) == given
+    assert capacity.with_offers(given) == given
 
 
 def test_gpus_that_do_not_fit_into_a_label_are_left_out_with_a_warning(
     caplog: pytest.LogCaptureFixture,
 ) -> None:
     os.environ[NVIDIA] = ",".join(UUIDS)
-    label = machine.with_offers({})["gpus"]
+    label = capacity.with_offers({})["gpus"]
     assert len(label) <= MAX_TEXT_CHARS
     assert label.split(",") == [one[:12] for one in UUIDS[:19]]
     assert "30 GPUs" in caplog.text
 
 
 def test_the_driver_tells_the_vendor_if_the_variables_do_not(tmp_path: Path) -> None:
-    assert (machine.gpu_variable(), machine.gpus()) == (NVIDIA, ())
+    assert (capacity.gpu_variable(), capacity.gpus()) == (NVIDIA, ())
     install(tmp_path / "rocm-smi", r"printf 'device,GPU ID\ncard0,0x738c\ncard1,0x738c\n'")
-    assert (machine.gpu_variable(), machine.gpus()) == (AMD, ("0", "1"))
+    assert (capacity.gpu_variable(), capacity.gpus()) == (AMD, ("0", "1"))
     os.environ.update({NVIDIA: "1", AMD: "1"})
-    assert (machine.gpu_variable(), machine.gpus()) == (AMD, ("1",))
+    assert (capacity.gpu_variable(), capacity.gpus()) == (AMD, ("1",))
 
 
 @pytest.mark.parametrize(
@@ -139,6 +139,6 @@ def test_a_driver_that_fails_is_logged(
     logged: str,
 ) -> None:
     install(tmp_path / "nvidia-smi", script)
-    monkeypatch.setattr(machine, "DRIVER_TIMEOUT_S", timeout_s)
-    assert machine.gpus() == ()
+    monkeypatch.setattr(capacity, "DRIVER_TIMEOUT_S", timeout_s)
+    assert capacity.gpus() == ()
     assert logged in caplog.text
