@@ -78,7 +78,7 @@ ROUTES: dict[type[model.Record], dict[str, str]] = {
         "number node slot token occupied_at_ms started_at_ms ended_at_ms outcome reason stopping extra_slots "
         "usage exit_status": (f"{STORED} packed {SEEN}"),
         "incarnation gpus": f"{STORED} packed {SEEN}",
-        "seal": f"{STORED} packed",
+        "seal silent": f"{STORED} packed",
     },
     Dependency: {"target job condition": f"log digest {STORED} {SEEN}"},
     Job: {
@@ -118,7 +118,7 @@ MOVED: dict[type[model.Record], str] = {
     Task: "id job_id state not_before_ms attempts failures crashes returns result reason finished_at_ms changed_index "
     "after output_files stored schedule",
     Attempt: "number node slot incarnation token occupied_at_ms started_at_ms ended_at_ms outcome reason stopping "
-    "usage extra_slots exit_status seal gpus",
+    "usage extra_slots exit_status seal gpus silent",
     Job: "id first_task_id total pending running succeeded failed cancelled forgotten stopping finished_at_ms "
     "changed_index uncreated returned usage",
     model.Node: "name store_id incarnation role health eligibility executing changed_index reserved "

@@ -77,7 +77,7 @@ _ATTEMPT = Mirror(
     Attempt,
     pb.Attempt,
     names={"token": "fencing_token"},
-    only_record=["stopping", "seal"],
+    only_record=["stopping", "seal", "silent"],
     only_message=["stopping", "reserved"],
 )
 Mirror(

@@ -12,6 +12,8 @@ from collections.abc import Callable, Collection
 from pathlib import Path
 from typing import Protocol
 
+from msgspec.structs import replace
+
 from raftd.executor.attach_loop import AttachLoop
 from raftd.executor.executor_config import Clock, ExecutorConfig
 from raftd.executor.idle_interpreters import IdleInterpreters
@@ -316,6 +318,8 @@ class SlotPool(SlotPort):
         if attempt in self._storing:
             self._storing.pop(attempt).cancel()
         self._idle.on_ended(attempt)
+        if ended is not None and self._logs.is_silent(ended.task_id, ended.attempt):
+            ended = replace(ended, silent=True)
         self.attach.on_ended(ended, can_wait)
 
     def report_waiting(self) -> None:

@@ -330,6 +330,7 @@ def vacate(end: AttemptEnded, settings: Settings) -> Vacate:
         output_files=end.output_files,
         exit_status=end.exit_status if end.exit_status in range(256) else None,
         usage=end.usage if end.usage is not None and _is_possible(end.usage) else None,
+        silent=end.silent,
     )
 
 

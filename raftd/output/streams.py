@@ -657,6 +657,10 @@ class OutputStore:
             raise LogsGone(f"this node has no output of t{task_id}, attempt {attempt}")
         return AttemptLogs(key, kept, lambda stream, start: (self.path(key, stream, start), 0), running)
 
+    def is_silent(self, task_id: int, attempt: int) -> bool:
+        """Return whether an attempt has run on this node, and has ended without any output."""
+        return (task_id, attempt) in self._silent
+
     def confirm(self, task_id: int, attempt: int, stdout_bytes: int, stderr_bytes: int) -> None:
         """Record up to which position of each stream a client has the complete output of an attempt.
 

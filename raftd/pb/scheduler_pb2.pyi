@@ -3478,6 +3478,7 @@ class AttemptEnded(_message.Message):
     OUTPUT_FILES_FIELD_NUMBER: _builtins.int
     EXIT_STATUS_FIELD_NUMBER: _builtins.int
     USAGE_FIELD_NUMBER: _builtins.int
+    SILENT_FIELD_NUMBER: _builtins.int
     task_id: _builtins.str
     attempt: _builtins.int
     outcome: Global___AttemptOutcome.ValueType
@@ -3487,6 +3488,8 @@ class AttemptEnded(_message.Message):
     ended_at_ms: _builtins.int
     exit_status: _builtins.int
     """as in Attempt"""
+    silent: _builtins.bool
+    """it has written no output"""
     @_builtins.property
     def token(self) -> Global___FencingToken: ...
     @_builtins.property
@@ -3514,10 +3517,11 @@ class AttemptEnded(_message.Message):
         output_files: _abc.Mapping[_builtins.str, Global___BlobRef] | None = ...,
         exit_status: _builtins.int | None = ...,
         usage: Global___Usage | None = ...,
+        silent: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_exit_status", b"_exit_status", "exit_status", b"exit_status", "result", b"result", "token", b"token", "usage", b"usage"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_exit_status", b"_exit_status", "attempt", b"attempt", "blob_holders", b"blob_holders", "ended_at_ms", b"ended_at_ms", "exit_status", b"exit_status", "outcome", b"outcome", "output_files", b"output_files", "reason", b"reason", "result", b"result", "started_at_ms", b"started_at_ms", "task_id", b"task_id", "token", b"token", "usage", b"usage"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_exit_status", b"_exit_status", "attempt", b"attempt", "blob_holders", b"blob_holders", "ended_at_ms", b"ended_at_ms", "exit_status", b"exit_status", "outcome", b"outcome", "output_files", b"output_files", "reason", b"reason", "result", b"result", "silent", b"silent", "started_at_ms", b"started_at_ms", "task_id", b"task_id", "token", b"token", "usage", b"usage"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__exit_status: _TypeAlias = _typing.Literal["exit_status"]  # noqa: Y015
     _WhichOneofArgType__exit_status: _TypeAlias = _typing.Literal["_exit_status", b"_exit_status"]  # noqa: Y015

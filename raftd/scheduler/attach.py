@@ -114,7 +114,7 @@ class AttemptEnded(Message):
         blob_holders: the nodes that have the result. Empty if the log lists them already, as it does for a result that
             the executor has stored.
         started_at_ms, ended_at_ms: on the executor's monotonic clock; 0 if the attempt was not started.
-        exit_status, usage: as in ``Attempt``.
+        exit_status, usage, silent: as in ``Attempt``.
     """
 
     task_id: TaskId
@@ -129,6 +129,7 @@ class AttemptEnded(Message):
     output_files: tuple[tuple[str, BlobRef], ...] = ()
     exit_status: int | None = None
     usage: Usage | None = None
+    silent: bool = False
 
 
 class AttachUp(Message):

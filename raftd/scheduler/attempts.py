@@ -347,9 +347,7 @@ def vacate(ctx: ApplyContext, command: Vacate) -> Reply:
     times_ms = None
     if command.started_at_ms:
         times_ms = slots.record_run(attempt.slots, command.started_at_ms, command.ended_at_ms, ctx.now_ms)
-    ended = end_attempt(
-        ctx, task, outcome, reason, result, output_files, times_ms, command.exit_status, command.usage
-    )
+    ended = end_attempt(ctx, task, outcome, reason, result, output_files, times_ms, command)
     if command.usage is not None and task.job_id is not None:
         _add_usage(ctx, task.job_id, command.usage)
     if isinstance(ended.result, BlobRef):
@@ -414,13 +412,13 @@ def end_attempt(
     result: bytes | BlobRef | None = None,
     output_files: tuple[tuple[str, BlobRef], ...] = (),
     times_ms: tuple[int, int] | None = None,
-    exit_status: int | None = None,
-    usage: Usage | None = None,
+    report: Vacate | None = None,
 ) -> Task:
     """End the current attempt of a running or reserved task and update the task. The caller frees the slot.
 
     Args:
         times_ms: when the attempt started and ended. Without it, the attempt has not started, and ends now.
+        report: what its node has reported, if anything.
 
     Returns:
         The new record of the task.
@@ -437,8 +435,9 @@ def end_attempt(
         ended_at_ms=ended_at_ms,
         outcome=outcome,
         reason=reason or attempt.reason,
-        exit_status=exit_status,
-        usage=usage,
+        exit_status=None if report is None else report.exit_status,
+        usage=None if report is None else report.usage,
+        silent=report is not None and report.silent,
         seal=b"",
     )
     settled = _settled_task(ctx, task, ended, settlement, result)

@@ -291,6 +291,7 @@ class Vacate(Record, tag=4):
     output_files: tuple[tuple[str, BlobRef], ...] = ()
     exit_status: int | None = None
     usage: Usage | None = None
+    silent: bool = False
 
 
 class Cancel(Record, tag=5):

@@ -478,6 +478,7 @@ class Attempt(Record):
         seal: with it, members check its access token (``raftd.security.attempt_tokens``). Empty after its end.
         gpus: the names of the GPUs of the node that it has, wholly or in part.
         usage: what it has used, after its end; None if that was not measured.
+        silent: it has ended without any output. Empty output is not copied, so only this tells it from lost output.
     """
 
     number: int
@@ -496,6 +497,7 @@ class Attempt(Record):
     seal: bytes = b""
     gpus: tuple[str, ...] = ()
     usage: Usage | None = None
+    silent: bool = False
 
     @property
     def slots(self) -> tuple[int, ...]:

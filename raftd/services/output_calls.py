@@ -136,6 +136,8 @@ class OutputCalls(MemberService):
         self, task_id: int, attempt: Attempt, request: pb.LogsRequest, context: Context
     ) -> AsyncIterator[pb.LogsResponse]:
         """Yield the output of an attempt, from this node or from the first other node that has it."""
+        if attempt.silent:
+            return
         try:
             output = self._open(task_id, attempt.number)
         except LogsGone:
@@ -277,6 +279,6 @@ def _not_found(task_id: int, attempt: Attempt, silent: Sequence[str]) -> RaftdEr
     if attempt.outcome is None:
         return LogsGone(f"attempt {attempt.number} of {task} has not begun yet")
     return LogsGone(
-        f"no node has {output}: the attempt wrote nothing, or its output was removed or lost with {attempt.node}",
+        f"no node has {output}: the attempt has not begun, or its output was removed or lost with {attempt.node}",
         try_=f"raftctl task info {task}",
     )

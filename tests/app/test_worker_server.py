@@ -169,6 +169,7 @@ def test_an_idle_worker_ends_only_after_its_output_was_read_and_copied(
                 await asyncio.wait_for(finished, 30)
                 assert server.member.copies.open(1, 1).end("stdout") == len(b"hello\n")
             await eventually(lambda: "w1" not in server.member.state.nodes, 30, "its removal")
+            assert await log_of(stub, "t2", 0) == b""
             assert await log_of(stub, "t1", 0) == b"hello\n"
 
     run(scenario())
