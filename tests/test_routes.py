@@ -91,7 +91,7 @@ ROUTES: dict[type[model.Record], dict[str, str]] = {
     model.Node: {
         "name store_id incarnation role labels kinds address health eligibility executing changed_index "
         "operator_labels drain_deadline_ms reserved out_of_memory_at_ms waiting added_slots ended_at_ms "
-        "invitation dismissal": STORED,
+        "invitation dismissal temporary ends_at_ms stopped forget_at_ms": STORED,
     },
     model.Settings: {
         "max_payload_bytes max_args_bytes max_queue max_array max_inline_result_bytes request_retention_ms tasks_kept "
@@ -122,7 +122,7 @@ MOVED: dict[type[model.Record], str] = {
     Job: "id first_task_id total pending running succeeded failed cancelled forgotten stopping finished_at_ms "
     "changed_index uncreated returned usage",
     model.Node: "name store_id incarnation role health eligibility executing changed_index reserved "
-    "waiting added_slots ended_at_ms invitation dismissal",
+    "waiting added_slots ended_at_ms invitation dismissal stopped forget_at_ms",
 }
 
 # Small values that are tested only as parts of the records in `ROUTES`.

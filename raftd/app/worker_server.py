@@ -130,7 +130,7 @@ class WorkerServer:
             self._failure.set_exception(error)
 
     async def _until_time_limit(self) -> str:
-        while (left_ms := self._config.ends_ms - boottime_ms()) > 0:  # noqa: ASYNC110  # timers stop during sleep
+        while (left_ms := self._config.ends_ms - boottime_ms()) > 0:  # noqa:ASYNC110  # timers stop during sleep
             await asyncio.sleep(min(left_ms / 1000, until_next_multiple_s(CHECK_S)))
         return "its time limit is reached"
 
@@ -144,7 +144,7 @@ class WorkerServer:
                 seen, since_ms = activity, boottime_ms()
             elif boottime_ms() - since_ms >= max(timeout_ms, 0 if attach.lease_valid else NO_LEADER_MS):
                 await self._copy_output()
-                if attach.is_idle and attach.ended_count == activity[0]:
+                if self.executor.slots.is_empty and attach.ended_count == activity[0]:  # none came meanwhile
                     # In this turn of the loop: a task that arrives from now on must not begin.
                     self.executor.slots.shut_down("", 0)
                     return f"it has had no task for {format_duration(timeout_ms)}"
@@ -174,7 +174,7 @@ class WorkerServer:
         """Give ``raftctl run`` and the members a last chance to get the output, before the directory is deleted."""
         with suppress(TimeoutError):
             async with asyncio.timeout(LAST_OUTPUT_S):
-                while self._is_read:  # noqa: ASYNC110  # this is rare and short
+                while self._is_read:  # noqa:ASYNC110  # this is rare and short
                     await asyncio.sleep(CHECK_S / 10)
         try:
             async with asyncio.timeout(LAST_OUTPUT_S):

@@ -146,10 +146,9 @@ def _node_stopped(ctx: ApplyContext, node: Node) -> Reply:
     slots.end_others(set(), ctx.now_ms)
     left = slots.to_record(ctx.index)
     ctx.change_node(NodeChange.STOPPED, left)
+    reason = f"node {node.name} has stopped"
     for task_id in node.task_ids:
-        end_attempt(
-            ctx, ctx.state.tasks[task_id], AttemptOutcome.NOT_STARTED, f"node {node.name} has stopped"
-        )
+        end_attempt(ctx, ctx.state.tasks[task_id], AttemptOutcome.NOT_STARTED, reason)
     if node.temporary or node.dismissal or node.store_id in ctx.state.removed_stores:
         dismiss(ctx, left, Dismissal.AT_ONCE)
     return Lost(node.name, len(node.task_ids))

@@ -59,7 +59,7 @@ def test_a_directory_is_deleted_after_an_error_and_that_of_a_killed_worker_by_th
     tmp_path: Path, temporary: Path
 ) -> None:
     config = settings(tmp_path, name="w1")
-    with pytest.raises(KeyError), for_start(config) as first:  # noqa: PT012  # the error must pass through the block
+    with pytest.raises(KeyError), for_start(config) as first:  # noqa:PT012  # the error must pass through the block
         used = first.data_dir.parent
         killed, starting = (used.with_name(f"{used.name}{number}") for number in (1, 2))
         for other, pid in ((killed, "17\n"), (starting, "")):
