@@ -132,7 +132,10 @@ def why_unfit(node: Node, wanted: TaskClass, now_ms: int) -> Iterator[str]:
     if wanted.needs is not None:
         (memory_mib, gpus), needs = offered(node), wanted.needs
         if memory_mib < needs.memory_mib:
-            yield f"it has {format_memory(memory_mib)} of memory, {format_memory(needs.memory_mib)} are needed"
+            some = (
+                f"it has {format_memory(memory_mib)} of memory, {format_memory(needs.memory_mib)} are needed"
+            )
+            yield some if memory_mib else "it offers no memory"
         if len(gpus) < _gpu_count(needs):
             yield _too_few("GPU", len(gpus), _gpu_count(needs))
 

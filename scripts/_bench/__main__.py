@@ -13,7 +13,7 @@ MEASUREMENTS = {
     one.__name__: one
     for one in (
         *(clusters.start, clusters.failover, clusters.idle, clusters.growth, clusters.render),
-        *(state.placement, state.snapshot, state.memory),
+        *(state.placement, state.classes, state.snapshot, state.memory),
         overload.overload,
         pool.pool,
     )

@@ -14,8 +14,9 @@ from raftd.codec.snapshot import encode_snapshot
 from raftd.scheduler import planner
 from raftd.scheduler.commands import Batch, Command, Header, Vacate
 from raftd.scheduler.machine import StateMachine
-from raftd.scheduler.model import AttemptOutcome, TaskSpec
+from raftd.scheduler.model import AttemptOutcome, Needs, TaskSpec
 from raftd.scheduler.replies import Occupied, Reply
+from raftd.scheduler.resources import new_needs
 from scripts._bench.clusters import figure
 from tests.scheduler.world import GENESIS, START_MS, registration, submission
 
@@ -29,12 +30,12 @@ AN_ENTRY = 500
 class Replica:
     """The scheduler's state on one node. Every change is a log entry, as in a real cluster."""
 
-    def __init__(self, nodes: int) -> None:
+    def __init__(self, nodes: int, slots: int = 1) -> None:
         self.machine = StateMachine()
         self.machine.apply_genesis(1, GENESIS)
         self._numbers = count(1)
         for number in range(1, nodes + 1):
-            self.apply([registration(f"n{number}")])
+            self.apply([registration(f"n{number}", slots=slots, labels=(("mem", "64G"),))])
 
     @property
     def now_ms(self) -> int:
@@ -89,6 +90,26 @@ def placement() -> None:
                 replica.submit(len(placed))
             how = f"{pending:,} pending tasks, {nodes:,} nodes; mean of {done:,} tasks"
             figure("place and end a task: CPU time", f"{spent_us / done:.0f} us", how)
+
+
+def classes() -> None:
+    """CPU time of one plan if the pending tasks have many sizes, limits or owners."""
+    queues = {
+        "5,000 sizes": [TaskSpec("noop", needs=new_needs(f"{1_000 + 20 * n}M", 0, {})) for n in range(5_000)],
+        "1,000 limits": [TaskSpec("noop", needs=Needs(limits=((f"l{n % 1_000}", 1),))) for n in range(5_000)],
+        "1,000 owners": [TaskSpec("noop", owner=f"o{n % 1_000}") for n in range(5_000)],
+    }
+    for nodes in NODES[:2]:
+        for name, specs in queues.items():
+            replica = Replica(nodes, slots=4)
+            replica.apply([submission(f"r{number}", spec) for number, spec in enumerate(specs)])
+            running, times_ms = replica.place(), []
+            for _ in range(20):
+                replica.end([running.pop(0)])
+                began_ns = time.thread_time_ns()
+                running += replica.place()
+                times_ms.append((time.thread_time_ns() - began_ns) / 1e6)
+            figure(f"one plan with {name}", f"{median(times_ms):.1f} ms", f"{nodes} nodes; median of 20")
 
 
 def snapshot() -> None:

@@ -348,4 +348,21 @@ OPERATIONS = (
     ),
 )
 
-MUTANTS = (*DEPENDENCIES_AND_QUEUE, *RESERVATIONS, *OPERATIONS)
+NEEDS = (
+    Mutant(
+        "start a task beyond its limit",
+        "applying Occupy checks the named limits, whatever the leader has planned",
+        (Edit(ATTEMPTS, "limits[name].running) >= most:", "limits[name].running) > most:"),),
+        checks=(TESTS,),
+        tests=("tests/scheduler/test_needs.py",),
+    ),
+    Mutant(
+        "give away the memory of running tasks",
+        "a node is never overbooked",
+        (Edit("raftd/scheduler/room.py", "        self.memory_mib -= needs.memory_mib\n", ""),),
+        checks=WHERE,
+        tests=("tests/scheduler/test_needs.py",),
+    ),
+)
+
+MUTANTS = (*DEPENDENCIES_AND_QUEUE, *RESERVATIONS, *OPERATIONS, *NEEDS)

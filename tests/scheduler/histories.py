@@ -67,6 +67,7 @@ from raftd.scheduler.model import (
     FencingToken,
     Health,
     Keys,
+    Needs,
     NodeRole,
     Schedule,
     Settings,
@@ -107,6 +108,15 @@ _U32, _U64 = (1 << 32) - 1, (1 << 64) - 1
 _NO_BLOB = BlobRef("no", 1)
 _PAYLOADS = (None, None, BlobRef("a1" * 32, 5_000), BlobRef("b2" * 32, 9_000))
 
+_NEEDS = (
+    Needs(3072),
+    Needs(1024, 500),
+    Needs(0, 2000, (("db", 1),)),
+    Needs(limits=(("db", 1),)),
+    Needs(limits=(("db", 2), ("x", 1))),
+)
+_OFFERS = ((("gpus", "0,1"), ("mem", "4G")),) * 3 + ((("gpus", "1"), ("mem", "2G")), (("mem", "lots"),))
+
 _ABSURD_SPECS: tuple[dict[str, Any], ...] = (
     {"kind": "unheard-of"},
     {"kind": ""},
@@ -118,6 +128,7 @@ _ABSURD_SPECS: tuple[dict[str, Any], ...] = (
     {"queue_timeout_ms": _U64},
     {"delay_ms": _U64},
     {"slots": 0},
+    {"needs": Needs(_U64, 1_500)},
     {"slots": _U32},
     {"require": (("", ""),)},
 )
@@ -196,6 +207,7 @@ class Historian:
     def __init__(self, seed: int) -> None:
         self.refused: set[str] = set()
         self._members_change = seed % 2 == 0
+        self._is_shared = seed % 3 == 0  # tasks have needs and owners
         self._configuration = Configuration(tuple(member.store_id for member in GENESIS.members))
         self._random = Random(seed)
         self._now_ms = START_MS
@@ -321,6 +333,8 @@ class Historian:
             delay_ms=random.choice((0, 0, 500, 40_000)),
             payload_ref=random.choice(_PAYLOADS),
             inputs=self._inputs(state),
+            needs=random.choice(_NEEDS) if self._is_shared and random.random() < 0.7 else None,
+            owner=random.choice(("anna", "ben")) if self._is_shared else "",
         )
         array = None
         if random.random() < 0.3:
@@ -516,6 +530,8 @@ class Historian:
             )
         kinds = random.choice((("noop", "sleep", "render-tile"), ("noop",), ("sleep", "noop")))
         known = registration(name, min(max(incarnation, 0), _U64), random.choice((1, 2, 2, 0)), kinds)
+        if self._is_shared:
+            known = replace(known, labels=random.choice(_OFFERS))
         invitations = [] if state.member(store_id) else [one.id for one in state.invitations]
         ends_at_ms = 0 if store_id % 3 else state.cluster_time_ms + 2_000
         known = replace(known, temporary=bool(store_id % 2), ends_at_ms=ends_at_ms)
@@ -551,6 +567,7 @@ class Historian:
                 return SetEligibility(name, random.choice((Eligibility.READY, *Eligibility)), deadline_ms)
             case 2:
                 labels = random.choice(((), (("zone", "a"),), (("gpu", ""), ("zone", "b")), (("", "x"),)))
+                labels += random.choice(_OFFERS) if self._is_shared else ()
                 return SetLabels(name, labels, random.choice(((), ("zone",), ("gpu", "unheard-of"))))
             case 3:
                 lost = [node.name for node in state.nodes.values() if node.health is Health.LOST]

@@ -7,13 +7,25 @@ from __future__ import annotations
 
 import hashlib
 from collections import Counter
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Mapping, Sequence
 from itertools import pairwise
 
 from raftd.codec.snapshot import encode_snapshot
 from raftd.scheduler.indexes import Indexes, blob_key, blobs_of
 from raftd.scheduler.members import Standing
-from raftd.scheduler.model import Eligibility, FencingToken, Health, Node, RequestRecord, Task, TaskState
+from raftd.scheduler.model import (
+    WHOLE_GPU,
+    Eligibility,
+    FencingToken,
+    Health,
+    Needs,
+    Node,
+    RequestRecord,
+    Task,
+    TaskState,
+)
+from raftd.scheduler.replies import Assigned, NodeChanged
+from raftd.scheduler.resources import parse_memory_mib
 from raftd.scheduler.state import State
 from raftd.scheduler.tables import RequestTable, read_request
 
@@ -35,6 +47,7 @@ def check(state: State) -> None:
     tables_partition(state, tasks)
     tasks_conserved(state, tasks)
     slots_run_in_turn(tasks)
+    needs_exclusive(tasks)
     token_grows(state, tasks)
     jobs_count(state, tasks)
     jobs_limited(state, tasks)
@@ -120,6 +133,42 @@ def runs_in_turn(tasks: Tasks) -> None:
         if schedule and schedule.schedule and task.request_id.startswith(f"{schedule.request_id}@"):
             is_last = task.id == schedule.schedule.last_run
             _require(is_last or task.state.terminal, "RunsInTurn", "t{} has not ended", task.id)
+
+
+def needs_exclusive(tasks: Tasks) -> None:
+    """NeedsExclusive: no GPU is given out more than once, and no named limit is exceeded or has two numbers."""
+    shares, limited, numbers = Counter[tuple[str, str]](), Counter[str](), dict[str, int]()
+    for task in tasks.values():
+        needs, attempt = task.spec.needs, task.current
+        if needs is None or task.state.terminal:
+            continue
+        for name, most in needs.limits:
+            limited[name] += attempt is not None
+            holds = limited[name] <= most == numbers.setdefault(name, most)
+            _require(holds, "NeedsExclusive", "t{} breaks the limit {}={}", task.id, name, numbers[name])
+        if attempt is not None:
+            part = min(needs.milli_gpus, WHOLE_GPU)
+            holds = task.state is TaskState.RUNNING and part * len(set(attempt.gpus)) == needs.milli_gpus
+            _require(holds, "NeedsExclusive", "t{} is reserved, or has the GPUs {}", task.id, attempt.gpus)
+            shares.update({(attempt.node, gpu): part for gpu in attempt.gpus})
+    _require(max(shares.values(), default=0) <= WHOLE_GPU, "NeedsExclusive", "the GPUs have {}", shares)
+
+
+def never_overbooked(state: State, effects: Sequence[object]) -> None:
+    """NeverOverbooked: after an entry has started a task, its node has the memory and the GPUs that are booked.
+
+    This does not hold at all times, because an operator can lower the labels of a node.
+    """
+    changed = {effect.node.name for effect in effects if isinstance(effect, NodeChanged)}
+    for effect in effects:
+        if isinstance(effect, Assigned) and effect.task.spec.needs and effect.node not in changed:
+            node = state.nodes[effect.node]
+            labels = dict(node.all_labels)
+            all_needs = [state.tasks[task_id].spec.needs or Needs() for task_id in node.occupants]
+            booked_mib = sum(one.memory_mib for one in all_needs) if effect.task.spec.needs.memory_mib else 0
+            holds = not booked_mib or booked_mib <= parse_memory_mib(labels["mem"])
+            holds = holds and {*effect.attempt.gpus} <= {*labels.get("gpus", "").split(",")}
+            _require(holds, "NeverOverbooked", "{} has {}, and runs {}", node.name, labels, all_needs)
 
 
 def _check_added_slots(node: Node) -> None:
@@ -393,6 +442,8 @@ def indexes_derived(state: State, tasks: Tasks) -> None:
     users.update(blob_key(file.digest) for job in state.jobs.values() for file in job.returned)
     _require(kept.blob_users == dict(users), "IndexesDerived", "users of blobs: {}", kept.blob_users)
     _require(kept.labelled == fresh.labelled, "IndexesDerived", "labelled: {}", kept.labelled)
+    _require(kept.limits == fresh.limits, "IndexesDerived", "limits: {}", kept.limits)
+    _require(kept.occupied == fresh.occupied, "IndexesDerived", "occupied: {}", kept.occupied)
     for task_state in TaskState:
         _require(kept.count(task_state) == fresh.count(task_state), "IndexesDerived", task_state.name)
 

@@ -144,6 +144,7 @@ class World:
         header = Header(self.now_ms, random_u64)
         outcome = self.machine.apply(self.state.applied_index + 1, Batch(header, commands))
         self._last_token = invariants.check_step(self._last_token, self.state)
+        invariants.never_overbooked(self.state, outcome.effects)
         assert len(outcome.replies) == len(commands)
         self.effects = list(outcome.effects)
         return outcome

@@ -403,6 +403,8 @@ class Books:
                 "PlacedAsRequired",
                 f"t{task.id} requires {task.spec.require}, but {command.node} has {labels}",
             )
+        if task.spec.needs is not None:
+            self._trace.count("needs met")
         if task.spec.require:
             self._trace.count("required label found")
         if self._now_ms < task.submitted_ms + task.spec.delay_ms:

@@ -411,6 +411,7 @@ class Checks:
         host.world.blobs_kept.applied(host.state)
         try:
             self.ledger.applied(entry, replies, effects, host.state)
+            state_invariants.never_overbooked(host.state, effects)
             if entry.index % STATE_CHECK_EVERY == 0:
                 state_invariants.check(host.state)
         except Broken as error:

@@ -22,6 +22,7 @@ from raftd.scheduler.model import (
     Backoff,
     Condition,
     Dependency,
+    Needs,
     TaskSpec,
     TaskState,
 )
@@ -40,6 +41,16 @@ T = TypeVar("T")
 
 CALL_TIMEOUT_S = 3.0
 LONGEST_PAUSE_S = 5.0
+NEEDS = (
+    Needs(3072),
+    Needs(8192),
+    Needs(0, 500),
+    Needs(1024, 1000),
+    Needs(0, 2000, (("db", 2),)),
+    Needs(limits=(("db", 2),)),
+    Needs(limits=(("db", 2), ("lock", 1))),
+    Needs(limits=(("lock", 1),)),
+)
 
 
 class Client:
@@ -133,6 +144,9 @@ class Client:
             backoff=Backoff(random.choice((0, 50, 400)), 800),
             run_timeout_ms=random.choice((0, 0, 0, 500)),
         )
+        if self._world.plan.shared:
+            needs = random.choice(NEEDS) if random.random() < 0.5 else None
+            spec = replace(spec, needs=needs, owner=f"c{self._number}")
         if not self._world.plan.orders or random.random() < 0.5:
             return spec
         return replace(

@@ -83,6 +83,7 @@ class Plan:
             deletes blobs.
         orders: whether clients use dependencies, delays, required labels and several slots, and resubmit or purge ended
             tasks.
+        shared: whether tasks need memory, GPUs and named limits, and each client is another owner.
         setting_change_every_s: the mean time between two changes of settings by the steward; 0 for no changes.
     """
 
@@ -98,6 +99,7 @@ class Plan:
     longest_ms: int = 1_000
     blobs: float = 0.0
     orders: bool = False
+    shared: bool = False
     setting_change_every_s: float = 0.0
     tick_ms: int = 50
     election_ticks: int = 8
@@ -247,6 +249,7 @@ def _with_orders(plan: Plan) -> Plan:
         orders=random.random() < 0.8,
         setting_change_every_s=random.choice((0.0, 0.3, 1.0, 3.0)),
         slots=random.choice((plan.slots, 2, 3)),
+        shared=random.random() < 0.5,
     )
 
 

@@ -21,13 +21,15 @@ if TYPE_CHECKING:
 
 LABELS = ("disk", "zone")
 """Every node has both labels, each with the value 0 or 1. Some tasks require the value 1 for one label or both."""
+OFFERS = {"gpus": "0,1", "mem": "8G"}
+"""What every node offers. The steward lowers it for a while."""
 TIMEOUT_S = 2.0
 
 
 def own_labels(seed: int, store_id: int) -> dict[str, str]:
     """Return the labels from a node's own configuration."""
     random = Random(f"{seed}/labels/{store_id}")
-    return {name: random.choice("01") for name in LABELS}
+    return {name: random.choice("01") for name in LABELS} | OFFERS
 
 
 class Steward:
@@ -69,6 +71,8 @@ class Steward:
             deadline_ms = random.choice((0, 1, state.cluster_time_ms + random.choice((50, 500, 2_000))))
             return SetEligibility(name, Eligibility.DRAINING, deadline_ms)
         if what < 8:
+            if self._world.plan.shared and random.random() < 0.5:
+                return SetLabels(name, (random.choice((("gpus", "1"), ("mem", "4G"), *OFFERS.items())),))
             label = random.choice(LABELS)
             if random.random() < 0.3:
                 return SetLabels(name, (), (label,))
@@ -91,8 +95,8 @@ class Steward:
         words: list[Command] = []
         if node.eligibility is not Eligibility.READY:
             words.append(SetEligibility(node.name, Eligibility.READY))
-        wanted = dict.fromkeys(LABELS, "1")
-        if wanted != {name: dict(node.all_labels).get(name) for name in LABELS}:
+        wanted = dict.fromkeys(LABELS, "1") | OFFERS
+        if wanted != {name: dict(node.all_labels).get(name) for name in wanted}:
             words.append(SetLabels(node.name, tuple(sorted(wanted.items()))))
         return words
 

@@ -73,6 +73,7 @@ EXPECTED = (
     "replay delivered",
     "required label found",
     "reserved",
+    "needs met",
     "new task placed at once",
     "run timeout",
     "same id, other dependencies",
