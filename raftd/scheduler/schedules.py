@@ -39,7 +39,7 @@ def refuse_schedule(state: State, command: Submit) -> Refused | None:
     for is_given, what, instead in (
         (command.array, "an array", "--cron '30 2 * * *' raftctl run --array 1-9 PROGRAM"),
         (command.after or spec.inputs, "--after or --in TASK", "--cron '30 2 * * *' 'FIRST && SECOND'"),
-        (spec.delay_ms, "--delay", "--cron with a later time"),
+        (spec.delay_ms, "--delay", "--cron '30 2 * * *' 'sleep 10; PROGRAM'"),
         (spec.client or spec.complete_output, "a client that waits", "--cron '30 2 * * *' PROGRAM"),
     ):
         if is_given:

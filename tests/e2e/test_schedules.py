@@ -25,7 +25,8 @@ def test_no_lock_is_taken_twice_and_each_date_has_one_run_or_is_merged(
     # The kernel releases the lock when the processes of a killed node have ended.
     locking = f"flock -n {tmp_path}/lock sleep 0.3; echo $? >>{locks}"
     job = three.run("run", "-d", "-q", "--array", "1-1000", "--limit", "db=1", locking).stdout.strip()
-    writing = f"echo $RAFTD_SCHEDULED_AT $RAFTD_TASK_ID >>{dates}"
+    # The first run takes longer than two periods, because an election may be too short for a time to be missed.
+    writing = f"test -s {dates} || sleep 5; echo $RAFTD_SCHEDULED_AT $RAFTD_TASK_ID >>{dates}"
     three.run("run", "-d", "--name", "tick", "--cron", "*/2 * * * * *", writing)
 
     def both_go_on() -> None:
@@ -58,6 +59,7 @@ def test_no_lock_is_taken_twice_and_each_date_has_one_run_or_is_merged(
         if event["change"] == "fired"
     }
     assert list(merged) == [task_id for _, task_id in runs]
+    assert any(merged.values())
     for (earlier, _), (date, task_id) in pairwise(runs):
         passed_s = (datetime.fromisoformat(date) - datetime.fromisoformat(earlier)).total_seconds()
         assert passed_s == 2 * (1 + merged[task_id])

@@ -17,7 +17,7 @@ from raftctl.cli.running import stop_when_stdout_closes
 from raftctl.client.async_client import AsyncClient
 from raftctl.client.models import Accepted, Affected, TaskState, now_ms
 from raftctl.client.wire import refuse_hidden, refuse_schedule
-from raftctl.commands.task.affected import cancel_everything, show_affected, show_cancelled
+from raftctl.commands.task.affected import cancel_everything, note_open_runs, show_affected, show_cancelled
 from raftctl.commands.task.listing import (
     DEFAULT_LIMIT,
     Mine,
@@ -319,7 +319,9 @@ async def cancel(
     if mine or all_owners or is_all:
         await cancel_everything(asked, client, all_owners=all_owners)
     else:
-        show_cancelled(asked, await client.cancel(*await named(client, ids or (), Want.ALL)))
+        chosen = await named(client, ids or (), Want.ALL)
+        show_cancelled(asked, await client.cancel(*chosen))
+        await note_open_runs(asked, client, chosen)
 
 
 @app.command(context_settings={"ignore_unknown_options": True})  # a negative N looks like an option

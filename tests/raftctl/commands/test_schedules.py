@@ -58,7 +58,9 @@ def test_its_name_means_the_schedule_but_for_logs_its_last_run(shell: Shell, clu
     fire(cluster)
     assert "raftctl cancel t1" in shell("cancel", "all").err
     assert shell("task", "list", "--state", "cancelled", "-q").out == "t4\n"
-    assert shell("cancel", "backup").out == "t1 cancelled\n"
+    fire(cluster)
+    ran = shell("cancel", "backup")
+    assert (ran.out, "raftctl cancel t5" in ran.err) == ("t1 cancelled\n", True)
 
 
 def test_bad_input_is_refused_with_what_to_type(shell: Shell, cluster: Cluster, tmp_path: Path) -> None:
