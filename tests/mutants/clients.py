@@ -27,8 +27,8 @@ MUTANTS = (
         (
             Edit(
                 "raftctl/client/calls/core.py",
-                "            return call\n",
-                '            self._sent.pop(call.request_id).request_id = ""\n            return call\n',
+                "        elif error.retryable:\n",
+                '        elif error.retryable:\n            self._sent.pop(call.request_id).request_id = ""\n',
             ),
         ),
         checks=(TESTS,),
