@@ -274,7 +274,10 @@ def occupy(ctx: ApplyContext, command: Occupy) -> Reply:
         refusal = _refuse_reservation(state, slots, command.slot)
         if refusal is not None:
             return refusal
-    gpus = () if task.spec.needs is None else _pick_gpus(state, slots, task.spec.needs, waits=waits)
+    needs = task.spec.needs
+    gpus = (
+        () if needs is None else _pick_gpus(state, slots, needs, command.slot // task.spec.slots, waits=waits)
+    )
     if isinstance(gpus, Refused):
         return gpus
     state.token_counter += 1
@@ -525,7 +528,9 @@ def _refuse_reservation(state: State, slots: NodeSlots, slot: int) -> Refused | 
     return None
 
 
-def _pick_gpus(state: State, slots: NodeSlots, needs: Needs, *, waits: bool) -> tuple[str, ...] | Refused:
+def _pick_gpus(
+    state: State, slots: NodeSlots, needs: Needs, position: int, *, waits: bool
+) -> tuple[str, ...] | Refused:
     """Return the GPUs for a new attempt, or which of its needs are not met now."""
     if waits:
         # The executor starts a reserved attempt without asking, so nothing could be checked at that time.
@@ -533,7 +538,7 @@ def _pick_gpus(state: State, slots: NodeSlots, needs: Needs, *, waits: bool) -> 
     for name, most in needs.limits:
         if len(state.indexes.limits[name].running) >= most:
             return _refuse_for_now(f"the limit {name}={most} is reached")
-    gpus = room_of(state, slots.node, slots.executing).pick(needs)
+    gpus = room_of(state, slots.node, slots.executing).pick(needs, position)
     if gpus is None:
         return _refuse_for_now(f"node {slots.node.name!r} has too little free memory or too few free GPUs")
     return gpus

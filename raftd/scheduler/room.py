@@ -39,22 +39,30 @@ class Room:
         """The free thousandths of all GPUs together."""
         return sum([max(free, 0) for free in self.gpus.values()])
 
-    def pick(self, needs: Needs) -> tuple[str, ...] | None:
-        """Return the GPUs for a task; None if its memory or its GPUs are not free."""
+    def pick(self, needs: Needs, position: int = 0) -> tuple[str, ...] | None:
+        """Return the GPUs for a task, as ``best_gpus`` does; None if its memory or its GPUs are not free."""
         if needs.memory_mib > max(self.memory_mib, 0):
             return None
         if not needs.milli_gpus:
             return ()
-        gpus = self.best_gpus(needs)
+        gpus = self.best_gpus(needs, position)
         return gpus if self.free_of(gpus, needs) == needs.milli_gpus else None
 
-    def best_gpus(self, needs: Needs) -> tuple[str, ...]:
+    def best_gpus(self, needs: Needs, position: int = 0) -> tuple[str, ...]:
         """Return as many GPUs as a task needs, whether or not they are free.
 
         The fullest GPUs that have room come first, so that whole ones stay free. Then come those that lack the least.
+
+        Args:
+            position: how many such tasks fit into the slots before its own. This decides among equally full GPUs. So a
+                slot usually gets the same GPUs again, and the interpreter that it keeps for them can stay.
         """
-        part = _part(needs)
-        order = sorted(self.gpus, key=lambda name: (self.gpus[name] < part, abs(self.gpus[name] - part)))
+        part, names = _part(needs), list(self.gpus)
+        first = position * needs.milli_gpus // WHOLE_GPU % max(len(names), 1)
+        order = sorted(
+            names[first:] + names[:first],
+            key=lambda name: (self.gpus[name] < part, abs(self.gpus[name] - part)),
+        )
         return tuple(order[: _gpu_count(needs)])
 
     def free_of(self, gpus: Iterable[str], needs: Needs) -> int:

@@ -106,6 +106,15 @@ def test_a_program_has_the_streams_and_the_exit_status_of_a_local_one(three: Clu
     wait_until(lambda: state(three) == "cancelled", 30, "nobody reads the output of `yes`")
 
 
+def test_four_tasks_share_two_gpus(three: Cluster) -> None:
+    three.run("node", "label", "n1", "gpus=4,6")
+    words = ("--array", "1-4", "--gpus", "1", "--env", "CUDA_VISIBLE_DEVICES=7")
+    # mkdir fails if two tasks have the same GPU at the same time.
+    ran = three.run("run", *words, "gpu=$CUDA_VISIBLE_DEVICES; mkdir $gpu && echo $gpu && rmdir $gpu")
+    assert len(printed := ran.stdout.split()) == 4
+    assert set(printed) <= {"4", "6"}
+
+
 def test_interrupts_reach_the_program(three: Cluster) -> None:
     running = start(
         three, "sh", "-c", "trap 'echo saved; exit 4' INT; echo ready; while :; do sleep 0.1; done"

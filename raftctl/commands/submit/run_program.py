@@ -9,6 +9,7 @@ import sys
 import typer
 
 from raftctl import views
+from raftctl.base.durations import format_duration
 from raftctl.cli import output
 from raftctl.cli.options import Invocation
 from raftctl.cli.running import alongside, caught_signals, stop_when_stdout_closes, task_group
@@ -134,6 +135,13 @@ class AttachedProgram:
                     await watch.until_ended(current)
             if not watch.task.state.terminal:
                 await self._client.cancel(task_id)
+                if watch.task.grace_ms and any(
+                    one.outcome is AttemptOutcome.RUNNING for one in watch.task.attempts
+                ):
+                    grace = format_duration(watch.task.grace_ms)
+                    output.say(
+                        self._asked, f"{task_id} has {grace} to end; press Ctrl-C again to stop waiting"
+                    )
         except RaftdError as error:
             output.say(self._asked, f"{task_id} cannot be ended: {error.message}")
 
