@@ -170,8 +170,9 @@ async def test_function_can_check_for_a_stop_and_report_progress(tmp_path: Path)
 
 
 async def test_exception_of_a_function_names_the_limit(tmp_path: Path) -> None:
-    def grow() -> object:
-        return b"x" * (210 * 1024 * 1024), signal.pause()
+    def grow() -> None:
+        _kept = b"x" * (210 * 1024 * 1024)
+        signal.pause()
 
     def burn() -> None:
         while True:
