@@ -207,9 +207,8 @@ class Programs:
         self._pass_on_requests(pid)  # a stop may have arrived together with the attempt
         while not self._children.has_ended(pid):
             if usage is not None and (over := over or usage.exceeded()):
-                self._signal_all(
-                    signal.SIGKILL
-                )  # repeat this until no process is left, because processes may fork
+                # Repeat this until no process is left, because processes may fork.
+                self._signal_all(signal.SIGKILL)
             self._receive(None if usage is None else USAGE_CHECK_MS)
             self._pass_on_requests(pid)
         return over

@@ -274,17 +274,18 @@ class UsageMonitor:
 
     def _memory_bytes(self, tree: Mapping[int, _Process]) -> int:
         """Return how much memory these processes use; 0 if that is within the limit and was not counted."""
-        begun_s = time.monotonic()
+        begun_s, cpu_s = time.monotonic(), time.process_time()
         # This sum is quick to get and never too low, but it counts a page once for each process that shares it.
-        resident_bytes = sum(one.memory_bytes for one in tree.values())
-        if resident_bytes <= self._most_bytes and begun_s < self._peak_due_s:
+        may_be_over = sum(one.memory_bytes for one in tree.values()) > self._most_bytes
+        if not may_be_over and begun_s < self._peak_due_s:
             return 0
         used_bytes = sum(map(_own_bytes, tree))
         if used_bytes > self._most_bytes:
             # If processes end during the count, the later ones have a larger share of pages that were counted already.
             used_bytes = min(used_bytes, sum(map(_own_bytes, tree)))
-        took_s = time.monotonic() - begun_s
-        self._due_s = max(self._due_s, begun_s + took_s / _LIMIT_SHARE)
+        took_s = time.process_time() - cpu_s
+        if may_be_over:
+            self._due_s = max(self._due_s, begun_s + took_s / _LIMIT_SHARE)
         self._peak_due_s = begun_s + took_s / _PEAK_SHARE
         self.peak_bytes = max(self.peak_bytes, used_bytes)
         return used_bytes
@@ -299,7 +300,7 @@ class UsageMonitor:
             self._cpu_ms = max(self._cpu_ms, _parse(Path(f"/proc/{pid}/stat").read_bytes()).cpu_ms)
             sizes = _sizes(pid, "status")
             self.peak_bytes = max(self.peak_bytes, sizes[b"VmHWM"] - sizes[b"RssFile"])
-            if sizes[b"VmRSS"] > self._most_bytes:
+            if sizes[b"VmRSS"] - sizes[b"RssFile"] > self._most_bytes:
                 self._due_s = 0
             Path(f"/proc/{pid}/clear_refs").write_bytes(b"5")  # this resets VmHWM, the peak (proc(5))
         over = self.exceeded() if not self._due_s else ""
