@@ -238,3 +238,15 @@ def test_a_plan_does_not_look_at_all_nodes_for_each_size_and_owner() -> None:
         apply_unchecked(world, *[submission(spec.owner, spec) for spec in specs])
         costs.append(calls_of(world.plan))
     assert costs[1] < 1.5 * costs[0]
+
+
+@pytest.mark.parametrize(
+    ("slots", "gpus", "slot", "wanted"), [(1, 1, 1, "1"), (2, 1, 2, "1"), (1, 0.5, 1, "0")]
+)
+def test_a_slot_gets_the_same_gpu_also_if_all_are_free(
+    slots: int, gpus: float, slot: int, wanted: str
+) -> None:
+    world = cluster()
+    task_id = world.submit(needs=needs(gpus=gpus), slots=slots)
+    world.occupy(task_id, "n1", *range(slot, slot + slots))
+    assert world.attempt(task_id).gpus == (wanted,)
