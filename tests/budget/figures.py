@@ -1,0 +1,127 @@
+"""Runs the counter in a process of its own, and compares its figures with the budget."""
+
+from __future__ import annotations
+
+import subprocess
+import sys
+import tomllib
+from collections import Counter
+from collections.abc import Iterable, Iterator
+from pathlib import Path
+from tempfile import TemporaryDirectory
+
+import msgspec
+
+ROOT = Path(__file__).parents[2]
+BUDGET_FILE = Path(__file__).with_name("budget.toml")
+BUDGET_PYTHON = (3, 11)
+"""The budget is for this version, which continuous integration uses. Other versions have other bytecodes."""
+TOLERANCE = 0.05
+ROLES = ("leader", "followers", "slots", "client")
+
+WORKS = {
+    "call": (10, "one call at a time"),
+    "submit_loop": (200, "a call in a loop of submit"),
+    "map": (300, "a call of map"),
+    "program": (10, "one program at a time"),
+    "array": (200, "a program of an array"),
+    "commit": (10, "one commit at a time"),
+    "commits": (512, "a commit, 256 callers"),
+}
+"""For each method of ``works.Works``: how often it does its work, and its title."""
+
+
+class Cost(msgspec.Struct):
+    """What one call, program or commit costs. ``functions`` has the bytecodes by ``ROLE FILE FUNCTION``."""
+
+    functions: dict[str, float]
+    messages: float
+    fsyncs: float
+
+    def bytecodes(self, role: str = "") -> float:
+        """Return the bytecodes of one role; by default, of all."""
+        return sum(count for name, count in self.functions.items() if name.startswith(role))
+
+
+class NotCounted(Exception):
+    """The counter has failed, or git does not have the revision."""
+
+
+def count(works: Iterable[str] = WORKS, code: str = str(ROOT)) -> dict[str, Cost]:
+    """Count these works. ``code`` is the directory of a checkout or a git revision; only its packages are used."""
+    with TemporaryDirectory(prefix="budget-") as home:
+        packages = Path(home, "code")
+        packages.mkdir()
+        if Path(code, "raftd").is_dir():
+            for name in ("raftd", "raftctl"):
+                (packages / name).symlink_to(Path(code, name).absolute())
+        else:
+            archive = _run(["git", "-C", str(ROOT), "archive", code, "raftd", "raftctl"])
+            _run(["tar", "-x", "-C", str(packages)], input=archive)
+        # Each task carries the environment of its submitter, so it must be the same everywhere.
+        env = {f"VARIABLE_{number}": "a usual value" for number in range(30)}
+        env |= {"HOME": home, "PATH": home, "PYTHONPATH": f"{packages}:{ROOT}", "PYTHONHASHSEED": "0"}
+        counts = msgspec.json.encode({name: WORKS[name][0] for name in works}).decode()
+        printed = _run([sys.executable, "-m", "tests.budget.works", counts], env=env, cwd=home)
+    return msgspec.json.decode(printed, type=dict[str, Cost])
+
+
+def _run(
+    command: list[str], input: bytes = b"", env: dict[str, str] | None = None, cwd: str | None = None
+) -> bytes:
+    try:
+        return subprocess.run(command, input=input, env=env, cwd=cwd, capture_output=True, check=True).stdout
+    except subprocess.CalledProcessError as error:
+        raise NotCounted(error.stderr.decode(errors="replace")) from None
+    except FileNotFoundError as error:
+        raise NotCounted(str(error)) from None
+
+
+def read_budget() -> dict[str, int]:
+    """Return the stored bytecodes of each work."""
+    return tomllib.loads(BUDGET_FILE.read_text())
+
+
+def write_budget(costs: dict[str, Cost]) -> None:
+    """Store the bytecodes of these works. A figure that has changed by less than 1 % stays, to keep diffs small."""
+    budget = read_budget()
+    for name, cost in costs.items():
+        if abs(cost.bytecodes() - budget.get(name, 0)) > 0.01 * cost.bytecodes():
+            budget[name] = round(cost.bytecodes())
+    lines = [f"{name} = {figure}\n" for name, figure in budget.items()]
+    BUDGET_FILE.write_text(
+        "".join(["# Bytecodes for each work. `scripts/budget --save` writes this file.\n", *lines])
+    )
+
+
+def changes(now: Cost, before: Cost | None, most: int) -> Iterator[str]:
+    """Yield a line for each of the functions that have changed most. Without ``before``: for the most expensive."""
+    change: Counter[str] = Counter(now.functions)
+    change.subtract({} if before is None else Counter(before.functions))
+    for name, amount in sorted(change.items(), key=lambda pair: -abs(pair[1]))[:most]:
+        if abs(amount) >= 0.5:
+            yield f"    {amount:{'' if before is None else '+'}8,.0f}  {name}"
+
+
+def excess(costs: dict[str, Cost], budget: dict[str, int]) -> str:
+    """Return a report on the works that exceed the budget; empty if there are none.
+
+    To find the functions that have grown, this also counts the last commit that has changed the budget.
+    """
+    over = {name: cost for name, cost in costs.items() if cost.bytecodes() > budget[name] * (1 + TOLERANCE)}
+    if not over:
+        return ""
+    try:
+        commit = (
+            _run(["git", "-C", str(ROOT), "log", "-1", "--format=%h", "--", str(BUDGET_FILE)])
+            .decode()
+            .strip()
+        )
+        before, lines = count(costs, commit), [f"These functions have changed most since {commit}:"]
+    except NotCounted:
+        before, lines = {}, ["The commit of the budget cannot be counted. These functions cost most:"]
+    for name, cost in over.items():
+        now = cost.bytecodes()
+        lines.append(f"{WORKS[name][1]}: {now:,.0f} bytecodes, {now / budget[name] - 1:.1%} over the budget")
+        lines += changes(cost, before.get(name), 8)
+    return "\n".join([*lines, "If the change is worth it, raise the budget: scripts/budget --save"])

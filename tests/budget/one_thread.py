@@ -1,0 +1,127 @@
+"""Lets the nodes, the SDK and the user's program run in one thread, with simulated time.
+
+The user's program runs until it would block. Then the event loop runs until the program can continue. Time advances
+only when nothing else can happen, so no timer and no batch depends on the machine.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import random
+import selectors
+import threading
+import time
+from collections.abc import Callable
+from typing import Any
+
+from raftctl.client.calls.futures import Completer, Future
+from raftctl.client.loop_thread import LoopThread
+from raftd.storage.thread import StorageThread
+
+FSYNC_S = 0.001
+LIMIT_S = 600
+"""After this simulated time, the cluster is probably stuck."""
+
+
+class _Selector(selectors.DefaultSelector):
+    """Advances the clock instead of waiting."""
+
+    elapsed_ns = 0
+
+    def select(self, timeout: float | None = None) -> list[tuple[selectors.SelectorKey, int]]:
+        ready = super().select(0)
+        if not ready and timeout:
+            self.elapsed_ns += round(timeout * 1e6 + 1) * 1000
+        assert self.elapsed_ns < LIMIT_S * 1e9, "the simulated cluster makes no progress"
+        return sorted(ready, key=lambda one: one[0].fd)
+
+
+class _Loop(asyncio.SelectorEventLoop):
+    """Does the work of other threads itself."""
+
+    def run_in_executor(self, executor: Any, func: Callable[..., Any], *args: Any) -> asyncio.Future[Any]:
+        async def work() -> Any:
+            return func(*args)
+
+        return self.create_task(work())
+
+
+def replace(owner: object, **values: object) -> None:
+    """Replace attributes of a module or class for the rest of this process. Each must exist."""
+    for name, value in values.items():
+        assert hasattr(owner, name), f"{owner} has no {name} any more"
+        setattr(owner, name, value)
+
+
+def simulate() -> asyncio.AbstractEventLoop:
+    """Replace clocks, random numbers and threads for the rest of this process. Return the only event loop."""
+    selector = _Selector()
+    _replace_clocks(selector)
+    random.seed(1)
+    replace(os, urandom=random.Random(2).randbytes, fsync=lambda _: None)
+    replace(random, _urandom=os.urandom)
+    loop = _Loop(selector)
+    _replace_storage_threads(loop)
+    _replace_client_threads(loop)
+    return loop
+
+
+def _replace_clocks(selector: _Selector) -> None:
+    date_ns, boot_ns = time.time_ns() // 10**9 * 10**9, 10**12
+
+    def now_ns(_: int = 0) -> int:
+        return boot_ns + selector.elapsed_ns
+
+    def now_s() -> float:
+        return now_ns() / 1e9
+
+    replace(time, monotonic_ns=now_ns, perf_counter_ns=now_ns, clock_gettime_ns=now_ns)
+    replace(time, monotonic=now_s, perf_counter=now_s)
+    replace(time, time_ns=lambda: date_ns + selector.elapsed_ns, time=lambda: time.time_ns() / 1e9)
+
+
+def _replace_storage_threads(loop: asyncio.AbstractEventLoop) -> None:
+    submit = StorageThread.submit
+
+    def write(storage: StorageThread) -> None:
+        while storage.has_queued and (group := storage._next_group()) is not None:
+            storage._write_or_put_back(group)
+
+    def submit_and_write(storage: StorageThread, *args: Any, **kwargs: Any) -> None:
+        if not storage.has_queued:
+            loop.call_later(FSYNC_S, write, storage)
+        submit(storage, *args, **kwargs)
+
+    def start(storage: StorageThread) -> None:
+        storage._clock = time.perf_counter
+
+    replace(StorageThread, start=start, submit=submit_and_write)
+
+
+def _replace_client_threads(loop: asyncio.AbstractEventLoop) -> None:
+    def use_the_loop(thread: LoopThread) -> None:
+        thread.loop = loop
+
+    def wait(condition: Any, timeout: float | None = None) -> bool:
+        """Run the loop until the condition is notified. Futures, events and queues all wait in this method."""
+        notified = loop.create_future()
+        waiter = type("Waiter", (), {"release": staticmethod(lambda: notified.set_result(None))})
+        condition._waiters.append(waiter)
+        state = condition._release_save()
+        loop.run_until_complete(asyncio.wait([notified], timeout=timeout))
+        condition._acquire_restore(state)
+        if not notified.done():
+            condition._waiters.remove(waiter)
+        return notified.done()
+
+    def refuse(thread: threading.Thread) -> None:
+        raise AssertionError(
+            f"the thread {thread.name} would make the figures vary; replace it in {__file__}"
+        )
+
+    replace(LoopThread, __init__=use_the_loop, run=lambda _, coroutine: loop.run_until_complete(coroutine))
+    replace(Completer, run=lambda _, step: loop.call_soon(step))
+    replace(Future, bind_to_thread=lambda _: None)
+    replace(threading.Condition, wait=wait)
+    replace(threading.Thread, start=refuse)

@@ -1,0 +1,149 @@
+"""The works that are counted. As a program, this module prints their counts as JSON; ``figures.count`` starts it."""
+
+from __future__ import annotations
+
+import asyncio
+import gc
+import json
+import os
+import sys
+import time
+import traceback
+from collections.abc import Callable
+from pathlib import Path
+from typing import Any
+
+from raftctl import Client, RaftExecutor, Submission
+from raftctl.client.models import ArrayRange
+from raftctl.discovery.endpoints import Endpoints
+from raftd.app.founding import create_founder_dir
+from raftd.app.member_server import MemberServer
+from raftd.base.config import ALLOW_ALL, Config
+from raftd.executor import executor
+from raftd.storage.directory import DataDirectory
+from tests.budget import memory_grpc, one_thread
+from tests.budget.counter import ROLE, counting
+from tests.budget.slots import Supervisor
+from tests.certificates import TOKEN, signer_of, write_join_file
+
+CLUSTER_ID = 0xC1
+SEGMENT_BYTES = 4 * 1024 * 1024
+ADDRESSES = {"n1": "127.0.0.1:7010", "n2": "127.0.0.1:7020", "n3": "127.0.0.1:7030"}  # nothing listens there
+CALLERS = 256
+
+
+def _fail(error: BaseException) -> None:
+    traceback.print_exception(error)
+    os._exit(1)
+
+
+async def _start_member(name: str) -> MemberServer:
+    ROLE.set("leader" if name == "n1" else "followers")
+    founders = [f"{one}={one[1:]:0>16}@{address}" for one, address in ADDRESSES.items()]
+    path = Path.cwd() / name
+    config = Config(
+        path,
+        name=name,
+        listen=ADDRESSES[name],
+        join_file=write_join_file(path.with_suffix(".join"), CLUSTER_ID, name, founders),
+        segment_bytes=SEGMENT_BYTES,
+        slots=1,
+        allow=(ALLOW_ALL,),
+    )
+    create_founder_dir(path, name, f"{CLUSTER_ID:x}", founders, SEGMENT_BYTES)
+    server = MemberServer(config, DataDirectory.open(str(path), segment_bytes=SEGMENT_BYTES), _fail)
+    await asyncio.sleep(0)  # the others open their ports
+    await server.start()
+    if name == "n1":
+        server.member.node._raw.campaign()
+        server.member.node.wake()
+    return server
+
+
+async def _start_cluster() -> list[MemberServer]:
+    servers = await asyncio.gather(*map(_start_member, ADDRESSES))
+    await asyncio.sleep(3)
+    assert servers[0].member.node.leads
+    return servers
+
+
+class Works:
+    """A cluster and its clients. Each work is a method that does something ``count`` times."""
+
+    def __init__(self) -> None:
+        self._loop = one_thread.simulate()
+        memory_grpc.use_memory()
+        one_thread.replace(executor, SupervisorClient=Supervisor)
+        self._servers = self._loop.run_until_complete(_start_cluster())
+        endpoints = Endpoints(tuple(ADDRESSES.items()), TOKEN, signer_of(CLUSTER_ID).certificate.decode())
+        self._client, self._executor = Client(endpoints), RaftExecutor(cluster=endpoints)
+
+    def call(self, count: int) -> None:
+        for number in range(count):
+            assert self._executor.submit(abs, number).result() == number
+
+    def submit_loop(self, count: int) -> None:
+        futures = [self._executor.submit(abs, number) for number in range(count)]
+        assert [future.result() for future in futures] == list(range(count))
+
+    def map(self, count: int) -> None:
+        assert list(self._executor.map(abs, range(count))) == list(range(count))
+
+    def program(self, count: int) -> None:
+        for _ in range(count):
+            self._client.wait([self._client.submit(Submission("shell", ("true",))).task_id])
+
+    def array(self, count: int) -> None:
+        accepted = self._client.submit(Submission("shell", ("true",), array=ArrayRange(1, count)))
+        assert self._client.wait_job(accepted.job_id).succeeded == count
+
+    def commit(self, count: int) -> None:
+        for number in range(count):
+            self._client.submit(_stored(number))
+
+    def commits(self, count: int) -> None:
+        async def caller(first: int) -> None:
+            for number in range(first, count, CALLERS):
+                await self._client._async.submit(_stored(number))
+
+        self._loop.run_until_complete(
+            asyncio.wait([self._loop.create_task(caller(n)) for n in range(CALLERS)])
+        )
+
+    def count(self, name: str, count: int) -> dict[str, Any]:
+        """Return the ``figures.Cost`` of one of the works."""
+        work: Callable[[int], None] = getattr(self, name)
+        work(min(count, 4))  # this opens connections, imports modules and fills caches
+        # Always begin at the same point between the periodic duties of the nodes.
+        self._loop.run_until_complete(asyncio.sleep(2.1 - time.monotonic() % 2))
+        messages, fsyncs = memory_grpc.Pipe.sent_count, self._fsyncs()
+        with counting() as functions:
+            work(count)
+            self._loop.run_until_complete(asyncio.sleep(0.02))  # the followers apply the last entry
+        return {
+            "functions": {name: total / count for name, total in functions.items()},
+            "messages": (memory_grpc.Pipe.sent_count - messages) / count,
+            "fsyncs": (self._fsyncs() - fsyncs) / count,
+        }
+
+    def _fsyncs(self) -> int:
+        return sum(server.member.storage.metrics().group_count for server in self._servers)
+
+
+def _stored(number: int) -> Submission:
+    """Return a task that is only stored: it does not start during the run."""
+    return Submission("sleep", (str(number),), delay_ms=3_600_000)
+
+
+def main() -> None:
+    """Print the counts of the works that the first argument names, as JSON."""
+    sys.excepthook = lambda _, error, __: _fail(error)
+    gc.disable()  # finalizers would run at other moments
+    works = Works()
+    counts = {name: works.count(name, count) for name, count in json.loads(sys.argv[1]).items()}
+    print(json.dumps(counts), flush=True)
+    os._exit(0)  # the replaced parts cannot stop
+
+
+if __name__ == "__main__":
+    main()
