@@ -326,7 +326,7 @@ def test_tests_wait_for_conditions() -> None:
     tests = [
         path
         for path in python_files()
-        if not is_product(path) and path.name not in ("support.py", "test_tidy.py")
+        if name_of(path).startswith("tests/") and path.name not in ("support.py", "test_tidy.py")
     ]
     assert_none(lines_matching(sleeping, tests), "a test waits with tests.support.wait_until or eventually")
 

@@ -1,0 +1,124 @@
+"""``python train.py -m hydra/launcher=raft lr=1,2,3``: runs each job of a sweep as a function call on the cluster."""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
+from typing import Any
+
+import msgspec
+from hydra.core.config_store import ConfigStore
+from hydra.core.singleton import Singleton
+from hydra.core.utils import JobReturn, JobStatus, configure_log, filter_overrides, run_job, setup_globals
+from hydra.errors import CompactHydraException
+from hydra.plugins.launcher import Launcher
+from hydra.types import HydraContext, TaskFunction
+from omegaconf import DictConfig, OmegaConf, open_dict
+
+import raftctl
+from raftctl.client.models import Submission
+from raftd.errors import RaftdError
+
+log = logging.getLogger(__name__)
+
+_NO_OPTIONS = ("kind", "args", "payload", "array", "request_id", "client", "complete_output")
+OPTIONS = {name: None for name in Submission.__struct_fields__ if name not in _NO_OPTIONS}
+
+ConfigStore.instance().store(
+    group="hydra/launcher",
+    name="raft",
+    # By default, a node that lacks the directory would use a temporary one, and delete what the job has written.
+    node={"_target_": f"{__name__}.RaftLauncher", **OPTIONS, "cwd": "."},
+    provider="raft",
+)
+
+
+class RaftLauncher(Launcher):
+    """Runs all jobs of a batch at the same time, and waits for them. The options are fields of a `Submission`."""
+
+    def __init__(self, **options: Any) -> None:
+        self._options = OmegaConf.to_container(OmegaConf.create(options), resolve=True)
+
+    def setup(self, *, hydra_context: HydraContext, task_function: TaskFunction, config: DictConfig) -> None:
+        """Remember the program."""
+        self._context = hydra_context
+        self._function = task_function
+        self._config = config
+
+    def launch(self, job_overrides: Sequence[Sequence[str]], initial_job_idx: int) -> Sequence[JobReturn]:
+        """Run one job for each list of overrides. After Ctrl-C or an error in this process, cancel the jobs."""
+        setup_globals()
+        configure_log(self._config.hydra.hydra_logging, self._config.hydra.verbose)
+        options = _checked(self._options)
+        configs = [self._config_of(*job) for job in enumerate(job_overrides, initial_job_idx)]
+        state = Singleton.get_state()
+        futures = []
+        with _connected(options) as client:
+            log.info("Launching %d jobs on the cluster", len(configs))
+            try:
+                for config in configs:
+                    job = config.hydra.job
+                    log.info("\t#%d : %s", job.num, " ".join(filter_overrides(config.hydra.overrides.task)))
+                    caller = client.with_options(**{"name": f"{job.name}#{job.num}", **options})
+                    futures.append(caller.call(_run, self._context, self._function, config, state))
+                return [_result_of(future, config) for future, config in zip(futures, configs, strict=True)]
+            except BaseException:
+                client.cancel(*(future for future in futures if not future.done()))
+                raise
+
+    def _config_of(self, number: int, overrides: Sequence[str]) -> DictConfig:
+        config = self._context.config_loader.load_sweep_config(self._config, list(overrides))
+        with open_dict(config):
+            config.hydra.job.id = config.hydra.job.num = number
+        return config
+
+
+def _checked(options: dict[str, Any]) -> dict[str, Any]:
+    """Return the options that are set, with the types of `Submission`."""
+    if unknown := options.keys() - OPTIONS.keys():
+        raise CompactHydraException(f"hydra.launcher has no option {min(unknown)}\ntry: {', '.join(OPTIONS)}")
+    given = {name: value for name, value in options.items() if value is not None}
+    try:
+        submission = msgspec.convert({"kind": "python", **given}, Submission)
+    except msgspec.ValidationError as error:
+        raise CompactHydraException(f"an option of hydra.launcher is invalid: {error}") from None
+    return {name: getattr(submission, name) for name in given}
+
+
+@contextmanager
+def _connected(options: dict[str, Any]) -> Iterator[raftctl.Client]:
+    """Yield a client. Report a missing cluster and invalid options once and without a traceback, not for each job."""
+    from raftctl.client.wire import (
+        submission_to_wire,  # slow to import, and each program with Hydra imports this file
+    )
+
+    try:
+        submission_to_wire(Submission("python", **options))
+        with raftctl.Client() as client:
+            client.whoami()
+            yield client
+    except RaftdError as error:
+        raise CompactHydraException("\n".join((error.message, *getattr(error, "__notes__", ())))) from None
+
+
+def _run(context: HydraContext, function: TaskFunction, config: DictConfig, state: Any) -> JobReturn:
+    """Run one job. This is called on a node."""
+    Singleton.set_state(state)
+    setup_globals()
+    returned = run_job(function, config, "hydra.sweep.dir", "hydra.sweep.subdir", context)
+    # Hydra has caught the exception of the job, and this raises it again. Otherwise the task would succeed.
+    _ = returned.return_value
+    return returned
+
+
+def _result_of(future: raftctl.Future[JobReturn], config: DictConfig) -> JobReturn:
+    """Wait for a job. If it has failed, return its error as Hydra's own launcher does: the sweeper decides."""
+    try:
+        return future.result()
+    except (Exception, SystemExit) as error:
+        hint = f"\ntry: raftctl logs {future.task_id}" if future.task_id else ""
+        log.error("Job #%d failed: %s: %s%s", config.hydra.job.num, type(error).__name__, error, hint)
+        failed = JobReturn(overrides=list(config.hydra.overrides.task), status=JobStatus.FAILED)
+        failed.return_value = error
+        return failed

@@ -1,0 +1,166 @@
+"""``snakemake --executor raft``: runs each job of a workflow as a task.
+
+Snakemake imports all plug-ins at each start, also in each job. So this module imports the SDK only when it is used.
+"""
+
+# ruff: noqa: G004  # Snakemake's logger does not insert arguments
+
+from __future__ import annotations
+
+import asyncio
+import uuid
+from collections.abc import AsyncIterator
+from typing import TYPE_CHECKING
+
+from snakemake_interface_common.exceptions import WorkflowError
+from snakemake_interface_executor_plugins.executors.base import SubmittedJobInfo
+from snakemake_interface_executor_plugins.executors.remote import RemoteExecutor
+from snakemake_interface_executor_plugins.jobs import JobExecutorInterface
+from snakemake_interface_executor_plugins.settings import CommonSettings
+
+import raftctl
+from raftd.errors import RaftdError, Unavailable
+
+if TYPE_CHECKING:
+    from raftctl.client.models import Submission, Task
+
+CHECK_EVERY_S = 0.5
+SUBMIT_TIMEOUT_S = 120.0  # how long the cluster may be without a leader when a job is submitted
+
+common_settings = CommonSettings(
+    non_local_exec=True,
+    implies_no_shared_fs=False,
+    job_deploy_sources=False,
+    auto_deploy_default_storage_provider=False,
+    pass_envvar_declarations_to_cmd=False,  # they can be secrets, and other users see command lines
+)
+
+
+class Executor(RemoteExecutor):
+    """Submits jobs in Snakemake's main thread, and asks for their states in its second thread."""
+
+    def __post_init__(self) -> None:
+        # Snakemake's own list is empty during each check, so Ctrl-C would then cancel nothing.
+        self._unfinished: set[str] = set()
+        self._unanswered: Submission | None = None
+        self._explained: set[tuple[object, ...]] = set()
+        self._is_cut_off = False
+        try:
+            self._client = raftctl.Client()
+            self._client.whoami()
+        except RaftdError as error:
+            raise WorkflowError(_text_of(error)) from None
+
+    def run_job(self, job: JobExecutorInterface) -> None:
+        """Submit a job. If the cluster refuses it, the job fails."""
+        self._unanswered = self._submission_of(job)
+        try:
+            [accepted] = self._client.submit_many([self._unanswered], SUBMIT_TIMEOUT_S)
+        except Unavailable as error:
+            raise WorkflowError(_text_of(error)) from None
+        except RaftdError as error:
+            accepted = error
+        if isinstance(accepted, Exception):
+            self._unanswered = None
+            self.report_job_error(SubmittedJobInfo(job), f"The cluster refused it: {_text_of(accepted)}\n")
+            return
+        self._unfinished.add(accepted.task_id)
+        self._unanswered = None
+        self.logger.info(f"Job {job.jobid} is task {accepted.task_id}.")
+        self.report_job_submission(SubmittedJobInfo(job, external_jobid=accepted.task_id))
+
+    def _submission_of(self, job: JobExecutorInterface) -> Submission:
+        memory_mib = job.resources.get("mem_mib")
+        return raftctl.Submission(
+            "shell",
+            ("sh", "-s"),
+            # The command is long and contains the values of --config. As an argument, it would be in `task list`.
+            payload=self.format_job_exec(job).encode(),
+            env=self.envvars(),
+            cwd=str(self.workflow.workdir_init),
+            name=job.name,
+            cpus=max(1, job.threads),
+            mem=f"{memory_mib}M" if memory_mib else "",
+            gpus=job.resources.get("gpu") or 0,
+            run_timeout_ms=(job.resources.get("runtime") or 0) * 60_000,
+            request_id=uuid.uuid4().hex,
+        )
+
+    async def check_active_jobs(self, active_jobs: list[SubmittedJobInfo]) -> AsyncIterator[SubmittedJobInfo]:
+        """Report the jobs that have ended, and yield the others."""
+        if not active_jobs:
+            return  # Snakemake starts this thread before it calls __post_init__
+        tasks = self._read([info.external_jobid for info in active_jobs])
+        for info in active_jobs:
+            if tasks is None or not self._report_end(info, tasks.get(info.external_jobid)):
+                yield info
+
+    async def sleep(self) -> None:
+        """Wait until the next check. Snakemake's default of 10 seconds is for schedulers whose answers cost more."""
+        await asyncio.sleep(CHECK_EVERY_S)
+
+    def _read(self, task_ids: list[str]) -> dict[str, Task] | None:
+        """Return the tasks by id, or None if the cluster does not answer. The tasks continue in that case."""
+        try:
+            tasks = {task.task_id: task for task in self._client.tasks(task_ids=task_ids)}
+            for task in tasks.values():
+                self._warn_if_stuck(task)
+        except Unavailable as error:
+            if not self._is_cut_off:
+                self.logger.warning(f"Waiting for the cluster: {_text_of(error)}")
+            self._is_cut_off = True
+            return None
+        self._is_cut_off = False
+        return tasks
+
+    def _warn_if_stuck(self, task: Task) -> None:
+        """Warn if no node can run a task. Ask only once for all jobs of a rule that need the same."""
+        needs = (task.name, task.slots, repr(task.needs))
+        if task.state != "pending" or needs in self._explained:
+            return
+        found = self._client.explain(task.task_id)
+        self._explained.add(needs)
+        if found.task.state == "pending" and not any(node.fits for node in found.nodes):
+            self.logger.warning(
+                f"No node can run {task.name} now, so it waits.\ntry: raftctl task explain {task.task_id}"
+            )
+
+    def _report_end(self, info: SubmittedJobInfo, task: Task | None) -> bool:
+        """Tell Snakemake if the task of a job has ended, and return whether it has."""
+        if task is not None and not task.state.terminal:
+            return False
+        task_id = info.external_jobid
+        self._unfinished.discard(task_id)
+        if task is None:
+            self.report_job_error(info, f"The record of task {task_id} was deleted, so its end is unknown.\n")
+        elif task.state == "succeeded":
+            self.report_job_success(info)
+        else:
+            self.report_job_error(
+                info, f"Task {task_id} {task.state}: {task.reason}\ntry: raftctl logs {task_id}\n"
+            )
+        return True
+
+    def cancel_jobs(self, active_jobs: list[SubmittedJobInfo]) -> None:
+        """Cancel all tasks of this workflow that have not ended."""
+        try:
+            if self._unanswered is not None:
+                # The cluster may have accepted it. The same request id returns the same task.
+                [accepted] = self._client.submit_many([self._unanswered])
+                if not isinstance(accepted, Exception):
+                    self._unfinished.add(accepted.task_id)
+            self._client.cancel(*self._unfinished)
+        except RaftdError as error:
+            self.logger.error(
+                f"Tasks of this workflow may still run: {error.message}\n"
+                f"try: raftctl cancel {' '.join(sorted(self._unfinished))}; raftctl task list"
+            )
+
+    def shutdown(self) -> None:
+        """End the second thread, and close the client."""
+        super().shutdown()
+        self._client.close()
+
+
+def _text_of(error: Exception) -> str:
+    return "\n".join((str(error), *getattr(error, "__notes__", ())))
