@@ -1,0 +1,82 @@
+apiVersion: v1
+kind: Service
+metadata:
+  name: {{ .Release.Name }}
+spec:
+  clusterIP: None
+  # No member becomes ready before it has found the others by their names.
+  publishNotReadyAddresses: true
+  selector: {{- include "raft.labels" (list . "member") | nindent 4 }}
+  ports:
+    - {name: clients, port: 7411}
+    - {name: nodes, port: 7412}
+---
+apiVersion: policy/v1
+kind: PodDisruptionBudget
+metadata:
+  name: {{ .Release.Name }}
+spec:
+  maxUnavailable: 1
+  selector:
+    matchLabels: {{- include "raft.labels" (list . "member") | nindent 6 }}
+---
+apiVersion: apps/v1
+kind: StatefulSet
+metadata:
+  name: {{ .Release.Name }}
+spec:
+  serviceName: {{ .Release.Name }}
+  replicas: {{ .Values.members.replicas }}
+  # The first start waits until all members are up.
+  podManagementPolicy: Parallel
+  selector:
+    matchLabels: {{- include "raft.labels" (list . "member") | nindent 6 }}
+  template:
+    metadata:
+      labels: {{- include "raft.labels" (list . "member") | nindent 8 }}
+    spec:
+      {{- include "raft.pod" . | nindent 6 }}
+      affinity:
+        podAntiAffinity:
+          preferredDuringSchedulingIgnoredDuringExecution:
+            - weight: 100
+              podAffinityTerm:
+                topologyKey: kubernetes.io/hostname
+                labelSelector:
+                  matchLabels: {{- include "raft.labels" (list . "member") | nindent 20 }}
+      containers:
+        - {{- include "raft.container" . | nindent 10 }}
+          command:
+            - sh
+            - -ec
+            - |
+              # Once the member has data, it keeps its own file: `cluster renew-key` writes the new keys into it.
+              if [ ! -e /mnt/data/node/identity.json ]; then
+                install -m 600 "/mnt/join/$(hostname).join" /mnt/data/member.join
+                sync /mnt/data/member.join
+              fi
+              # Kubernetes may give the group access to all files of a volume when it mounts it.
+              chmod 600 /mnt/data/member.join
+              exec raftd run --join-file /mnt/data/member.join --data-dir /mnt/data/node --metrics 0.0.0.0:7413 "$@"
+            - raftd
+          args: {{ toJson (toStrings .Values.members.args) }}
+          env:
+            # For `kubectl exec ... raftctl`.
+            - {name: RAFTCTL_JOIN_FILE, value: /mnt/data/member.join}
+          resources: {{ toJson .Values.members.resources }}
+          volumeMounts:
+            - {name: data, mountPath: /mnt/data}
+            - {name: join, mountPath: /mnt/join, readOnly: true}
+      volumes:
+        - name: join
+          secret: {secretName: {{ .Release.Name }}-members, defaultMode: 0440}
+  volumeClaimTemplates:
+    - metadata:
+        name: data
+      spec:
+        accessModes: [ReadWriteOnce]
+        {{- with .Values.members.storageClassName }}
+        storageClassName: {{ . | quote }}
+        {{- end }}
+        resources:
+          requests: {storage: {{ .Values.members.storage }}}

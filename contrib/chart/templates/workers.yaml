@@ -1,0 +1,31 @@
+apiVersion: apps/v1
+kind: Deployment
+metadata:
+  name: {{ .Release.Name }}-workers
+spec:
+  replicas: {{ .Values.workers.replicas }}
+  selector:
+    matchLabels: {{- include "raft.labels" (list . "worker") | nindent 6 }}
+  template:
+    metadata:
+      labels: {{- include "raft.labels" (list . "worker") | nindent 8 }}
+    spec:
+      {{- include "raft.pod" . | nindent 6 }}
+      nodeSelector: {{ toJson .Values.workers.nodeSelector }}
+      tolerations: {{ toJson .Values.workers.tolerations }}
+      containers:
+        - {{- include "raft.container" . | nindent 10 }}
+          command:
+            - sh
+            - -ec
+            - |
+              install -m 600 /mnt/join/workers.join "$HOME/workers.join"
+              exec raftd run --join-file "$HOME/workers.join" --metrics 0.0.0.0:7413 "$@"
+            - raftd
+          args: {{ toJson (toStrings .Values.workers.args) }}
+          resources: {{ toJson .Values.workers.resources }}
+          volumeMounts:
+            - {name: join, mountPath: /mnt/join, readOnly: true}
+      volumes:
+        - name: join
+          secret: {secretName: {{ .Release.Name }}-workers, defaultMode: 0440}
