@@ -113,7 +113,7 @@ def refuse_named_limits(state: State, specs: Iterable[TaskSpec]) -> Refused | No
             if other != most:
                 return Refused(
                     "invalid_request",
-                    f"the limit {name}={most} differs from {name}={other}, which tasks have that have not ended",
+                    f"the limit {name} cannot be {most}: other tasks that have not ended use {name}={other}",
                     f"--limit {name}={other}, or wait for these tasks or cancel them",
                 )
     if len(known) + len(new) <= MAX_LIMIT_NAMES:

@@ -20,7 +20,7 @@ from msgspec.structs import replace
 
 from raftd.scheduler.indexes import TaskClass, load_of
 from raftd.scheduler.model import Needs, Node, Placement, Task
-from raftd.scheduler.room import Room, can_run, room_of
+from raftd.scheduler.room import Room, can_run, room_of, waiting_among
 from raftd.scheduler.state import State
 
 Place = tuple[str, int, int, tuple[int, ...]]
@@ -179,8 +179,8 @@ class Ranking:
         """Keep what this task needs free until the end of the plan, on the node that lacks the least.
 
         Without this, a large task could wait for ever, because each slot or byte that becomes free would go to a small
-        one. Later tasks get only what the node has beyond the needs of this task. So more and more of these becomes
-        free, until the task can start.
+        one. Later tasks get only what the node has beyond the needs of this task. So the node frees more of what
+        it needs with each task that ends there, until it can start.
 
         So that few resources are idle, a plan does this for only one task of each sort (``_sort``), and not for a task
         that no node could ever run. It does not do it if the task needs what a waiting task has (``Node.waiting``):
@@ -276,7 +276,7 @@ class Ranking:
     def _waiting_tasks_fill_a_limit(self, needs: Needs) -> bool:
         state = self._state
         return any(
-            sum(map(state.is_waiting, state.indexes.limits[name].running)) >= most
+            len(waiting_among(state, state.indexes.limits[name].running)) >= most
             for name, most in needs.limits
         )
 

@@ -206,6 +206,8 @@ def plan(
     commands += _timeouts(view, now_ms, max_commands - len(commands))
     commands += _drains(view, now_ms, max_commands - len(commands))
     commands += _departures(view, observations, max_commands - len(commands))
+    if not view.state.indexes.queue and not view.state.indexes.delayed:
+        return tuple(commands)
     lost = {command.name for command in commands if isinstance(command, NodeLost)}
     expiring = {command.task_id for command in commands if isinstance(command, Expire)}
     left = max_commands - len(commands)
@@ -346,21 +348,26 @@ def _placements(
         reservable.begin_plan(state, in_flight.reserved, in_flight.stopping, ranking.excluded, now_ms)
     commands: list[Command] = []
     due = due_tasks(state, now_ms, limit + len(in_flight.tasks))
-    if limit <= 0 or not (state.indexes.queue or due):
+    if limit <= 0:
         return commands
     queues: dict[TaskClass, Iterable[int]] = {**state.indexes.queue}
     queues.update({wanted: merge(queues.get(wanted, ()), keys) for wanted, keys in due.items()})
     skipped = in_flight.tasks | in_flight.expiring | expiring
     turns = Turns(state, queues, skipped, _pending(state, in_flight.nodes), last)
+    reserving: set[TaskClass] = set()
     for task, wanted in turns:
-        command = _place(ranking, reservable, task, wanted)
+        command = None if wanted in reserving else _place(ranking, reservable, task, wanted)
+        if command is None and reservable is not None and reservable.accepts(task):
+            reserving.add(wanted)
+            if reservation := reservable.take(wanted):
+                command = Occupy(task.id, *reservation, reserve=True)
+        elif command is None:
+            _make_way(ranking, reservable, task, wanted, has_most=wanted.owner in turns.largest_owners)
         if command is not None:
             commands.append(command)
             turns.placed(wanted)
             if len(commands) == limit:
                 break
-        elif reservable is None or not reservable.accepts(task):
-            _make_way(ranking, reservable, task, wanted, has_most=wanted.owner in turns.largest_owners)
     last.slot_turns, last.gpu_turns = turns.slots.last_turns, turns.gpus.last_turns
     held = ranking.held.values()
     last.holders = tuple([one.task_id for one in held if one.is_partial or one.task_id in last.holders])
@@ -370,16 +377,15 @@ def _placements(
 def _place(
     ranking: Ranking, reservable: ReservableSlots | None, task: Task, wanted: TaskClass
 ) -> Occupy | None:
-    """Return the command that places or reserves a task, or None if there is no room for it."""
+    """Return the command that starts a task, or None if there is no room for it."""
     # If a node has given the task back, it probably does so again. For example, its version cannot read the task.
     returned_by = {attempt.node for attempt in task.attempts if attempt.outcome is AttemptOutcome.NOT_STARTED}
     place = ranking.take(wanted, returned_by)
-    if place is not None:
-        if reservable is not None and wanted.slots == 1:
-            reservable.placed(place[0], place[2], wanted)
-        return Occupy(task.id, *place)
-    reservation = reservable.take(wanted) if reservable is not None and reservable.accepts(task) else None
-    return None if reservation is None else Occupy(task.id, *reservation, reserve=True)
+    if place is None:
+        return None
+    if reservable is not None and wanted.slots == 1:
+        reservable.placed(place[0], place[2], wanted)
+    return Occupy(task.id, *place)
 
 
 def _make_way(

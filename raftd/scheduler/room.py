@@ -95,6 +95,11 @@ def room_of(state: State, node: Node, task_ids: Iterable[int | None] | None = No
     return room
 
 
+def waiting_among(state: State, task_ids: Iterable[int]) -> list[int]:
+    """Return those of these running tasks that wait for other tasks. They keep their memory, GPUs and limits."""
+    return [one for one in task_ids if one in state.nodes[state.tasks[one].attempts[-1].node].waiting]
+
+
 def offered(node: Node) -> tuple[int, tuple[str, ...]]:
     """Return the memory of a node in MiB, and the names of its GPUs."""
     return _read_labels(node.labels + node.operator_labels)

@@ -8,7 +8,7 @@ from raftd.scheduler.indexes import TaskClass
 from raftd.scheduler.model import Needs, Node
 from raftd.scheduler.placement import Held
 from raftd.scheduler.resources import format_gpus, format_memory
-from raftd.scheduler.room import room_of
+from raftd.scheduler.room import room_of, waiting_among
 from raftd.scheduler.state import State
 
 MAX_NAMED = 10
@@ -77,9 +77,9 @@ def _ids(holds: Sequence[Held]) -> str:
 def _users(state: State, task_ids: Collection[int]) -> str:
     """Return a list of running tasks. The parent of a task is not recorded, but it is among the waiting tasks."""
     words = _listed(sorted(task_ids))
-    if waiting := sorted(filter(state.is_waiting, task_ids)):
+    if waiting := waiting_among(state, sorted(task_ids)):
         who = f"{_listed(waiting)} {'waits' if len(waiting) == 1 else 'wait'}"
-        words += f" ({who} for other tasks: a parent of this task may wait for ever)"
+        words += f" ({who} for other tasks; if that includes this one, it waits for ever)"
     return words
 
 

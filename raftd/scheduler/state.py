@@ -315,10 +315,6 @@ class State:
         """Return the node with this store, or None."""
         return next((node for node in self.nodes.values() if node.store_id == store_id), None)
 
-    def is_waiting(self, task_id: int) -> bool:
-        """Return whether a running task waits for other tasks."""
-        return task_id in self.nodes[self.tasks[task_id].attempts[-1].node].waiting
-
     def is_removed(self, node: Node) -> bool:
         """Return whether a node is a removed member or a worker that is locked out. Its record ends with its lease."""
         return node.is_locked_out or node.store_id in self.removed_stores

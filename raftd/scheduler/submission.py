@@ -155,7 +155,9 @@ def _refuse_submit(state: State, command: Submit) -> Refused | None:
     if after_count or waiting:
         refusal = refuse_dependencies(after_count, settings)
         refusal = refusal or refuse_edges(state, created * after_count + waiting)
-    refusal = refusal or refuse_inputs_of(spec, settings, count) or refuse_named_limits(state, (spec,))
+    refusal = refusal or refuse_inputs_of(spec, settings, count)
+    if spec.needs is not None:
+        refusal = refusal or refuse_named_limits(state, (spec,))
     values_bytes = 0 if array is None else array.values_bytes
     return refusal or refuse_queue(state, count) or refuse_inputs(state, (spec,), values_bytes)
 

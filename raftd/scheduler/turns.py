@@ -63,6 +63,8 @@ class _Owners:
 
     def first(self) -> TaskClass | None:
         """Return the class whose turn it is; None if none is left."""
+        if len(self._heads) == 1:
+            return next(iter(self._heads))  # the usual case: one class
         order = self._order
         while order:
             owner = order[0][-1]

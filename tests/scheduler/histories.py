@@ -567,8 +567,10 @@ class Historian:
                 return SetEligibility(name, random.choice((Eligibility.READY, *Eligibility)), deadline_ms)
             case 2:
                 labels = random.choice(((), (("zone", "a"),), (("gpu", ""), ("zone", "b")), (("", "x"),)))
-                labels += random.choice(_OFFERS) if self._is_shared else ()
-                return SetLabels(name, labels, random.choice(((), ("zone",), ("gpu", "unheard-of"))))
+                offers = random.choice(_OFFERS) if self._is_shared else ()
+                return SetLabels(
+                    name, (*labels, *offers), random.choice(((), ("zone",), ("gpu", "unheard-of")))
+                )
             case 3:
                 lost = [node.name for node in state.nodes.values() if node.health is Health.LOST]
                 return ForgetNode(random.choice((name, *lost)), force=random.random() < 0.1)

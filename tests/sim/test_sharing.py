@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from abc import ABC, abstractmethod
 from typing import cast
 
 import pytest
@@ -34,7 +35,7 @@ def sleeps(ms: int, owner: str, needs: Needs | None = None, slots: int = 1) -> T
     return TaskSpec("sleep", (str(ms),), owner=owner, needs=needs, slots=slots)
 
 
-class SharedWorld(World):
+class SharedWorld(World, ABC):
     """Three nodes with four slots, 8G and two GPUs each. A subclass says what happens on them."""
 
     def __init__(self, seed: int) -> None:
@@ -48,8 +49,9 @@ class SharedWorld(World):
         await sleep(2)  # by then, all executors are attached
         await self.play()
 
+    @abstractmethod
     async def play(self) -> None:
-        raise NotImplementedError
+        """Submit tasks, and check what happens to them."""
 
     async def leader(self) -> SimulatedNode:
         await self._until(lambda: self._settled_leader() is not None, 30, "RecoversInTime", "a leader")
