@@ -195,7 +195,7 @@ class Allocations:
         """Run a command line of the engine, and return its standard output."""
         line = self.line(template, allocation)
         # Without pipefail, `qstat | awk ...` would print an empty list if qstat fails.
-        bash = ("env", "bash", "-o", "pipefail", "-c", line)
+        bash = ("bash", "-o", "pipefail", "-c", line)
         process = await asyncio.create_subprocess_exec(
             *bash, stdin=PIPE, stdout=PIPE, stderr=PIPE, env=_environment(), start_new_session=True
         )

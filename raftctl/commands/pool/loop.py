@@ -67,10 +67,9 @@ class PoolLoop:
         Raises:
             RaftdError: the engine refuses the options, the workers do not join, or the cluster refuses the pool.
         """
-        self._say(f"the pool {self._workers.pool} runs. After its end, its workers stay until they are idle")
         pause_s = self._interval_s
         async with alongside(self._watch_nodes()):
-            while not self._pool.gives_up:
+            while True:
                 try:
                     await self._round()
                     pause_s = self._interval_s
@@ -81,15 +80,19 @@ class PoolLoop:
                         pause_s = min(2 * pause_s, max(MAX_PAUSE_S, self._interval_s))
                     again = f"trying again in {format_duration(round(pause_s * 1000))}"
                     output.print_error(f"{clock(time.time() * 1000)} {error.message}; {again}")
-                await asyncio.sleep(0 if self._pool.gives_up else pause_s)
-            raise await self._never_joined([*self._pool.failed])
+                if self._pool.gives_up:
+                    raise await self._never_joined([*self._pool.failed])
+                await asyncio.sleep(pause_s)
 
     async def _round(self) -> None:
         listed = await self._allocations.listed()
-        # A pool that starts again may be at the engine's limit of jobs. The check would then fail for no good reason.
-        if not self._is_checked and not listed:
-            await self._check()
-        self._is_checked = True
+        if not self._is_checked:
+            if (
+                not listed
+            ):  # a pool that starts again may be at the engine's limit of jobs, and fail the check
+                await self._check()
+            self._is_checked = True
+            self._say("the pool runs. After its end, its workers stay until they are idle")
         plan = await self._plan(listed)
         for allocation in plan.cancel:
             await self._allocations.run(self._engine.cancel, allocation)
