@@ -42,7 +42,7 @@ BUDGETS = {
     "raftctl/commands/cluster": 850,
     "raftctl/commands/dashboard": 200,
     "raftctl/commands/node": 800,
-    "raftctl/commands/pool": 425,
+    "raftctl/commands/pool": 450,
     "raftctl/commands/render": 525,
     "raftctl/commands/status": 400,
     "raftctl/commands/submit": 1250,

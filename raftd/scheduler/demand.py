@@ -68,7 +68,7 @@ def demand(state: State, offer: Offer, now_ms: int) -> Demand:
         for wanted, keys in queues.items():
             counts[wanted] += len(keys)
             examples.setdefault(wanted, task_of(next(iter(keys))))
-    start_ms = min(START_MS, offer.time_limit_ms // 10)
+    start_ms = min(START_MS, offer.time_limit_ms // 4)
     node = Node(
         name="",
         store_id=0,
