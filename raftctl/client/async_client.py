@@ -75,6 +75,7 @@ class AsyncClient(Caller, FileTransfers):
         FileTransfers.__init__(self, self._sender, calls.heard)
         self.admin = Administration(self._sender)
         self.cluster = endpoints.cluster  # the cluster's name; empty if only addresses are known
+        self.heading = endpoints.cluster or endpoints.name_in_file  # the same, but also from a join file
         self.title = endpoints.title
         self.place = endpoints.place
         self._noted = ("", "")  # the task id and the request id that the word ``last`` means

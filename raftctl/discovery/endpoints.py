@@ -53,6 +53,7 @@ class Endpoints(Record):
         absent: returns the nodes whose processes cannot answer now, by name, and why: ``down``, ``paused``,
             `NO_FILES` or `RUNNING_ON`. Empty if this machine does not run the nodes.
         state: the directory of the cluster's files; None if this machine does not run the nodes.
+        name_in_file: the cluster's name according to `join_file`.
         own_node: the address and the store id of the node that runs this program as a task. A task may send its token
             to this node, also if it is a worker.
         last_leader: the address of the last leader that an earlier command has found, or empty. It is asked first.
@@ -72,6 +73,7 @@ class Endpoints(Record):
     absent: Callable[[], Mapping[str, str]] = dict
     state: Path | None = None
     join_file: str = ""
+    name_in_file: str = ""
     own_node: tuple[str, int] = ("", 0)
     least_timeout_s: float = 0.0
     last_leader: str = ""

@@ -112,6 +112,7 @@ def _of_join_file(name: str) -> Endpoints:
         found.signing_certificates,
         wake=start_elsewhere,
         join_file=str(path),
+        name_in_file=found.cluster,
         find_again=partial(_of_join_file, str(path.absolute())),
     )
 

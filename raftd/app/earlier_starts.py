@@ -13,7 +13,7 @@ import asyncio
 from collections.abc import Callable, Iterable, Mapping, Sequence
 
 from raftd.base.config import Config, parse_member
-from raftd.errors import RaftdError, StoreRemoved, Unavailable, WrongIdentity
+from raftd.errors import RaftdError, StoreRemoved, WaitsForMembers, WrongIdentity
 from raftd.services.waiting import WaitingServer
 from raftd.storage.starts import Start
 from raftd.transport.caller import Caller
@@ -58,14 +58,21 @@ async def ask_members(
     known = {one.store_id: one for one in members}
     addresses = {store: address for _, store, address in (parse_member("peers", one) for one in config.peers)}
     addresses[local.store_id] = config.address
-    refusal = Unavailable(f"{local.name} {why}", try_="start the other members")
     removed = set(removed_stores)
+    confirmed: set[int] = set()
+
+    def refusal() -> WaitsForMembers:
+        missing = ", ".join(one.name for store_id, one in known.items() if store_id not in confirmed | removed)
+        return WaitsForMembers(
+            f"{local.name} {why}; missing: {missing or 'none'}",
+            try_=f"start {missing or 'them'}, and check that the members can reach each other's ports",
+        )
+
     faults = FaultTable(local.name, config.cuts_file)
     server = WaitingServer(
         config.listen, local, faults, latest, lambda: tuple(known.values()), removed, refusal
     )
     caller = Caller(local, faults)
-    confirmed: set[int] = set()
     pause_s = _FIRST_PAUSE_S
     await server.start()
     try:

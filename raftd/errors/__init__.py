@@ -202,6 +202,12 @@ class Unavailable(RaftdError):
     retryable = True
 
 
+class WaitsForMembers(Unavailable):
+    """This node does not serve until all other members have answered it, for example at its first start."""
+
+    code = "waits_for_members"
+
+
 class NoLeader(Unavailable):
     """This node knows no leader."""
 

@@ -29,7 +29,7 @@ class WaitingServer(Ports):
         latest: returns the latest start of a store that this node knows.
         members: returns the members of the cluster that this node knows.
         removed: the stores that this node knows to be removed.
-        refusal: the error for all other calls: why this node waits.
+        refusal: returns the error for all other calls: why this node waits.
 
     Raises:
         ConfigError: the port is in use, or the address does not belong to this machine.
@@ -47,7 +47,7 @@ class WaitingServer(Ports):
         latest: Callable[[int], Start],
         members: Callable[[], Sequence[RemoteNode]],
         removed: Collection[int],
-        refusal: Unavailable,
+        refusal: Callable[[], Unavailable],
     ) -> None:
         self._local = local
         self._latest = latest
@@ -79,7 +79,7 @@ class WaitingServer(Ports):
         return response.SerializeToString()
 
     async def _refuse(self, _: AsyncIterator[bytes], context: Context) -> None:
-        await abort_with(context, self._refusal)
+        await abort_with(context, self._refusal())
 
 
 class _Handlers(grpc.GenericRpcHandler):

@@ -69,7 +69,7 @@ class Machines:
             lambda store: starts.get(store, Start()),
             lambda: members,
             removed,
-            Unavailable("it waits"),
+            lambda: Unavailable("it waits"),
         )
 
 

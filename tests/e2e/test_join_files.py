@@ -78,9 +78,16 @@ def test_a_cluster_starts_from_join_files_and_never_forgets_a_vote(farm: Cluster
     first, said = start("n1")
     says(said, "waits until all members are up: n3: ")
     assert not stores()
+    status = ("--join-file", "n1.join", "status")
+    wait_until(
+        lambda: "; missing: n3\ntry: start n3" in farm.run(*status, code=ExitCode.UNAVAILABLE).stderr,
+        COMMAND_TIMEOUT_S,
+        "the status names the missing member",
+    )
 
     start("n3")
     wait_until_ready(farm, "n1.join")
+    assert farm.run(*status).stdout.split()[0] == "farm"
     assert stores().keys() == {"n1", "n2", "n3"}
     # The members allow all kinds of tasks.
     farm.run("--join-file", "n1.join", "submit", "shell", "--wait", "--", "true")

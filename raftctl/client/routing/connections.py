@@ -123,12 +123,14 @@ class Connections:
         endpoints: what the client was told about the cluster.
         nodes: what it has learned since.
         refusal: why the certificate or the encryption of a node was refused. None if none was.
+        waiting: by address, what nodes wait for that do not serve yet, if that was their last error.
     """
 
     def __init__(self, endpoints: Endpoints) -> None:
         self.endpoints = endpoints
         self.nodes = AddressBook(endpoints)
         self.refusal: errors.NodeUnreachable | None = None
+        self.waiting: dict[str, errors.WaitsForMembers] = {}
         # A function can keep its client for later calls, but the token of its attempt ends with the attempt.
         self._uses_attempts = bool(endpoints.token) and endpoints.token == attempt_token()
         self._outlives_attempts = self._uses_attempts and _runs_function()
@@ -220,6 +222,9 @@ class Connections:
     def _note_failure(self, address: str, error: aio.AioRpcError) -> errors.RaftdError:
         name = self.nodes.name_of(address)
         found = error_of(error, name)
+        self.waiting.pop(address, None)
+        if isinstance(found, errors.WaitsForMembers):
+            self.waiting[address] = found
         if isinstance(found, errors.Unavailable):
             self.nodes.note_unavailable(address)
         if isinstance(found, errors.NodeUnreachable):

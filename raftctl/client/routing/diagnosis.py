@@ -16,6 +16,9 @@ def no_node_answers(router: Router) -> errors.NodeUnreachable:
     """Return the error to raise if no node answers."""
     if router.refusal is not None:
         return router.refusal
+    if router.waiting:
+        waiting = router.waiting[min(router.waiting)]
+        return errors.NodeUnreachable(waiting.message, waiting.try_)
     asked = len(router.nodes.addresses)
     message = (
         f"no node answers ({asked} asked)" if asked != 1 else f"{router.nodes.addresses[0]} does not answer"

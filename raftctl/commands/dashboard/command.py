@@ -41,7 +41,7 @@ async def dashboard(
     from raftctl.dashboard.server import Dashboard  # needs the packages that were just checked
 
     await client.admin.members()  # a wrong cluster or token is an error of this command, not of the page
-    pages = Dashboard(client, client.cluster or client.title, _node_actions(asked))
+    pages = Dashboard(client, client.heading or client.title, _node_actions(asked))
     await serve_page(asked, port, pages.app, before_token="/#", opens=open_)
 
 

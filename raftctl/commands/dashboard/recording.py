@@ -54,7 +54,7 @@ async def record(
     await client.admin.members()  # a wrong cluster or token is an error of this command
     with caught_signals() as signals, naming_file(file), _create(file) as written:
         output.say(asked, f"Recording to {printable(str(file))}. Ctrl-C ends it.")
-        feed = Feed(client, client.cluster or client.title)
+        feed = Feed(client, client.heading or client.title)
         writing = asyncio.create_task(write_messages(feed.messages(), written))
         stopping = asyncio.create_task(signals.get())
         await asyncio.wait({writing, stopping}, timeout=length_s, return_when=asyncio.FIRST_COMPLETED)

@@ -45,7 +45,7 @@ async def status(
         return
     # Without --timeout, wait only briefly for a leader. If there is none, the user still wants to see a status.
     view = await client.cluster_view(stale=stale, leader_timeout_s=asked.timeout_s(LEADER_S))
-    name = client.cluster
+    name = client.heading
     output.emit(
         asked,
         views.data.status(view, name),

@@ -119,7 +119,7 @@ def _about_cuts(view: ClusterView) -> str:
 async def watch_status(asked: Invocation, client: AsyncClient, *, stale: bool) -> None:
     """Show the status until the command is interrupted."""
     output.check_lines(asked)
-    watched = _Watched(client.cluster)
+    watched = _Watched(client.heading)
     with ExitStack() as stack:
         display: _Display
         if asked.machine:
