@@ -172,6 +172,8 @@ def _check_program(asked: Invocation, args: Sequence[str], files: Collection[str
         args: the program and its arguments.
         files: the names of the input files, and patterns for those of earlier tasks.
     """
+    if list(args[:2]) == ["sh", "-c"]:  # `run 'python train.py'`
+        args = ["sh", *" ".join(args[2:]).split()]
     for position, word in enumerate(args):
         name = os.path.normpath(word)
         if os.path.isabs(name) or name.startswith("..") or not os.path.isfile(name):

@@ -168,6 +168,7 @@ def test_without_a_shared_directory_the_files_must_be_sent(shell: Shell, cluster
     assert ran.err == (
         "note: the task runs in its own directory, without train.py; to send it: --in train.py\n"
     )
+    assert shell("submit", "shell", "--", "sh", "-c", "python train.py | wc").err == ran.err
     ran = shell("submit", "shell", "--", "./train.py")
     assert ran.err == (
         "error: ./train.py is not among the input files, and the task runs in its own directory\n"
