@@ -20,7 +20,12 @@ class CliError(RaftdError):
 
     Args:
         exit_code: the exit code of ``raftctl`` if this error ends the command.
+
+    Attributes:
+        details: lines that are printed below the message, if several things have failed.
     """
+
+    details: tuple[str, ...] = ()
 
     def __init__(self, message: str, try_: str = "", exit_code: ExitCode = ExitCode.ERROR) -> None:
         super().__init__(message, try_)

@@ -10,7 +10,7 @@ import typer
 
 from raftctl.cli import output, parsing, root, suggestions
 from raftctl.cli.options import Invocation
-from raftctl.errors import system_error, system_error_try
+from raftctl.errors import CliError, system_error, system_error_try
 from raftd.errors import ExitCode, RaftdError
 
 
@@ -60,7 +60,7 @@ def _invoke(arguments: Sequence[str], asked: Invocation) -> int:
 
 
 def _report(error: Exception, asked: Invocation) -> int:
-    """Print an error to stderr in at most three lines, with ``-v`` also its traceback. Return the exit code."""
+    """Print an error to stderr briefly, with ``-v`` also its traceback. Return the exit code."""
     if isinstance(error, RaftdError):
         message, try_, code = error.message, error.try_, int(error.exit_code)
     elif (format_message := getattr(error, "format_message", None)) is not None:
@@ -77,6 +77,8 @@ def _report(error: Exception, asked: Invocation) -> int:
     if asked.verbose:
         output.print_error("".join(traceback.format_exception(error)).rstrip())
     output.print_error(" ".join(message.split()), title="error:")
+    for line in error.details if isinstance(error, CliError) else ():
+        output.print_error(f"  {line}")
     if try_ and (checked := _checked(asked.for_same_cluster(try_))):
         output.print_error(f"try: {checked}")
     return code

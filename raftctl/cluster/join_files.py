@@ -43,6 +43,7 @@ def prepare(
     allow: Sequence[str] | None,
     backup: Backup | None = None,
     *,
+    names: Sequence[str] = (),
     force: bool = False,
 ) -> dict[Path, JoinFile]:
     """Write a file ``NAME.join`` for each member of a new cluster. Return the files and their contents.
@@ -50,6 +51,7 @@ def prepare(
     Args:
         allow: the kinds of tasks to allow; None allows all that a machine offers.
         backup: each member looks for a file with this name beside its join file.
+        names: those of the members; by default, they are taken from the addresses.
         force: replace existing files. Otherwise, raise CliError if there is one.
     """
     source = ""
@@ -58,7 +60,8 @@ def prepare(
 
         source = str(Restoration(now_ms(), backup.checksum, Path(backup.path.name)))
     files = {
-        directory / f"{one.name}.join": one for one in join_file.prepare(cluster, addresses, allow, source)
+        directory / f"{one.name}.join": one
+        for one in join_file.prepare(cluster, addresses, allow, source, names)
     }
     check_new(files, force=force)
     for path, content in files.items():

@@ -1,4 +1,4 @@
-"""`Launcher`: creates, starts, stops and deletes a local cluster and its nodes.
+"""`Launcher`: creates, starts, stops and deletes a cluster and its nodes, on this machine or on hosts over ssh.
 
 Each method looks at the files and the processes, and does what is left. So after Ctrl-C, a timeout or a killed command,
 call it again. Changes of one cluster happen one at a time, under its lock.
@@ -25,12 +25,12 @@ from raftctl.cluster.join_files import Backup
 from raftctl.cluster.machines import STATE_AFTER, Machines, ThisMachine
 from raftctl.cluster.membership import LEADER, NotAdded
 from raftctl.cluster.request import DEFAULT_SIZE, MAX_SIZE, MAX_WORKERS, UpRequest
-from raftctl.cluster.start_errors import NotReady, NotStarted, StartFailed, last_lines
+from raftctl.cluster.start_errors import AGAIN, HostsFailed, NotReady, NotStarted, StartFailed, last_lines
 from raftctl.cluster.starting import Outcome, Starting, Until
 from raftctl.discovery import slow_elections
 from raftctl.discovery.choice import NAME
 from raftctl.discovery.cluster_files import BrokenState, ClusterDirectory
-from raftctl.discovery.cluster_record import HOST, ClusterRecord, NodeRecord
+from raftctl.discovery.cluster_record import ClusterRecord, NodeRecord
 from raftctl.discovery.locks import Busy, exclusive
 from raftctl.discovery.process import (
     ProcessState,
@@ -41,8 +41,6 @@ from raftd.errors import ExitCode
 TIMEOUT_S = 60.0
 CREATE_ATTEMPTS = 3
 PORT_TIMEOUT_S = 1.0
-
-_AGAIN = "fix the cause, then run the same command again"
 
 
 def _ignore(_: str) -> None:
@@ -76,11 +74,12 @@ class Launcher:
 
         Raises:
             StartFailed: a new cluster did not start. It is deleted, because an empty cluster is not worth repairing.
+                On hosts, it stays as soon as a node was started: they may not be reachable to stop it.
             CliError: the cluster exists, and differs from the request (exit code 6).
         """
         async with self._locked():
             record = self.directory.read()
-            if record is not None and record.complete:
+            if record is not None and record.complete and (not record.on_hosts or self.directory.on_hosts()):
                 request.check_met_by(record)
                 return await self._start(record, record.names, Until.READY if wait else Until.LAUNCHED)
             attempt = 1
@@ -89,6 +88,8 @@ class Launcher:
                 try:
                     return await self._create(request, wait=wait)
                 except BaseException as failure:
+                    if self.directory.on_hosts():
+                        raise
                     port_lost = isinstance(failure, StartFailed) and self._has_lost_port(failure.node)
                     await self._delete(self.directory.read())
                     if not port_lost or attempt == CREATE_ATTEMPTS:
@@ -122,21 +123,31 @@ class Launcher:
         if backup is not None:
             directory.backup_link.symlink_to(backup.path.absolute())
             backup = Backup(directory.backup_link, backup.checksum)
-        with ports.chosen_ports(size + worker_count, self.timeout_s) as chosen:
-            addresses = [f"{HOST}:{port}" for port in chosen[:size]]
-            files = join_files.prepare(directory.path, directory.name, addresses, options.allow, backup)
+        with ports.chosen_ports(0 if request.hosts else size + worker_count, self.timeout_s) as chosen:
+            nodes = [
+                *request.hosts,
+                *(NodeRecord(f"n{n}", "", port) for n, port in enumerate(chosen[:size], 1)),
+            ]
+            nodes += [NodeRecord(f"w{n}", "", port, worker=True) for n, port in enumerate(chosen[size:], 1)]
+            names, addresses = zip(
+                *((node.name, node.address) for node in nodes if not node.worker), strict=True
+            )
+            files = join_files.prepare(
+                directory.path, directory.name, addresses, options.allow, backup, names=names
+            )
+            store_ids = {file.name: f"{file.store_id:016x}" for file in files.values()}
             cluster_id, now = next(iter(files.values())).cluster_id, iso(1000 * time.time())
-            record = ClusterRecord(directory.name, cluster_id, now, options, nodes=(), complete=False)
-            for file, port in zip(files.values(), chosen[:size], strict=True):
-                record = record.with_node(NodeRecord(file.name, f"{file.store_id:016x}", port))
-            for number, port in enumerate(chosen[size:], 1):
-                record = record.with_node(NodeRecord(f"w{number}", "", port, worker=True))
+            record = ClusterRecord(
+                directory.name, cluster_id, now, options, nodes=(), complete=bool(request.hosts)
+            )
+            for node in nodes:
+                record = record.with_node(replace(node, store_id=store_ids.get(node.name, "")))
             directory.create(record)
         return record
 
     def _has_lost_port(self, name: str) -> bool:
         """Return whether another program has taken the port of a new node, after it was chosen."""
-        if (record := self.directory.read()) is None or self.directory.running(name) is not None:
+        if (record := self.directory.read()) is None or record.on_hosts or self.directory.running(name):
             return False
         return ports.taken_port(record.node(name).port) is not None
 
@@ -161,16 +172,22 @@ class Launcher:
 
     async def _start(self, record: ClusterRecord, names: Sequence[str], until: Until) -> Outcome:
         record.check_names(names)
-        async with self._machines(record, names) as machines:
+        with self._machines(record) as machines:
+            unusable = await machines.look(names, to_start=True)
             paused = [name for name in names if self.directory.state(name) is ProcessState.PAUSED]
             if resumed := await machines.signal(paused, signal.SIGCONT):
                 self.note(f"resumed {', '.join(resumed)}")
-            if record.complete:
+            if record.complete and not record.on_hosts:
                 record = await self._with_free_ports(record, names)
             starting = Starting(
                 self.directory, record, machines, Wait(self.timeout_s, self.progress), self.moved
             )
-            return await starting.run(names, until, resumed)
+            outcome = await starting.run(names, until, resumed, unusable)
+            if record.on_hosts:  # new nodes have data directories now
+                await machines.look(
+                    [name for name in names if self.directory.state(name) is ProcessState.RUNNING]
+                )
+            return outcome
 
     async def _with_free_ports(self, record: ClusterRecord, names: Iterable[str]) -> ClusterRecord:
         """Give a new port to each of these nodes that is down, if another program uses its port.
@@ -201,7 +218,7 @@ class Launcher:
     async def restart(self, request: UpRequest) -> Outcome:
         """Change the options of the cluster, stop all nodes, and start them again."""
         await self._change_options(request)
-        await self.stop()
+        await self.stop(self.directory.require().names)
         return await self.start()
 
     async def restart_in_turn(
@@ -216,7 +233,12 @@ class Launcher:
             around: returns the context in which a node is restarted, for example one in which it has no tasks.
         """
         await self._change_options(request)
-        left = [name for name in self.directory.require().names if self.directory.running(name) is not None]
+        await self.look()
+        left = [
+            name
+            for name in self.directory.require().names
+            if self.directory.state(name) is not ProcessState.GONE
+        ]
         outcome = await self.start()
         started = outcome.started
         while left and not outcome.failures:  # if a node is down, stopping another one could lose the quorum
@@ -236,6 +258,12 @@ class Launcher:
 
     # --- signals, stopping and deleting -------------------------------------------------------------------------------
 
+    async def look(self) -> None:
+        """If the nodes run on hosts, ask these, so that `directory` knows their states and has their present keys."""
+        if names := self.directory.on_hosts():
+            with self._machines(self.directory.read()) as machines:
+                await machines.look(names)
+
     async def signal(self, names: Sequence[str], number: int) -> list[str]:
         """Send SIGKILL, SIGSTOP or SIGCONT to nodes, and wait for the effect. Return the nodes that have changed.
 
@@ -247,7 +275,9 @@ class Launcher:
         """
         record = self.directory.require()
         record.check_names(names)
-        async with self._machines(record, names) as machines:
+        with self._machines(record) as machines:
+            if failures := await machines.look(names):
+                raise HostsFailed("no signal was sent", failures)
             states = {name: self.directory.state(name) for name in names}
             down = [name for name in names if states[name] is ProcessState.GONE]
             if down and number != signal.SIGKILL:
@@ -256,19 +286,38 @@ class Launcher:
             return await machines.signal(left, number)
 
     async def stop(self, names: Sequence[str] | None = None) -> list[str]:
-        """Stop these nodes, or all, and keep their data. Return the names of those that ran."""
+        """Stop these nodes, or all, and keep their data. Return the names of those that ran.
+
+        Raises:
+            HostsFailed: a host cannot be reached. If all nodes were to stop, the others have stopped; otherwise none.
+        """
         async with self._locked():
             record = self.directory.require(may_be_old=names is None)
             record.check_names(names or ())
-            names = record.names if names is None else names
-            async with self._machines(record, names) as machines:
+            with self._machines(record) as machines:
+                if names is None:
+                    return await self._stop_all(machines, record.names)
+                if failures := await machines.look(names):
+                    raise HostsFailed("no node was stopped", failures)
                 return await machines.stop(names)
+
+    async def _stop_all(self, machines: Machines, names: Collection[str]) -> list[str]:
+        """Stop all of these nodes that can be reached. Raises HostsFailed afterwards if there are others."""
+        failures = await machines.look(names)
+        unknown = [failure.node for failure in failures]
+        stopped = await machines.stop([name for name in names if name not in unknown])
+        if failures:
+            raise HostsFailed(
+                f"stopped {', '.join(stopped) or 'nothing'}, but {', '.join(unknown)} may still run", failures
+            )
+        return stopped
 
     async def down(self, *, purge: bool = False) -> bool:
         """Stop the cluster and delete its files. Return False if there was no such cluster.
 
         Raises:
             BrokenState: its files are damaged, and `purge` is False.
+            HostsFailed: a host cannot be reached. The other nodes have stopped. With `purge`, all else is deleted.
         """
         if not self.directory.exists():
             return False
@@ -279,15 +328,32 @@ class Launcher:
                 if not purge:
                     raise
                 record = None
-            await self._delete(record)
+            await self._delete(record, purge=purge)
         return True
 
-    async def _delete(self, record: ClusterRecord | None) -> None:
-        if self.directory.exists():
-            names = self.directory.processes()
-            async with self._machines(record, names) as machines:
-                await machines.stop(names)
-            self._note_mount_points(self.directory.remove())
+    async def _delete(self, record: ClusterRecord | None, *, purge: bool = False) -> None:
+        directory = self.directory
+        if not directory.exists():
+            return
+        names = directory.on_hosts() or directory.processes()
+        with self._machines(record) as machines:
+            try:
+                await self._stop_all(machines, names)
+                await machines.delete(names)
+            except HostsFailed as error:
+                if not purge:
+                    error.try_ += (
+                        f"; if a host is gone for good: raftctl cluster down {directory.name} --purge"
+                    )
+                    raise
+                await machines.delete(
+                    [name for name in names if directory.state(name) is not ProcessState.UNKNOWN]
+                )
+                directory.remove()
+                left = f"~/.local/state/raftd/{directory.name}-{record.cluster_id if record else 'ID'}"
+                error.try_ = f"all else is deleted; there, stop raftd and delete {left}"
+                raise
+        self._note_mount_points(directory.remove())
 
     def _note_mount_points(self, paths: Iterable[Path]) -> None:
         for path in paths:
@@ -339,7 +405,12 @@ class Launcher:
                 await join_files.invite_workers(self.directory, record, client)
         if name not in record.names:
             with ports.chosen_ports(1, self.timeout_s) as (port,):
-                node = NodeRecord(name, "", port, joined=False, worker=worker, replaces=old)
+                node = NodeRecord(name, "", port, worker=worker)
+                if record.on_hosts:
+                    from raftctl.cluster.hosts import new_nodes  # slow to import
+
+                    (node,) = new_nodes([name] * (not worker), [name] * worker, record.nodes)
+                node = replace(node, joined=False, replaces=old)
                 if not worker:
                     join_files.write_new_member(self.directory, record, node)
                 self.directory.write(record.with_node(node))
@@ -366,7 +437,7 @@ class Launcher:
         """Raise StartFailed, with its last log lines, if the process of a new node has ended."""
         if self.directory.state(name) is ProcessState.GONE:
             message = f"{name} ended before it had joined the cluster"
-            raise StartFailed(name, message, last_lines(self.directory, name), _AGAIN)
+            raise StartFailed(name, message, last_lines(self.directory, name), AGAIN)
 
     async def remove(self, name: str, *, keep_data: bool = False) -> Path | None:
         """Stop and delete a node that the cluster has removed. Return the directory of its files if they are kept."""
@@ -375,8 +446,12 @@ class Launcher:
             record = directory.require()
             if name not in record.names:
                 return None
-            async with self._machines(record, [name]) as machines:
-                await machines.stop([name])
+            with self._machines(record) as machines:
+                try:
+                    await self._stop_all(machines, [name])
+                    await machines.delete([] if keep_data else [name])
+                except HostsFailed as error:  # a host is often removed because it is broken
+                    self.note(f"the files of {name} stay on its host; {error.details[0]}")
             if not keep_data:  # delete the files first: on a full disk, this makes room for the new record
                 self._note_mount_points(directory.remove(name))
             directory.write(record.without_node(name))
@@ -387,18 +462,33 @@ class Launcher:
                 self.note(
                     f"the next node that starts gets the memory and GPUs of {name}: raftctl node restart NODE"
                 )
+        if keep_data and node.ssh:
+            directory.remove(name)  # only copies are here
+            return Path(f"{node.ssh}:.local/state/raftd/{record.name}-{record.cluster_id}/{name}")
         return directory.node(name) if keep_data else None
+
+    async def empty(self, name: str) -> None:
+        """Stop a member that the cluster has removed, and delete its files. `add` then starts it with a new store."""
+        directory = self.directory
+        async with self._locked():
+            record = directory.require()
+            with self._machines(record) as machines:
+                await self._stop_all(machines, [name])
+                await machines.delete([name])
+            self._note_mount_points(directory.remove(name))
+            node = replace(record.node(name), store_id="", joined=False)
+            join_files.write_new_member(directory, record.with_node(node), node)
+            directory.write(record.with_node(node))
 
     # --- the machines and the lock ------------------------------------------------------------------------------------
 
-    @asynccontextmanager
-    async def _machines(
-        self, record: ClusterRecord | None, names: Collection[str]
-    ) -> AsyncIterator[Machines]:
-        """Yield the machines of the cluster. In the block, `directory` knows the states of these nodes."""
-        with closing(ThisMachine(self.directory, record, self.progress)) as machines:
-            await machines.look(names)
-            yield machines
+    def _machines(self, record: ClusterRecord | None) -> closing[Machines]:
+        """Return the machines of the cluster, for a ``with`` block. `record` is None if it is damaged."""
+        if self.directory.on_hosts() or (record is not None and record.on_hosts):
+            from raftctl.cluster.hosts import Hosts  # slow to import
+
+            return closing(Hosts(self.directory, record, self.progress))
+        return closing(ThisMachine(self.directory, record, self.progress))
 
     @asynccontextmanager
     async def _locked(self, suffix: str = "") -> AsyncIterator[None]:
@@ -425,7 +515,7 @@ def _suggest_repetition(failure: BaseException) -> None:
     if isinstance(failure, NotReady):
         failure.try_ = "run the same command again, with a longer --timeout"
     elif isinstance(failure, StartFailed):
-        failure.try_ = reported_error_try(failure.message) or _AGAIN
+        failure.try_ = reported_error_try(failure.message) or AGAIN
 
 
 def _name_to_add(

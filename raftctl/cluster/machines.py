@@ -49,8 +49,11 @@ class Launch(Enum):
 class Machines(Protocol):
     """The machines on which the nodes of one cluster run, for one step of the launcher."""
 
-    async def look(self, names: Collection[str]) -> None:
-        """Find out the states of these nodes, for `ClusterDirectory.state`."""
+    async def look(self, names: Collection[str], *, to_start: bool = False) -> Sequence[StartFailed]:
+        """Find out the states of these nodes, for `ClusterDirectory.state`. Return why some are not known.
+
+        With `to_start`, also return why the machines of some cannot start them.
+        """
 
     async def launch(
         self, record: ClusterRecord, nodes: Sequence[NodeRecord], *, moved: bool
@@ -65,6 +68,9 @@ class Machines(Protocol):
 
     async def stop(self, names: Collection[str]) -> list[str]:
         """Stop nodes, and the processes that stopped nodes have left behind. Return the nodes that ran."""
+
+    async def delete(self, names: Collection[str]) -> None:
+        """Delete the files of stopped nodes that are not in the directory of the cluster."""
 
     def close(self) -> None:
         """Release what this object holds. The nodes continue to run."""
@@ -83,9 +89,10 @@ class ThisMachine:
         self._processes: dict[str, subprocess.Popen[bytes]] = {}
         self._loading: list[NodeRecord] = []  # workers that were started, and do not listen yet
 
-    async def look(self, names: Collection[str]) -> None:
+    async def look(self, names: Collection[str], *, to_start: bool = False) -> Sequence[StartFailed]:
         """See `Machines`. Raises CliError if one of the nodes runs on another machine that has the same files."""
         self._directory.check_here(names)
+        return ()
 
     async def launch(
         self, record: ClusterRecord, nodes: Sequence[NodeRecord], *, moved: bool
@@ -168,6 +175,9 @@ class ThisMachine:
             marks = [directory.mark(record, name) for name in record.names if name not in others]
             await _kill_after(marked_with(MARK_VARIABLE, marks), LEFTOVER_GRACE_S)
         return list(ending)
+
+    async def delete(self, names: Collection[str]) -> None:
+        """See `Machines`. There are none."""
 
     def close(self) -> None:
         """See `Machines`."""

@@ -305,6 +305,17 @@ def why_still_needed(name: str, members: Membership, has_applied: Mapping[str, b
     return f"{sum(answers)} of {len(members.voters)} voters have applied the removal of {name}"
 
 
+async def wait_until_forgotten(client: AsyncClient, wait: Wait, name: str) -> None:
+    """Wait until the name of a removed member is free: until its lease, and those of its tasks, have ended."""
+
+    async def lacks() -> str:
+        nodes = (await client.status(recent_count=0)).nodes
+        is_listed = any(node.name == name for node in nodes)
+        return f"{name} is removed, but its tasks may still run until their leases end" if is_listed else ""
+
+    await wait.until(lacks, pause_s=0.25)
+
+
 async def remove_worker(client: AsyncClient, wait: Wait, name: str, *, is_dead: bool) -> None:
     """Delete the record of a stopped worker. The cluster refuses this until the worker's lease has expired.
 

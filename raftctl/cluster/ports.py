@@ -102,10 +102,10 @@ def taken_port(port: int) -> int | None:
     return None
 
 
-def is_listening(port: int) -> bool:
-    """Return whether a program accepts connections on this loopback port."""
+def is_listening(port: int, host: str = HOST) -> bool:
+    """Return whether a program accepts connections on this port."""
     try:
-        with socket.create_connection((HOST, port), timeout=0.5):
+        with socket.create_connection((host, port), timeout=0.5):
             return True
     except OSError:
         return False

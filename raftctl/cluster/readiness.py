@@ -22,21 +22,31 @@ async def ask_nodes(client: AsyncClient, nodes: Iterable[NodeRecord]) -> dict[st
     infos = {}
 
     async def ask(node: NodeRecord) -> None:
+        # Skip closed ports: after a failed connection, gRPC would pause before it tries again.
+        if not await _listens(node):
+            return
         with suppress(RaftdError):  # the node is missing in the result
             info = await client.admin.node_info(
                 node.name if node.worker else node.address, timeout_s=ANSWER_S
             )
             infos[info.name] = info
 
-    # Skip closed ports: after a failed connection, gRPC would pause before it tries again.
-    await asyncio.gather(*(ask(node) for node in nodes if is_listening(node.port)))
+    await asyncio.gather(*map(ask, nodes))
     return infos
 
 
+async def _listens(node: NodeRecord) -> bool:
+    """Return whether the port of a node is open. That of a worker on a host is not known, and counts as open."""
+    if not node.ssh:
+        return is_listening(node.port)
+    return node.worker or await asyncio.to_thread(is_listening, node.port, node.host)
+
+
 async def not_serving(client: AsyncClient, nodes: Sequence[NodeRecord]) -> list[str]:
-    """Return the nodes that do not serve yet. A worker only has to listen: it answers through a member, if one runs."""
-    serving = {*await ask_nodes(client, [node for node in nodes if not node.worker])}
-    serving |= {node.name for node in nodes if node.worker and is_listening(node.port)}
+    """Return the nodes that do not serve yet. A local worker only has to listen: it answers only through members."""
+    local_workers = [node for node in nodes if node.worker and not node.ssh]
+    serving = {*await ask_nodes(client, [node for node in nodes if node not in local_workers])}
+    serving |= {node.name for node in local_workers if is_listening(node.port)}
     return [node.name for node in nodes if node.name not in serving]
 
 

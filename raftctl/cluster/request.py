@@ -11,7 +11,7 @@ from msgspec.structs import replace
 from raftctl.base.text import count_of
 from raftctl.cluster.join_files import Backup
 from raftctl.discovery.cluster_files import OldCluster
-from raftctl.discovery.cluster_record import DEFAULT_ALLOW, ClusterOptions, ClusterRecord
+from raftctl.discovery.cluster_record import DEFAULT_ALLOW, ClusterOptions, ClusterRecord, NodeRecord
 from raftctl.errors import CliError, UsageError
 from raftd.base.config import default_slots
 from raftd.base.reading import decode, read_small
@@ -40,6 +40,8 @@ class UpRequest:
         metrics: whether the nodes have metrics for Prometheus.
         log_format: one of LOG_FORMATS.
         backup: the backup from which a new cluster begins.
+        hosts: the nodes, if they are started over ssh (`raftctl.cluster.hosts.new_nodes`).
+        raftd: the program on these hosts.
     """
 
     size: int | None = None
@@ -52,6 +54,8 @@ class UpRequest:
     metrics: bool | None = None
     log_format: str | None = None
     backup: Backup | None = None
+    hosts: tuple[NodeRecord, ...] = ()
+    raftd: str | None = None
 
     def __post_init__(self) -> None:
         if self.log_format not in (None, *LOG_FORMATS):
@@ -68,6 +72,8 @@ class UpRequest:
             raise UsageError(f"{self.config} is not valid TOML, or has a wrong value: {error}") from None
         digest = None if self.config is None else hashlib.sha256(text).hexdigest()
         allow = _kinds(settings.allow) if self.allow is None else ()
+        if self.hosts:
+            return self.changed(ClusterOptions(settings.slots, allow, False, digest, raftd="raftd"))
         slots = settings.slots
         if slots is None:
             slots = default_slots() if self.size == 1 and not self.workers else 1
@@ -78,14 +84,38 @@ class UpRequest:
 
         The kinds in `allow` are added to the kinds that are allowed already. If ALLOW_NONE is in `allow`, they replace
         them.
+
+        Raises:
+            UsageError: an option is only for clusters on this machine, or only for those on hosts.
         """
+        if options.raftd:
+            self._refuse_local_options()
+        if self.raftd is not None and not (self.raftd and options.raftd):
+            raise UsageError(
+                "--raftd names the program on the hosts of --hosts", "--hosts m1,m2,m3 --raftd PATH"
+            )
         asked = self.allow or ()
-        given = {name: getattr(self, name) for name in ("slots", "fault_injection", "metrics", "log_format")}
+        given = {
+            name: getattr(self, name)
+            for name in ("slots", "fault_injection", "metrics", "log_format", "raftd")
+        }
         return replace(
             options,
             allow=_kinds(asked if ALLOW_NONE in asked else (*options.allow, *asked)),
             **{name: value for name, value in given.items() if value is not None},
         )
+
+    def _refuse_local_options(self) -> None:
+        for option, value, instead in (
+            ("-n", self.size, "leave it out: each host has one node"),
+            ("--workers", self.workers, "--worker-hosts w1,w2"),
+            ("--fault-injection", self.fault_injection, "raftctl kill NODE, or raftctl node pause NODE"),
+            ("--slow", self.slow, "leave it out"),
+            ("--metrics", self.metrics, 'for a new cluster: --config FILE, with metrics = "0.0.0.0:7413"'),
+            ("--from", self.backup, "raftctl cluster prepare NAME HOST:PORT... --from FILE"),
+        ):
+            if value:
+                raise UsageError(f"{option} is only for clusters on this machine", instead)
 
     def check_met_by(self, record: ClusterRecord) -> None:
         """Raise CliError (exit code 6) if an existing cluster differs from this request, or OldCluster."""
@@ -96,6 +126,9 @@ class UpRequest:
             problem, try_ = "and a backup becomes a new cluster", "choose another NAME for the new cluster"
         elif record.is_old:
             raise OldCluster(record)
+        elif self.hosts and (missing := _places(self.hosts) ^ _places(record.nodes)):
+            problem = f"and differs in {', '.join(sorted({ssh or 'this machine' for ssh, *_ in missing}))}"
+            try_ = f"raftctl cluster start {record.name}; to change its nodes: {try_}"
         elif self.size not in (None, members):
             problem = f"with {count_of(members, 'node')}, not {self.size}"
         elif self.workers not in (None, workers):
@@ -115,6 +148,10 @@ class _Settings(msgspec.Struct):
 
     slots: int | None = None
     allow: str | tuple[str, ...] = DEFAULT_ALLOW
+
+
+def _places(nodes: Iterable[NodeRecord]) -> set[tuple[str, int, bool]]:
+    return {(node.ssh, node.port, node.worker) for node in nodes}
 
 
 def _kinds(words: str | Iterable[str]) -> tuple[str, ...]:

@@ -18,7 +18,7 @@ from typing import TYPE_CHECKING
 from raftctl.cluster.ports import metrics_address
 from raftctl.discovery import slow_elections
 from raftctl.discovery.cluster_files import DATA, LOG, MARK_VARIABLE, STDERR, ClusterDirectory
-from raftctl.discovery.cluster_record import ClusterRecord, NodeRecord
+from raftctl.discovery.cluster_record import ClusterOptions, ClusterRecord, NodeRecord
 
 if TYPE_CHECKING:
     from plumbum.commands.base import BaseCommand
@@ -59,6 +59,13 @@ def spawn(
         )
 
 
+def common_options(options: ClusterOptions) -> list[str]:
+    """Return the options of ``raftd run`` that are the same on this machine and on hosts."""
+    # If no kind is allowed, pass an empty one: without any --allow, the settings file would decide.
+    words = [f"--allow={kind}" for kind in options.allow or ("",)]
+    return words if options.log_format == "text" else [*words, f"--log-format={options.log_format}"]
+
+
 def run_options(directory: ClusterDirectory, record: ClusterRecord, node: NodeRecord) -> list[str]:
     """Return the options of ``raftd run`` for a node of a local cluster."""
     options = record.options
@@ -68,15 +75,12 @@ def run_options(directory: ClusterDirectory, record: ClusterRecord, node: NodeRe
         f"--advertise={node.address}",
         "--one-machine",
         f"--slots={record.slots_of(node)}",
-        # If no kind is allowed, pass an empty one: without any --allow, the settings file would decide.
-        *(f"--allow={kind}" for kind in options.allow or ("",)),
+        *common_options(options),
     ]
     if options.fault_injection:
         words.append(f"--cuts-file={directory.cuts_file}")
     if options.metrics:
         words.append(f"--metrics={metrics_address(node)}")
-    if options.log_format != "text":
-        words.append(f"--log-format={options.log_format}")
     if options.slow:
         words += slow_elections.NODE_OPTIONS
     if options.config is not None:

@@ -15,6 +15,8 @@ from raftctl.discovery.endpoints import NO_FILES, after_lost_majority
 from raftctl.errors import CliError, is_full, system_error
 from raftd.errors import ExitCode
 
+AGAIN = "fix the cause, then run the same command again"
+
 _TAIL_LIMIT_BYTES = 64 * 1024
 _MIN_FREE_BYTES = 4096
 _REMOVED = "was removed from"  # raftd says this about itself before it ends
@@ -35,15 +37,17 @@ class StartFailed(CliError):
         return (self,)
 
 
+class HostFailed(StartFailed):
+    """The host of a node cannot be reached or used."""
+
+
 class NotStarted(StartFailed):
     """The errors of several nodes that did not start."""
 
     def __init__(self, failures: Sequence[StartFailed]) -> None:
-        first = failures[0]
-        message = "; ".join(failure.message for failure in failures)
-        try_ = "; ".join(dict.fromkeys(failure.try_ for failure in failures))
-        super().__init__(first.node, message, first.log_lines, try_)
-        self._failures = tuple(failures)
+        try_ = "; ".join(dict.fromkeys(one.try_ for one in failures if not isinstance(one, HostFailed)))
+        super().__init__(failures[0].node, _joined(failures), failures[0].log_lines, try_ or AGAIN)
+        self._failures, self.details = tuple(failures), _host_lines(failures)
 
     @property
     def failures(self) -> tuple[StartFailed, ...]:
@@ -63,13 +67,15 @@ class NotReady(NotStarted):
         self, directory: ClusterDirectory, missing: Mapping[str, str], failures: Sequence[StartFailed]
     ) -> None:
         super().__init__([*failures, *(late(directory, name, lack) for name, lack in missing.items())])
-        self.message = "; ".join(
-            (f"not ready in time: {sentence(missing)}", *(one.message for one in failures))
+        self.message = f"not ready in time: {sentence(missing)}" + (
+            f"; {_joined(failures)}" if failures else ""
         )
         self.exit_code = ExitCode.WAIT_TIMED_OUT
         self.try_ = "run the same command again, with a longer --timeout"
         if silent := [name for name, lack in missing.items() if lack == SILENT]:
             self.try_ += f", or raftctl node restart {' '.join(silent)}"
+            if directory.on_hosts():
+                self.try_ += "; a firewall must let the port of each node through, and the next one"
 
 
 class Degraded(NotStarted):
@@ -91,18 +97,39 @@ class Degraded(NotStarted):
             self.try_ = after_lost_majority(record.name)
 
 
+class HostsFailed(CliError):
+    """A step has failed on some hosts, so the states of their nodes are not known. Exit code 4."""
+
+    def __init__(self, what: str, failures: Sequence[StartFailed]) -> None:
+        super().__init__(f"{what}; {_joined(failures)}", AGAIN, ExitCode.UNAVAILABLE)
+        self.details = _host_lines(failures)
+
+
+def _joined(failures: Sequence[StartFailed]) -> str:
+    """Return the messages of several nodes. Of hosts, return only the names: `_host_lines` has the rest."""
+    hosts = ", ".join(one.node for one in failures if isinstance(one, HostFailed))
+    parts = [one.message for one in failures if not isinstance(one, HostFailed)]
+    return "; ".join([*parts, f"cannot use {hosts}"] if hosts else parts)
+
+
+def _host_lines(failures: Sequence[StartFailed]) -> tuple[str, ...]:
+    return tuple(f"{one.message}; try: {one.try_}" for one in failures if isinstance(one, HostFailed))
+
+
 def last_lines(directory: ClusterDirectory, node_name: str, count: int = 8) -> tuple[str, ...]:
     """Return the last lines that a node has written to stderr since its last start, or else those of its log file."""
     lines = _tail(directory.stderr(node_name), count) or _tail(directory.log(node_name), count)
     return tuple(lines)
 
 
-def ended_early(directory: ClusterDirectory, node_name: str, exit_code: int) -> StartFailed:
-    """Return the error for a node whose process has ended with this code (negative: the signal)."""
-    how = f"exit code {exit_code}" if exit_code >= 0 else f"signal {-exit_code}"
+def ended_early(directory: ClusterDirectory, node_name: str, exit_code: int | None) -> StartFailed:
+    """Return the error for a node whose process has ended with this code (negative: the signal; None: not known)."""
+    how = ""
+    if exit_code is not None:
+        how = f" (exit code {exit_code})" if exit_code >= 0 else f" (signal {-exit_code})"
     log_lines = last_lines(directory, node_name)
     reason = text_after("error: ", log_lines)
-    message = f"{node_name} exited during its start ({how})" + (f": {reason}" if reason else "")
+    message = f"{node_name} exited during its start{how}" + (f": {reason}" if reason else "")
     if not reason and shutil.disk_usage(directory.path).free < _MIN_FREE_BYTES:
         # The disk is full, so raftd could not write to its log file why it has ended. The lines in this file are from
         # an earlier start.
@@ -149,13 +176,13 @@ def _try_with_space(node_name: str) -> str:
 
 
 def _suggested_fix(
-    directory: ClusterDirectory, node_name: str, exit_code: int, log_lines: Sequence[str]
+    directory: ClusterDirectory, node_name: str, exit_code: int | None, log_lines: Sequence[str]
 ) -> str:
     """Return what raftd suggests to repair the node, as a raftctl command with the node's name; empty if nothing."""
     if _REMOVED in text_after("error: ", log_lines):  # `node remove` or `node replace` was interrupted
         return f"raftctl node remove {node_name}"
     advice = text_after("try: ", log_lines)
-    if exit_code != _STORAGE_EXIT_CODE or not advice:
+    if exit_code not in (None, _STORAGE_EXIT_CODE) or not advice:
         return ""
     absent = directory.absent()
     lost = {name for name, why in absent.items() if why == NO_FILES}

@@ -16,7 +16,7 @@ from raftctl.client.routing.survey import leading
 from raftctl.cluster import join_files, start_errors
 from raftctl.cluster.machines import Launch, Machines
 from raftctl.cluster.readiness import NOT_STARTED, SILENT, ask_nodes, not_serving, sentence, why_not_ready
-from raftctl.cluster.start_errors import NotReady, StartFailed
+from raftctl.cluster.start_errors import NotReady, NotStarted, StartFailed
 from raftctl.discovery.cluster_files import ClusterDirectory
 from raftctl.discovery.cluster_record import ClusterRecord, NodeRecord
 
@@ -73,8 +73,13 @@ class Starting:
         self._outcome = Outcome()
         self._index = 0  # the last log entry that the nodes must have applied; 0: not known yet
 
-    async def run(self, names: Sequence[str], until: Until, resumed: Sequence[str]) -> Outcome:
+    async def run(
+        self, names: Sequence[str], until: Until, resumed: Sequence[str], unusable: Sequence[StartFailed]
+    ) -> Outcome:
         """Start these nodes, and wait for them. `resumed` are nodes that count as started, too.
+
+        Args:
+            unusable: the nodes whose machines cannot start them.
 
         Raises:
             NotReady: nodes were late. With `Until.READY`, they only count as failed if the others are a quorum.
@@ -83,6 +88,7 @@ class Starting:
         members = [node for node in map(record.node, names) if not node.worker]
         workers = [node for node in map(record.node, names) if node.worker]
         join_files.refresh_invitation(directory, record)
+        self._note_failures(unusable)
         async with AsyncClient(directory.endpoints(record), timeout_s=self._wait.left_s) as client:
             if workers and not directory.invitation_file.exists():
                 await self._wait_for(client, members, Until.SERVING)
@@ -147,11 +153,21 @@ class Starting:
         left = [node for node in nodes if node.name not in self._failures]
         for name, result in (await self._machines.launch(self._record, left, moved=self._moved)).items():
             if isinstance(result, StartFailed):
-                self._failures[name] = result
+                self._note_failures([result])
             elif result is Launch.WAITING:
                 waiting.append(name)
             else:
                 self._started.add(name)
-        if self._failures and not self._record.complete:
-            raise next(iter(self._failures.values()))
         return waiting
+
+    def _note_failures(self, failures: Sequence[StartFailed]) -> None:
+        """Note that these nodes have failed. Raise StartFailed if a new cluster cannot begin without them."""
+        self._failures |= {failure.node: failure for failure in failures}
+        if failures and not self._record.complete:
+            raise failures[0]
+        members = [node.name for node in self._record.members]
+        is_new = self._record.on_hosts and not any(map(self._directory.has_store, members))
+        if is_new and any(
+            name in self._failures for name in members
+        ):  # the first start waits for all members
+            raise NotStarted(list(self._failures.values()))

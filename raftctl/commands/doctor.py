@@ -305,7 +305,7 @@ def check_files(directory: ClusterDirectory, record: ClusterRecord) -> Iterator[
         yield Finding(OK, "only you can read the token of the cluster")
     absent = directory.absent()
     for node in record.nodes:
-        if absent.get(node.name) == "down" and (taken := ports.taken_port(node.port)):
+        if absent.get(node.name) == "down" and not node.ssh and (taken := ports.taken_port(node.port)):
             yield Finding(
                 WARNING,
                 f"another program uses port {taken} of {node.name}",

@@ -4,6 +4,9 @@
 (`raftctl.cluster.join_files`) and, for each node, ``<node>/`` with ``data/``, ``raftd.log`` and ``pid.json``. A file is
 replaced as a whole, so that a reader never sees half of one. This module does not start or signal processes, and does
 not connect to nodes.
+
+If a node is started over ssh (`raftctl.cluster.hosts`), its directory here has ``host.json``, and copies of its
+identity and of the ends of its logs.
 """
 
 import contextlib
@@ -103,11 +106,23 @@ class NodeProcess(Record):
         return ProcessIdentity(self.pid, self.started)
 
 
+class HostFile(Record):
+    """The contents of ``host.json``, which is written before a node is started on its host for the first time.
+
+    Attributes:
+        ssh: ``[USER@]HOST``.
+        path: the end of the path of the node's directory there.
+    """
+
+    ssh: str
+    path: str
+
+
 class NodeStatus(Record):
     """The state of a node's process. `pid` and `started_at` are None if it is down, or runs elsewhere.
 
     Attributes:
-        word: the state as text for the user: ``running``, ``paused``, ``down`` or ``running on HOST``.
+        word: the state as text for the user: ``running``, ``paused``, ``down``, ``running on HOST`` and others.
     """
 
     state: ProcessState
@@ -123,11 +138,16 @@ class _Identity(Record):
 
 
 class ClusterDirectory:
-    """The directory with the files of one cluster. It may not exist."""
+    """The directory with the files of one cluster. It may not exist.
+
+    Attributes:
+        seen: what the hosts of nodes have last answered, by the names of the nodes.
+    """
 
     def __init__(self, name: str) -> None:
         self.name = name
         self.path = (state_home() / name).absolute()  # absolute, because nodes run in other directories
+        self.seen: dict[str, NodeStatus] = {}
 
     @property
     def inode(self) -> int:
@@ -213,15 +233,16 @@ class ClusterDirectory:
 
     def has_store(self, name: str) -> bool:
         """Return whether a node has a data directory."""
-        return self._identity_file(name).exists()
+        return self.identity_file(name).exists()
 
     def store_id(self, node: NodeRecord) -> str | None:
         """Return the store id of a node, or None if it has not chosen one yet."""
         with contextlib.suppress(OSError, ValueError):
-            return node.store_id or decode(read_small(self._identity_file(node.name)), _Identity).store_id
+            return node.store_id or decode(read_small(self.identity_file(node.name)), _Identity).store_id
         return None
 
-    def _identity_file(self, name: str) -> Path:
+    def identity_file(self, name: str) -> Path:
+        """Return the file in which a node's data directory says whose it is."""
         return self.data(name) / "identity.json"
 
     # --- cluster.json -------------------------------------------------------------------------------------------------
@@ -294,6 +315,7 @@ class ClusterDirectory:
         Raises:
             CliError: a process uses one of the data directories. Nothing was deleted.
         """
+        self.seen.pop(node, None)
         locks = {path.parts[-3]: path for path in self.path.glob(f"{node or '*'}/data/lock")}
         with contextlib.ExitStack() as held:
             for name, lock in sorted(locks.items()):
@@ -307,6 +329,16 @@ class ClusterDirectory:
 
     def _refuse(self, what: str) -> NoReturn:
         raise BrokenState(f"{self._record_file} {what}", f"raftctl cluster down {self.name} --purge")
+
+    # --- host.json ----------------------------------------------------------------------------------------------------
+
+    def host_file(self, name: str) -> Path:
+        """Return the path of a node's `HostFile`."""
+        return self.node(name) / "host.json"
+
+    def on_hosts(self) -> list[str]:
+        """Return the nodes that were ever started over ssh. This works even if ``cluster.json`` is damaged."""
+        return [path.name for path in sorted(self.path.glob("*/")) if self.host_file(path.name).exists()]
 
     # --- pid.json -----------------------------------------------------------------------------------------------------
 
@@ -366,6 +398,8 @@ class ClusterDirectory:
         lock of its data directory is free. If another machine has started the process, its ``pid.json`` must be gone,
         too, because some network file systems do not show the locks of other machines.
         """
+        if name in self.seen or self.host_file(name).exists():
+            return self.seen[name].state if name in self.seen else ProcessState.UNKNOWN
         process = self.process(name)
         if process is not None:
             if (state := state_of(process.identity)) is not ProcessState.GONE:
@@ -377,6 +411,8 @@ class ClusterDirectory:
     def status(self, name: str) -> NodeStatus:
         """Return the state of a node's process, with the details that users see."""
         state, process = self.state(name), self.process(name)
+        if name in self.seen or state is ProcessState.UNKNOWN:
+            return self.seen.get(name, NodeStatus(state, str(state)))
         if state is ProcessState.ELSEWHERE:
             return NodeStatus(state, self.place(name))
         if process is None or state is ProcessState.GONE:
@@ -384,12 +420,14 @@ class ClusterDirectory:
         return NodeStatus(state, str(state), process.pid, process.started_at)
 
     def cluster_state(self, record: ClusterRecord) -> str:
-        """Return ``running``, ``degraded`` (some nodes are not running), ``stopped`` or ``running on HOST``."""
+        """Return ``running``, ``degraded`` (not all nodes run), ``stopped``, ``unknown`` or ``running on HOST``."""
         states = [self.state(name) for name in record.names]
         if ProcessState.ELSEWHERE in states:
             return self.place(record.names[states.index(ProcessState.ELSEWHERE)])
         if all(state is ProcessState.RUNNING for state in states):
             return "running"
+        if ProcessState.UNKNOWN in states and ProcessState.RUNNING not in states:
+            return "unknown"
         return "stopped" if all(state is ProcessState.GONE for state in states) else "degraded"
 
     def _is_locked(self, name: str) -> bool:
@@ -418,7 +456,7 @@ class ClusterDirectory:
         found = {}
         for node in record.nodes if record is not None else ():
             status = self.status(node.name)
-            if status.state is not ProcessState.RUNNING:
+            if status.state not in (ProcessState.RUNNING, ProcessState.UNKNOWN):
                 is_lost = status.state is ProcessState.GONE and self._is_lost(node)
                 found[node.name] = NO_FILES if is_lost else status.word
         return found
@@ -458,7 +496,7 @@ class ClusterDirectory:
             self.name,
             self.wake_command,
             self.absent,
-            self.path,
+            None if record.on_hosts else self.path,
             least_timeout_s=slow_elections.TIMEOUT_S if record.options.slow else 0.0,
             find_again=lambda: self.endpoints(self.require()),
         )

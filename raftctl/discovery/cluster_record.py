@@ -31,20 +31,23 @@ class ClusterOptions(Record, forbid_unknown_fields=True):
     """The options with which every node of a cluster is started.
 
     Attributes:
-        slots: how many tasks each node runs at once. With 0, members run none, and each worker has one slot.
+        slots: how many tasks each node runs at once. With 0, members run none, and each worker has one slot. None,
+            only on hosts, means all cores of each host.
         config: the SHA-256 of the settings file; None without one.
         slow: whether elections take seconds, so that people can watch them.
         metrics: whether the nodes have metrics for Prometheus.
         log_format: how the nodes write their log files: ``text`` or ``json``.
+        raftd: the program on hosts. Empty for a cluster on this machine.
     """
 
-    slots: int = 1
+    slots: int | None = 1
     allow: tuple[str, ...] = DEFAULT_ALLOW
     fault_injection: bool = True
     config: str | None = None
     slow: bool = False
     metrics: bool = False
     log_format: str = "text"
+    raftd: str = ""
 
 
 class NodeRecord(Record, omit_defaults=True, forbid_unknown_fields=True):
@@ -52,9 +55,11 @@ class NodeRecord(Record, omit_defaults=True, forbid_unknown_fields=True):
 
     Attributes:
         store_id: 16 hex digits. Empty for a worker, and for a new member until it has chosen one.
-        port: on the loopback address.
+        port: for clients. A worker on a host chooses its ports itself.
         joined: False from the beginning of ``node add`` until its end. The node may be a member already.
         replaces: the member that this node replaces, while it has not joined.
+        host: the name or the address at which the others reach it.
+        ssh: ``[USER@]HOST`` for ssh; empty if it runs on this machine.
     """
 
     name: _Name
@@ -63,11 +68,13 @@ class NodeRecord(Record, omit_defaults=True, forbid_unknown_fields=True):
     joined: bool = True
     worker: bool = False
     replaces: str = ""
+    host: str = HOST
+    ssh: str = ""
 
     @property
     def address(self) -> str:
         """Return the address at which clients and other nodes reach this node."""
-        return f"{HOST}:{self.port}"
+        return f"[{self.host}]:{self.port}" if ":" in self.host else f"{self.host}:{self.port}"
 
     @property
     def word(self) -> str:
@@ -117,6 +124,11 @@ class ClusterRecord(Record, forbid_unknown_fields=True):
         return self.format == OLD_FORMAT
 
     @property
+    def on_hosts(self) -> bool:
+        """Return whether the nodes are started over ssh, and not on this machine."""
+        return bool(self.options.raftd)
+
+    @property
     def names(self) -> tuple[str, ...]:
         """Return the names of all nodes."""
         return tuple(node.name for node in self.nodes)
@@ -137,8 +149,9 @@ class ClusterRecord(Record, forbid_unknown_fields=True):
         return tuple(node for node in self.nodes if node.worker)
 
     def slots_of(self, node: NodeRecord) -> int:
-        """Return how many slots a node gets when it starts. A worker without slots would be useless."""
-        return max(self.options.slots, 1) if node.worker else self.options.slots
+        """Return how many slots a node gets if the option is set. A worker without slots would be useless."""
+        slots = self.options.slots or 0
+        return max(slots, 1) if node.worker else slots
 
     def has_quorum_without(self, lost: Collection[str]) -> bool:
         """Return whether the other members are still a majority if these nodes are lost."""

@@ -40,12 +40,13 @@ class ProcessIdentity(Record):
 
 
 class ProcessState(StrEnum):
-    """The state of a process. A zombie counts as gone. Only `ClusterDirectory.state` returns ELSEWHERE."""
+    """The state of a process. A zombie counts as gone. Only `ClusterDirectory.state` returns the last two."""
 
     RUNNING = "running"
     PAUSED = "paused"
     GONE = "gone"
     ELSEWHERE = "elsewhere"
+    UNKNOWN = "unknown"  # its host was not asked, or has not answered
 
 
 def identify(pid: int) -> ProcessIdentity | None:

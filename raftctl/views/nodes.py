@@ -37,6 +37,9 @@ def rows(view: ClusterView | None, directory: ClusterDirectory | None) -> dict[s
         for node in directory.require().nodes:
             process = directory.status(node.name)
             row = found.setdefault(node.name, _unknown(node))
+            if process.word == "unknown":  # its host is not asked for this list
+                row |= {"process": "running" if row["answers"] else "unknown", "started_at": None}
+                continue
             row |= {"process": process.word, "pid": process.pid, "started_at": process.started_at}
             if process.word != "running":
                 row |= {"raft_role": "unknown", "leads": False}

@@ -62,7 +62,9 @@ async def ask_members(
     confirmed: set[int] = set()
 
     def refusal() -> WaitsForMembers:
-        missing = ", ".join(one.name for store_id, one in known.items() if store_id not in confirmed | removed)
+        missing = ", ".join(
+            one.name for store_id, one in known.items() if store_id not in confirmed | removed
+        )
         return WaitsForMembers(
             f"{local.name} {why}; missing: {missing or 'none'}",
             try_=f"start {missing or 'them'}, and check that the members can reach each other's ports",

@@ -214,7 +214,11 @@ def _own_host(addresses: Sequence[str]) -> str:
 
 
 def prepare(
-    cluster: str, addresses: Sequence[str], allow: Sequence[str] | None = None, backup: str = ""
+    cluster: str,
+    addresses: Sequence[str],
+    allow: Sequence[str] | None = None,
+    backup: str = "",
+    names: Sequence[str] = (),
 ) -> tuple[JoinFile, ...]:
     """Return the join files of the members of a new cluster.
 
@@ -223,6 +227,7 @@ def prepare(
         addresses: ``HOST:PORT`` of each member.
         allow: the kinds of tasks to allow; None allows all that a machine offers.
         backup: see ``JoinFile``.
+        names: the name of each member; by default, they are taken from the addresses.
 
     Raises:
         ConfigError: an address is wrong, or there are none.
@@ -234,7 +239,8 @@ def prepare(
     if not addresses:
         raise ConfigError("a cluster needs at least one member", try_="give HOST:PORT of each machine")
     cluster_id = secrets.randbits(63) + 1
-    names = _member_names(addresses)
+    default_names = _member_names(addresses)  # this also checks the addresses
+    names = names or default_names
     members = tuple(
         f"{name}={secrets.randbits(63) + 1:016x}@{address}"
         for name, address in zip(names, addresses, strict=True)

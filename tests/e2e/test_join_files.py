@@ -6,6 +6,7 @@ import shutil
 import subprocess
 import sys
 from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import pytest
@@ -114,6 +115,18 @@ def test_a_cluster_starts_from_join_files_and_never_forgets_a_vote(farm: Cluster
     assert "knows start " in said.read_text()
     assert "raftctl node replace n1" in said.read_text()
     assert stores().keys() == {"n2", "n3"}
+
+    # It comes back under its name as another store. A member that is up is not replaced.
+    old_id, replace = read(farm.home / "n1.join").store_id, ("--join-file", "n2.join", "node", "replace")
+    farm.run(*replace, "n3", "n3", code=ExitCode.REJECTED)
+    farm.run("--join-file", "n2.join", "cluster", "wait", "--for", "leader")
+    with ThreadPoolExecutor(1) as pool:
+        replacing = pool.submit(farm.json, *replace, "n1", "n1")
+        wait_until(lambda: read(farm.home / "n1.join").address, COMMAND_TIMEOUT_S, "the file is replaced")
+        start("n1")
+        added = replacing.result()
+    assert sorted(added["voters"]) == ["n1", "n2", "n3"]
+    assert int(added["store_id"], 16) != old_id
 
 
 @pytest.mark.nightly  # test_encryption.py invites both, and tests/app/test_worker_server.py has the refusals

@@ -25,7 +25,7 @@ from raftctl.commands.node.eligibility import drained
 from raftctl.discovery import defaults
 from raftctl.discovery.choice import address_variable, chosen_address, default_cluster, resolve_cluster
 from raftctl.discovery.cluster_files import ClusterDirectory, cluster_names
-from raftctl.discovery.cluster_record import ClusterRecord
+from raftctl.discovery.cluster_record import ClusterRecord, NodeRecord
 from raftctl.errors import CliError, UsageError
 from raftd.errors import ExitCode
 
@@ -80,6 +80,16 @@ LogFormat = Annotated[
         help="Log files of the nodes: text, or json for an object per line; a new cluster writes text.",
     ),
 ]
+MemberHosts = Annotated[
+    str | None, typer.Option(metavar="m1,m2,m3", help="Start the members on these hosts, over ssh.")
+]
+WorkerHosts = Annotated[
+    str | None, typer.Option(metavar="w1,w2", help="With --hosts: start a worker on each of these.")
+]
+Raftd = Annotated[
+    str | None,
+    typer.Option("--raftd", metavar="PATH", help="The program on the hosts: ssh activates no environment."),
+]
 Wait = Annotated[bool, typer.Option("--wait/--no-wait", help="Wait until the cluster is ready.")]
 
 
@@ -89,6 +99,9 @@ async def up(
     cluster_name: Name = None,
     nodes: NodeCount = None,
     workers: WorkerCount = None,
+    hosts: MemberHosts = None,
+    worker_hosts: WorkerHosts = None,
+    raftd: Raftd = None,
     slots: Slots = None,
     allow: Allow = None,
     fault_injection: FaultInjection = None,
@@ -120,6 +133,7 @@ async def up(
     Examples:
       raftctl cluster up -n 5
       raftctl cluster up test --slots 4 --allow none
+      raftctl cluster up farm --hosts m1,m2,m3 --worker-hosts w1,w2
       raftctl cluster up again --from monday.backup
     """
     check_kinds(allow or ())
@@ -144,6 +158,8 @@ async def up(
         metrics=metrics,
         log_format=log_format,
         backup=backup,
+        hosts=_on_hosts(hosts, worker_hosts),
+        raftd=raftd,
     )
     restore_s = 0.0 if from_ is None else from_.stat().st_size / RESTORED_BYTES_PER_S
     with launching(asked, TIMEOUT_S + WORKER_TIMEOUT_S * (workers or 0) + restore_s) as launcher:
@@ -152,6 +168,17 @@ async def up(
         runs_programs = "shell" in launcher.directory.require().options.allow
         first = ("raftctl run echo hello" if runs_programs else "raftctl submit noop --wait", *FIRST_COMMANDS)
         say(asked, "try: " + "\n     ".join(first if from_ is None else RESTORED_COMMANDS))
+
+
+def _on_hosts(members: str | None, workers: str | None) -> tuple[NodeRecord, ...]:
+    """Return the nodes that ``--hosts`` and ``--worker-hosts`` name."""
+    if members is None:
+        if workers is not None:
+            raise UsageError("--worker-hosts needs --hosts", "--hosts m1,m2,m3 --worker-hosts w1,w2")
+        return ()
+    from raftctl.cluster.hosts import new_nodes  # slow to import
+
+    return tuple(new_nodes(members.split(","), workers.split(",") if workers else ()))
 
 
 app.command()(join_files.prepare)
@@ -169,7 +196,7 @@ async def down(
     cluster_name: Name = None,
     all_: Annotated[bool, typer.Option("--all", help="Delete all local clusters.")] = False,
     purge: Annotated[
-        bool, typer.Option("--purge", help="Delete clusters even if their files are damaged.")
+        bool, typer.Option("--purge", help="Delete clusters even if files are damaged, or hosts are gone.")
     ] = False,
 ) -> None:
     """Stop a cluster and delete its data.
@@ -245,6 +272,7 @@ async def restart(
     fault_injection: FaultInjection = None,
     metrics: Metrics = None,
     log_format: LogFormat = None,
+    raftd: Raftd = None,
 ) -> None:
     """Restart all nodes, and change their options if you name some.
 
@@ -259,7 +287,12 @@ async def restart(
     check_kinds(allow or ())
     kinds = tuple(allow) if allow else None
     change = UpRequest(
-        slots=slots, allow=kinds, fault_injection=fault_injection, metrics=metrics, log_format=log_format
+        slots=slots,
+        allow=kinds,
+        fault_injection=fault_injection,
+        metrics=metrics,
+        log_format=log_format,
+        raftd=raftd,
     )
     with launching(asked) as launcher:
         around = partial(drained, asked, client, launcher.directory) if drain else nullcontext
@@ -307,7 +340,8 @@ async def _report(asked: Invocation, launcher: Launcher, start: Awaitable[Outcom
     took_s, directory = time.monotonic() - began_s, launcher.directory
     record = directory.require()
     size = count_of(len(record.members), "node")
-    size += f" and {count_of(len(record.workers), 'worker')}" if record.workers else ""
+    workers = {node.name for node in record.workers} - {one.node for one in outcome.failures}
+    size += f" and {count_of(len(workers), 'worker')}" if workers else ""
     if outcome.created:
         done = f"{size} up in {took_s:.1f} s"
     elif outcome.started:

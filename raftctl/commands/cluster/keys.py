@@ -12,6 +12,7 @@ from raftctl.cli.output import emit, progress, say
 from raftctl.client.async_client import AsyncClient
 from raftctl.client.polling import Wait
 from raftctl.cluster import join_files
+from raftctl.cluster.launcher import Launcher
 from raftctl.commands.cluster.join_files import member_words, used_file
 from raftctl.discovery.cluster_files import ClusterDirectory
 from raftctl.discovery.locks import exclusive
@@ -40,6 +41,10 @@ async def renew_key(asked: Invocation, client: AsyncClient) -> None:
     async def lacks() -> str:
         nonlocal stored
         step = await client.admin.renew_key(stored, timeout_s=STEP_S)
+        if client.cluster:
+            await Launcher(
+                ClusterDirectory(client.cluster)
+            ).look()  # this copies the members' files from their hosts
         stored = _store(asked, client, step.certificates)
         if step.ended:
             return ""

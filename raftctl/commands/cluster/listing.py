@@ -1,5 +1,6 @@
 """``raftctl cluster list`` and ``cluster info``: what the files and processes of local clusters show."""
 
+import asyncio
 from typing import Any
 
 from raftctl import views
@@ -7,6 +8,7 @@ from raftctl.cli.options import Invocation
 from raftctl.cli.output import emit
 from raftctl.client.async_client import AsyncClient
 from raftctl.client.routing.survey import leading
+from raftctl.cluster.launcher import Launcher
 from raftctl.cluster.ports import metrics_address
 from raftctl.commands.cluster.local import Name
 from raftctl.discovery.choice import chosen_address, default_cluster
@@ -22,7 +24,7 @@ async def list_(asked: Invocation) -> None:
       raftctl cluster list
       raftctl cluster list -o name
     """
-    rows = [_list_row(name) for name in cluster_names()]
+    rows = await asyncio.gather(*map(_list_row, cluster_names()))
 
     def draw() -> Any:
         table = views.style.table("Local clusters", "NAME", "STATE", ">NODES", ">RUNNING", "CREATED", "")
@@ -69,7 +71,7 @@ async def info(asked: Invocation, client: AsyncClient, cluster_name: Name = None
     emit(asked, found, [found["cluster"]], draw)
 
 
-def _list_row(name: str) -> dict[str, Any]:
+async def _list_row(name: str) -> dict[str, Any]:
     directory = ClusterDirectory(name)
     row: dict[str, Any] = {
         "name": name,
@@ -89,6 +91,7 @@ def _list_row(name: str) -> dict[str, Any]:
             "created_at": None,
             "old_version": False,
         }
+    await Launcher(directory).look()
     states = [directory.state(node) for node in record.names]
     return {
         **row,
@@ -102,6 +105,7 @@ def _list_row(name: str) -> dict[str, Any]:
 
 async def _info(directory: ClusterDirectory, client: AsyncClient) -> dict[str, Any]:
     record = directory.require()
+    await Launcher(directory).look()
     options, leader = record.options, leading((await client.admin.node_infos()).values())
     return {
         "cluster": directory.name,
@@ -112,7 +116,7 @@ async def _info(directory: ClusterDirectory, client: AsyncClient) -> dict[str, A
         "directory": str(directory.path),
         "join_file": str(directory.newest_join_file(record)),
         "options": {
-            "slots": options.slots,
+            "slots": "all cores" if options.slots is None else options.slots,
             "allow": list(options.allow),
             "fault_injection": options.fault_injection,
             "metrics": options.metrics,
@@ -143,8 +147,8 @@ def node_rows(directory: ClusterDirectory, record: ClusterRecord) -> list[dict[s
             "state": status.word,
             "pid": status.pid,
             "started_at": status.started_at,
-            "data_dir": str(directory.data(node.name)),
-            "log_file": str(directory.log(node.name)),
+            "data_dir": None if node.ssh else str(directory.data(node.name)),
+            "log_file": None if node.ssh else str(directory.log(node.name)),
             "metrics": f"http://{metrics_address(node)}/metrics" if record.options.metrics else None,
         }
         for node, status in statuses.items()

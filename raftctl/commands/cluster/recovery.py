@@ -18,7 +18,7 @@ from raftctl.commands.cluster.local import Name, launching
 from raftctl.discovery.cluster_files import ClusterDirectory
 from raftctl.discovery.cluster_record import ClusterRecord
 from raftctl.discovery.process import ProcessState
-from raftctl.errors import CliError
+from raftctl.errors import CliError, UsageError
 
 
 async def recover(
@@ -53,6 +53,11 @@ async def recover(
     with launching(asked) as launcher:
         directory = launcher.directory
         record = directory.require(may_be_old=True)
+        if record.on_hosts:
+            raise UsageError(
+                f"the data directories of {record.name} are on its hosts, below ~/.local/state/raftd",
+                "stop it, copy them to one machine, and type there: raftd recover DIR... --into FILE",
+            )
         if record.is_old and force and not dry_run and (stopped := await launcher.stop()):
             say(asked, f"{directory.name}: stopped {', '.join(stopped)}")
         directories = _directories(directory, record, [node for node in lost.split(",") if node])

@@ -118,6 +118,10 @@ async def _add_cuts(
 ) -> None:
     """Add cuts, and print the result. With `clear`, remove all earlier cuts."""
     record = directory.require()
+    if record.on_hosts:
+        raise CliError(
+            "connections between hosts cannot be cut", "raftctl node pause NODE, or raftctl kill NODE"
+        )
     if not record.options.fault_injection:
         problem = f"cluster {record.name!r} was started without fault injection"
         raise CliError(problem, "raftctl cluster restart --fault-injection")
@@ -143,7 +147,7 @@ async def _report(
     """Print which connections are cut now, and "healed" if one of the cuts in `before` is gone."""
     record, pairs = directory.require(), _active_cuts(directory)
     # A node reads the file of cuts for its answer. So a new cut appears in its timeline now, not with its next message.
-    running = [node for node in record.nodes if directory.status(node.name).word == "running"]
+    running = [node for node in record.nodes if directory.status(node.name).word in ("running", "unknown")]
     timeout_s = asked.timeout_s(ANSWER_S)
     answers = await asyncio.gather(
         *(answer_of(client, node.name if node.worker else node.address, timeout_s) for node in running)

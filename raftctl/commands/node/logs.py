@@ -2,6 +2,7 @@
 
 import asyncio
 import os
+from contextlib import closing
 from pathlib import Path
 from typing import Annotated, BinaryIO
 
@@ -40,7 +41,14 @@ async def logs(
       raftctl node logs leader -n 100
     """
     directory = ClusterDirectory(asked.cluster_name())
-    name = await local_name(asked, client, directory.require(), node)
+    record = directory.require()
+    name = await local_name(asked, client, record, node)
+    if record.on_hosts:
+        from raftctl.cluster.hosts import Hosts  # slow to import
+
+        with closing(Hosts(directory, record, lambda _: None)) as hosts:
+            await hosts.print_log(name, lines, show_log, follow=follow)
+        return
     position = print_log(directory.log(name), lines)
     if follow:
         await follow_log(directory.log(name), position)

@@ -10,7 +10,7 @@ import re
 import shlex
 import time
 from collections.abc import AsyncIterator, Iterator, Mapping
-from contextlib import asynccontextmanager, contextmanager, suppress
+from contextlib import asynccontextmanager, contextmanager, nullcontext, suppress
 from pathlib import Path
 from typing import Annotated
 
@@ -27,6 +27,7 @@ from raftctl.client.nodes import Membership
 from raftctl.client.polling import Wait
 from raftctl.cluster import membership
 from raftctl.cluster.launcher import Launcher
+from raftctl.cluster.start_errors import HostsFailed
 from raftctl.commands.cluster.join_files import member_words, used_file
 from raftctl.commands.cluster.local import launching, local_directory
 from raftctl.commands.node.names import Node
@@ -113,11 +114,14 @@ async def replace(
 
     The old node may be down. It is removed when the new node becomes a voter.
 
+    If both have the same name, for example after a new disk, the old one must be down, and is removed first.
+
     If the cluster runs on other machines, the command prints how to start the new node there, and waits for it.
 
     Examples:
       raftctl node replace n2
       raftctl node replace n2 n7
+      raftctl node replace m2 m2
     """
     await add(asked, client, new, replaced=old, at=at, keep_data=keep_data)
 
@@ -178,15 +182,20 @@ async def remove(
         else:
             if not members.leads and not force:
                 raise await client.admin.why_no_leader()
+            is_dead = False
             if launcher and local:
-                await launcher.stop([name])
+                with (
+                    suppress(HostsFailed) if force else nullcontext()
+                ):  # --force is also for a host that is gone
+                    await launcher.stop([name])
+                    is_dead = True
             elif not force and (info := await membership.answer_of(client, name)):
                 advice = f"stop raftd there, then {_command(asked, words)}; or lock it out with --force"
                 raise CliError(f"the worker {name} is running at {info.address}", advice, ExitCode.REJECTED)
             if force:
                 await _lock_out(asked, client, wait, name)
-            if local or not force:
-                await membership.remove_worker(client, wait, name, is_dead=local is not None)
+            if is_dead or not force:
+                await membership.remove_worker(client, wait, name, is_dead=is_dead)
         kept = await launcher.remove(name, keep_data=keep_data) if launcher and local else None
     value = {
         "cluster": client.cluster,
@@ -221,12 +230,14 @@ def _check_new_node(asked: Invocation, name: str | None, at: str | None, words: 
     """Raise UsageError if the name or the address of a new node is missing or wrong. `words` are the command."""
     if name == "":  # usually from a shell variable that is not set
         raise UsageError("the name of the new node is empty", command_line([*words.split(), "NAME"]))
-    if asked.address is None:
-        if at is not None:
-            raise UsageError("--at is only for clusters on other machines", "leave out --at")
-    elif name is None:
-        raise UsageError("a node on another machine needs a name", command_line([*words.split(), "NAME"]))
-    elif at is not None and not re.fullmatch(r"\S+:[0-9]+", at):
+    if asked.address is None and at is not None:
+        raise UsageError("--at is only for clusters that raftctl has not started", "leave out --at")
+    if name is None and (asked.address is not None or any(node.ssh for node in _local_nodes(asked).values())):
+        same = "; NAME may be the old name" * words.startswith("node replace")
+        raise UsageError(
+            "a node on another machine needs a name", command_line([*words.split(), "NAME"]) + same
+        )
+    if at is not None and not re.fullmatch(r"\S+:[0-9]+", at):
         raise UsageError(f"--at {at} is not an address", "--at HOST:PORT")
 
 
@@ -244,16 +255,28 @@ async def _add_member(
     began_s, local_nodes, members = time.monotonic(), _local_nodes(asked), await client.admin.members()
     if local_nodes and name not in local_nodes:
         membership.check_name_is_free(members, name)
-    old = "" if replaced is None else await _old_member(client, members, local_nodes, replaced, name)
-    words = (f"node replace {old} {name}" if old else f"node add {name}").strip()
+    keeps_name = replaced == name
+    old = (
+        ""
+        if replaced is None or keeps_name
+        else await _old_member(client, members, local_nodes, replaced, name)
+    )
+    if keeps_name and not local_nodes:
+        at = at or _former_address(members, name)
+        if not at:
+            await membership.check_member(client, members, name)
+    words = (f"node replace {old or name} {name}" if old or keeps_name else f"node add {name}").strip()
     words += " --learner" * learner + " --keep-data" * keep_data + (f" --at {at}" if at else "")
     address = at or f"{name}:{DEFAULT_PORT}"
+    if keeps_name:
+        members = await _free_name(asked, client, words, name, address, keep_data=keep_data)
     if not local_nodes and not members.member(name):
         file = _write_join_file(asked, name, address, members)
         if not await membership.answer_of(client, address):
+            empty = ", with an empty data directory" * keeps_name
             output.say(
                 asked,
-                f"copy {file} to the machine of {name}, and type there:\n  raftd run --join-file {file}",
+                f"copy {file} to the machine of {name}, and type there{empty}:\n  raftd run --join-file {file}",
             )
     async with _starting(asked, words, name, old=old) as (launcher, wait, node):
         name, address = (node.name, node.address) if node else (name, address)
@@ -267,7 +290,7 @@ async def _add_member(
         "address": address,
         "role": role,
         "index": added.index,
-        "replaced": old or None,
+        "replaced": name if keeps_name else old or None,
         "data_dir": kept and str(kept),
         "voters": _voters(added.members),
         "elapsed_ms": round(took_s * 1000),
@@ -279,6 +302,48 @@ async def _add_member(
     _note_old_secrets(asked, old)
     if not learner:
         _note_even_voters(asked, added.members)
+
+
+def _former_address(members: Membership, name: str) -> str | None:
+    """Return the address of a member that gets a new store. If an interrupted command has removed it, read its file."""
+    if (member := members.member(name)) is not None:
+        return member.address
+    path = Path(f"{name}.join")
+    return join_file.read(path).address if path.exists() else None
+
+
+async def _free_name(
+    asked: Invocation, client: AsyncClient, words: str, name: str, address: str, *, keep_data: bool
+) -> Membership:
+    """Remove the member `name`, so that a new store can have its name. Return the members afterwards.
+
+    A node with an empty disk has forgotten its votes and its log, so it must never get the old store id. It joins as a
+    learner with a new one. Both cannot be members at once, because blobs and output are found by the node's name.
+    """
+    members, local_nodes = await client.admin.members(), _local_nodes(asked)
+    old, local = members.member(name), local_nodes.get(name)
+    if keep_data:
+        raise UsageError(
+            "--keep-data needs another name for the new node", f"raftctl node replace {name} NEW"
+        )
+    if local_nodes and (local is None or local.worker):
+        await membership.check_member(client, members, name)
+    info = old and await membership.answer_of(client, old.address, membership.SLOW_ANSWER_S)
+    is_up = old is not None and info is not None and info.store_id == old.store_id
+    if (local and not local.joined) or (old and old.promote and is_up):
+        return members  # an interrupted command has done this already
+    if is_up:
+        advice = f"if its data is damaged, stop it first; to move it: raftctl node replace {name} NEW"
+        raise CliError(f"{name} is up, and has its data", advice, ExitCode.REJECTED)
+    if not local_nodes:  # do this first: it fails if the join file of this command cannot add members
+        _write_join_file(asked, name, address, members, is_again=True)
+    with _changing(asked, words, BY_HAND_TIMEOUT_S) as (launcher, wait):
+        wake = find_endpoints(asked.cluster, asked.address).wake
+        members = await membership.remove_member(client, wait, name, wake=wake)
+        if launcher:
+            await launcher.empty(name)
+        await membership.wait_until_forgotten(client, wait, name)
+    return members
 
 
 async def _old_member(
@@ -342,8 +407,12 @@ async def _starting(
             yield launcher, wait, node
 
 
-def _write_join_file(asked: Invocation, name: str, address: str, members: Membership) -> Path:
+def _write_join_file(
+    asked: Invocation, name: str, address: str, members: Membership, *, is_again: bool = False
+) -> Path:
     """Write the join file of a new member, and return its path. If the command is repeated, the file exists already.
+
+    With `is_again`, replace the file of an earlier member with this name, which contains its store id.
 
     Raises:
         UsageError: the command does not use the join file of a member.
@@ -354,12 +423,17 @@ def _write_join_file(asked: Invocation, name: str, address: str, members: Member
     if own.role != join_file.MEMBER:
         problem = f"{own_path} has no key to sign the certificate of a new node"
         raise UsageError(problem, "the join file of a member")
-    content = own.for_new_member(name, address, member_words(members))
-    if not path.exists():
-        with naming_file(path):
-            join_file.write(path, content)
-    elif msgspec.structs.replace(join_file.read(path), members=content.members) != content:
-        raise CliError(f"{path} exists already, and is not for this node", f"mv {path} another-name")
+    others = tuple(word for word in member_words(members) if not word.startswith(f"{name}="))
+    content = own.for_new_member(name, address, others or member_words(members))
+    found = join_file.read(path) if path.exists() else None
+    if found is not None and msgspec.structs.replace(found, members=content.members) == content:
+        return path
+    if found is not None:
+        if not is_again or (found.cluster_id, found.role, found.name) != (own.cluster_id, own.role, name):
+            raise CliError(f"{path} exists already, and is not for this node", f"mv {path} another-name")
+        output.say(asked, f"note: {path} is replaced; the old file cannot start {name} again")
+    with naming_file(path):
+        join_file.write(path, content, replace=found is not None)
     return path
 
 

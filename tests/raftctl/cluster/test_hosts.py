@@ -1,0 +1,134 @@
+"""``cluster up --hosts``, with a stand-in for ssh that runs a local shell. tests/e2e/ssh.py has a real one."""
+
+import os
+import re
+import shutil
+import sys
+from pathlib import Path
+
+import pytest
+
+from raftctl.discovery.cluster_files import ClusterDirectory
+from raftd import __version__
+from raftd.errors import ExitCode
+from tests.raftctl.cluster.conftest import Raftctl
+from tests.support import free_port
+
+SSH = """#!/bin/sh
+if [ "$1" = -G ]; then
+    case ${2#*@} in a | alias) echo hostname 127.0.0.1 ;; *) echo "hostname 127.0.0.$(printf %d "'${2#*@}")" ;; esac
+    exit
+fi
+while [ "${1#-}" != "$1" ]; do shift; done
+export HOME="$HOSTS/home" HOST="${1#*@}"
+unset XDG_STATE_HOME
+shift
+if [ -e "$HOSTS/$HOST.refusal" ]; then echo Notice >&2; cat "$HOSTS/$HOST.refusal" >&2; exit 255; fi
+printf 'Welcome!'
+exec sh -c "$*"
+"""
+"""All hosts share one home directory. The file HOST.refusal makes ssh fail."""
+
+IDLE_RAFTD = f"""#!/bin/sh
+if [ "$1" = version ]; then
+    case $HOST in old) echo raftd 0.1.0 ;; none) exit 127 ;; *) echo raftd {__version__} ;; esac
+    exit
+fi
+echo "$HOST" >>"$HOSTS/starts"
+[ "$HOST" != failing ] || {{ echo 'error: the port is in use'; exit 2; }}
+while sleep 0.2; do :; done
+"""
+"""A node that never answers."""
+
+
+@pytest.fixture
+def hosts(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
+    """Return the directory with the stand-ins and the home of the hosts."""
+    found = tmp_path / "the hosts' files"
+    (found / "home").mkdir(parents=True)
+    for path, text in (("ssh", SSH), ("home/idle", IDLE_RAFTD)):
+        (found / path).write_text(text)
+        (found / path).chmod(0o700)
+    monkeypatch.setenv("HOSTS", str(found))
+    monkeypatch.setenv(
+        "PATH", os.pathsep.join((str(found), str(Path(sys.executable).parent), os.environ["PATH"]))
+    )
+    return found
+
+
+def pids(raftctl: Raftctl) -> list[int | None]:
+    return [node["pid"] for node in raftctl("cluster info -o json").value["nodes"]]
+
+
+def test_a_node_runs_on_a_host(hosts: Path, raftctl: Raftctl) -> None:
+    raftctl(f"cluster up --hosts anna@a:{free_port()} --slots 0")
+    assert " serves on " in raftctl("node logs a").out
+    (join_file,) = hosts.glob("home/.local/state/raftd/c-*/a/node.join")
+    assert raftctl("kill leader").out == "killed a\n"
+    assert raftctl("cluster list -o json").value[0]["state"] == "stopped"
+    # Only the launcher can know that a single member had data.
+    shutil.rmtree(join_file.parent / "data")
+    assert "is missing or empty" in raftctl("node start a", ExitCode.ERROR).err
+    raftctl("cluster down")
+    assert not list(hosts.glob("home/.local/state/raftd/*"))
+
+
+def test_each_host_that_fails_its_check_gets_a_line_and_nothing_is_started(
+    hosts: Path, raftctl: Raftctl, directory: ClusterDirectory
+) -> None:
+    (hosts / "silent.refusal").write_text("ssh: Connection timed out")
+    (hosts / "password.refusal").write_text("Permission denied (password).")
+    ran = raftctl(
+        "cluster up --hosts a,silent,password,old --worker-hosts none --raftd ./idle", ExitCode.ERROR
+    )
+    assert re.findall(r"^  (\w+): .*; try: (\S+)", ran.err, re.MULTILINE) == [
+        ("silent", "ssh"),
+        ("password", "ssh-copy-id"),
+        ("old", "--raftd"),
+        ("none", "--raftd"),
+    ]
+    assert not directory.exists()
+    assert not (hosts / "starts").exists()
+
+
+@pytest.mark.parametrize(
+    "options",
+    [
+        "a,alias",
+        "b --worker-hosts anna@b",
+        "a,,b",
+        "-oProxyCommand=x",
+        "a:0",
+        "a -n 3",
+        "a --fault-injection",
+    ],
+)
+def test_wrong_hosts_and_options_are_refused(hosts: Path, raftctl: Raftctl, options: str) -> None:
+    raftctl(f"cluster up --hosts={options}", ExitCode.USAGE)
+
+
+def test_a_start_is_continued_and_an_unreachable_host_is_not_taken_for_stopped(
+    hosts: Path, raftctl: Raftctl
+) -> None:
+    up = f"cluster up --hosts b:{free_port()},c:{free_port()} --raftd ./idle --timeout 100ms"
+    raftctl(up, ExitCode.WAIT_TIMED_OUT)
+    first = pids(raftctl)
+    raftctl(up, ExitCode.WAIT_TIMED_OUT)
+    assert pids(raftctl) == first
+    assert None not in first
+    assert len(list(hosts.glob("home/.local/state/raftd/*"))) == 1
+    raftctl("cluster up --hosts b,d", ExitCode.REJECTED)
+
+    (hosts / "c.refusal").write_text("ssh: No route to host")
+    for line in ("kill b c", "node stop b c", "cluster restart"):
+        raftctl(line, ExitCode.UNAVAILABLE)
+    assert pids(raftctl) == [first[0], None]
+    assert "stopped b, but c may still run" in raftctl("cluster down", ExitCode.UNAVAILABLE).err
+    assert raftctl("cluster list -o json").value[0]["state"] == "unknown"
+    (hosts / "c.refusal").unlink()
+    assert pids(raftctl) == [None, first[1]]
+
+
+def test_the_first_start_ends_with_the_error_of_a_member(hosts: Path, raftctl: Raftctl) -> None:
+    ran = raftctl(f"cluster up --hosts b:{free_port()},failing --raftd ./idle", ExitCode.ERROR)
+    assert "failing exited during its start: the port is in use" in ran.err
