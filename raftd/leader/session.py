@@ -197,7 +197,7 @@ def assignment_bytes(assignment: Assignment) -> int:
     payload_bytes = len(assignment.payload)
     if assignment.payload_ref is not None:
         payload_bytes = assignment.payload_ref.size_bytes
-    return 128 + payload_bytes + sum(4 + 4 * len(text) for text in texts)
+    return 128 + payload_bytes + 4 * (len(texts) + sum(map(len, texts)))
 
 
 def message_bytes(message: AttachDown) -> int:

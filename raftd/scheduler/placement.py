@@ -53,8 +53,11 @@ class _Failures:
 
     def __init__(self) -> None:
         self._least_mib: dict[tuple[TaskClass, int], int] = {}
+        self._last: TaskClass | None = None
 
     def __contains__(self, wanted: TaskClass) -> bool:
+        if wanted is self._last:  # a plan asks again for each task that it reserves
+            return True
         if not self._least_mib:
             return False
         shape, memory_mib = _shape(wanted)
@@ -63,6 +66,7 @@ class _Failures:
     def add(self, wanted: TaskClass) -> None:
         shape, memory_mib = _shape(wanted)
         self._least_mib[shape] = memory_mib
+        self._last = wanted
 
 
 def _shape(wanted: TaskClass) -> tuple[tuple[TaskClass, int], int]:

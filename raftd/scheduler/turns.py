@@ -135,9 +135,7 @@ class Turns:
     def __iter__(self) -> Iterator[tuple[Task, TaskClass]]:
         tasks = self._state.tasks
         yield from [(tasks[task_id], wanted) for task_id, wanted in self._holders.items()]
-        while (wanted := self.slots.first()) is not None:
-            if _milli_gpus(wanted):
-                wanted = self.gpus.first() or wanted
+        while (wanted := self._next_class()) is not None:
             task_id = task_of(self._heads.pop(wanted))
             if task_id in self._holders:
                 self._advance(wanted)
@@ -151,6 +149,14 @@ class Turns:
             self.gpus.give(wanted.owner, milli_gpus)
         if wanted not in self._heads:
             self._advance(wanted)
+
+    def _next_class(self) -> TaskClass | None:
+        if len(self._heads) == 1:  # the usual case, which needs no heaps
+            return next(iter(self._heads))
+        wanted = self.slots.first()
+        if wanted is not None and _milli_gpus(wanted):
+            return self.gpus.first() or wanted
+        return wanted
 
     def _advance(self, wanted: TaskClass) -> None:
         for key in self._queues[wanted]:
