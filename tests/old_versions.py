@@ -20,6 +20,8 @@ from pathlib import Path
 
 TESTS = Path(__file__).parent
 
+VERSION_0_2_0 = "d408e5131270a0fef8161b89993941b2b04ab981"
+
 NUMBERS = "".join(f"{number}\n" for number in range(1, 301))
 """The content of the blob ``numbers``."""
 
@@ -30,11 +32,22 @@ def unpack_old_cluster(home: Path) -> Path:
     return home / "raftctl" / "default"
 
 
-def source_of(commit: str, directory: Path) -> Path:
-    """Write the source code of a commit to a directory, and return that."""
-    archive = subprocess.run(["git", "archive", commit], cwd=TESTS.parent, capture_output=True, check=True)
+def source_of(commit: str, directory: Path, *paths: str) -> Path:
+    """Write the source code of a commit, or only these paths of it, to a directory, and return that."""
+    command = ["git", "archive", commit, *paths]
+    archive = subprocess.run(command, cwd=TESTS.parent, capture_output=True, check=True)
     directory.mkdir()
     subprocess.run(["tar", "-xf", "-", "-C", directory], input=archive.stdout, check=True)
+    return directory
+
+
+def packages_of(code: str, directory: Path) -> Path:
+    """Create a directory for PYTHONPATH with only the two packages of a checkout or a commit, and return it."""
+    if not Path(code, "raftd").is_dir():
+        return source_of(code, directory, "raftd", "raftctl")
+    directory.mkdir()
+    for name in ("raftd", "raftctl"):
+        (directory / name).symlink_to(Path(code, name).absolute())
     return directory
 
 

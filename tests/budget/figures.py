@@ -6,11 +6,13 @@ import subprocess
 import sys
 import tomllib
 from collections import Counter
-from collections.abc import Iterable, Iterator
+from collections.abc import Collection, Iterator
 from pathlib import Path
 from tempfile import TemporaryDirectory
 
 import msgspec
+
+from tests.old_versions import packages_of
 
 ROOT = Path(__file__).parents[2]
 BUDGET_FILE = Path(__file__).with_name("budget.toml")
@@ -47,30 +49,24 @@ class NotCounted(Exception):
     """The counter has failed, or git does not have the revision."""
 
 
-def count(works: Iterable[str] = WORKS, code: str = str(ROOT)) -> dict[str, Cost]:
-    """Count these works. ``code`` is the directory of a checkout or a git revision; only its packages are used."""
+def count(works: Collection[str] = WORKS, code: str = str(ROOT)) -> dict[str, Cost]:
+    """Count these works. ``code`` is the directory of a checkout, or a git revision."""
     with TemporaryDirectory(prefix="budget-") as home:
-        packages = Path(home, "code")
-        packages.mkdir()
-        if Path(code, "raftd").is_dir():
-            for name in ("raftd", "raftctl"):
-                (packages / name).symlink_to(Path(code, name).absolute())
-        else:
-            archive = _run(["git", "-C", str(ROOT), "archive", code, "raftd", "raftctl"])
-            _run(["tar", "-x", "-C", str(packages)], input=archive)
+        try:
+            packages = packages_of(code, Path(home, "code"))
+        except (OSError, subprocess.CalledProcessError):
+            raise NotCounted(f"{code} is neither a checkout nor a revision of this repository") from None
         # Each task carries the environment of its submitter, so it must be the same everywhere.
         env = {f"VARIABLE_{number}": "a usual value" for number in range(30)}
         env |= {"HOME": home, "PATH": home, "PYTHONPATH": f"{packages}:{ROOT}", "PYTHONHASHSEED": "0"}
-        counts = msgspec.json.encode({name: WORKS[name][0] for name in works}).decode()
-        printed = _run([sys.executable, "-m", "tests.budget.works", counts], env=env, cwd=home)
-    return msgspec.json.decode(printed, type=dict[str, Cost])
+        counts = [f"{name}={WORKS[name][0]}" for name in works]
+        lines = _run([sys.executable, "-m", "tests.budget.works", *counts], env, home).splitlines()
+    return {name: msgspec.json.decode(line, type=Cost) for name, line in zip(works, lines, strict=True)}
 
 
-def _run(
-    command: list[str], input: bytes = b"", env: dict[str, str] | None = None, cwd: str | None = None
-) -> bytes:
+def _run(command: list[str], env: dict[str, str] | None = None, cwd: str | None = None) -> bytes:
     try:
-        return subprocess.run(command, input=input, env=env, cwd=cwd, capture_output=True, check=True).stdout
+        return subprocess.run(command, env=env, cwd=cwd, capture_output=True, check=True).stdout
     except subprocess.CalledProcessError as error:
         raise NotCounted(error.stderr.decode(errors="replace")) from None
     except FileNotFoundError as error:

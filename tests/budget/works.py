@@ -15,6 +15,7 @@ from typing import Any
 
 from raftctl import Client, RaftExecutor, Submission
 from raftctl.client.models import ArrayRange
+from raftctl.client.program import modules
 from raftctl.discovery.endpoints import Endpoints
 from raftd.app.founding import create_founder_dir
 from raftd.app.member_server import MemberServer
@@ -74,6 +75,8 @@ class Works:
         self._loop = one_thread.simulate()
         memory_grpc.use_memory()
         one_thread.replace(executor, SupervisorClient=Supervisor)
+        # The SDK would send the tests as the modules of the user's program.
+        one_thread.replace(modules, own_modules=lambda _: {}, own_path=list)
         self._servers = self._loop.run_until_complete(_start_cluster())
         endpoints = Endpoints(tuple(ADDRESSES.items()), TOKEN, signer_of(CLUSTER_ID).certificate.decode())
         self._client, self._executor = Client(endpoints), RaftExecutor(cluster=endpoints)
@@ -113,7 +116,7 @@ class Works:
     def count(self, name: str, count: int) -> dict[str, Any]:
         """Return the ``figures.Cost`` of one of the works."""
         work: Callable[[int], None] = getattr(self, name)
-        work(min(count, 4))  # this opens connections, imports modules and fills caches
+        work(count)  # this opens connections, imports modules and fills caches
         # Always begin at the same point between the periodic duties of the nodes.
         self._loop.run_until_complete(asyncio.sleep(2.1 - time.monotonic() % 2))
         messages, fsyncs = memory_grpc.Pipe.sent_count, self._fsyncs()
@@ -136,13 +139,19 @@ def _stored(number: int) -> Submission:
 
 
 def main() -> None:
-    """Print the counts of the works that the first argument names, as JSON."""
+    """Print a line of JSON for each argument, which is the name of a work, "=", and how often to do it."""
     sys.excepthook = lambda _, error, __: _fail(error)
     gc.disable()  # finalizers would run at other moments
-    works = Works()
-    counts = {name: works.count(name, count) for name, count in json.loads(sys.argv[1]).items()}
-    print(json.dumps(counts), flush=True)
-    os._exit(0)  # the replaced parts cannot stop
+    for argument in sys.argv[1:]:
+        name, count = argument.split("=")
+        # Each work gets a new cluster, so that its figure does not depend on the other works.
+        if not os.fork():
+            Path(name).mkdir()
+            os.chdir(name)
+            print(json.dumps(Works().count(name, int(count))), flush=True)
+            os._exit(0)  # the replaced parts cannot stop
+        if os.wait()[1]:
+            sys.exit(f"the work {name} has failed")
 
 
 if __name__ == "__main__":

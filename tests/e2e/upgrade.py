@@ -15,15 +15,13 @@ from pathlib import Path
 import pytest
 
 from tests.e2e.conftest import COMMAND_TIMEOUT_S, ROOT, Cluster, ClusterFactory, shell
-from tests.old_versions import source_of
+from tests.old_versions import VERSION_0_2_0, source_of
 from tests.support import wait_until
 
 pytestmark = pytest.mark.timeout(900)
 
 ROLLING_FROM = "8586d17cd7232eda9effee89848be73739d28f52"
 """The oldest commit whose nodes can be in one cluster with those of this version."""
-
-VERSION_0_2_0 = "d408e5131270a0fef8161b89993941b2b04ab981"
 
 FUNCTIONS = """
 import sys
