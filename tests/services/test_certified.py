@@ -21,7 +21,7 @@ from raftd.pb.admin_pb2_grpc import AdminStub
 from raftd.security.certificates import Signer, create_signer
 from raftd.security.encryption import Encryption, Owner, open_channel
 from raftd.services.serving import old_certificate_ends_ms
-from raftd.transport.caller import FORWARDED_KEY, Caller
+from raftd.transport.caller import FORWARDED_KEY, Caller, Purpose
 from raftd.transport.channels import LocalNode, Metadata, RemoteNode, call_metadata
 from raftd.transport.cuts import FaultTable
 from raftd.transport.member_calls import NODE_INFO
@@ -114,6 +114,28 @@ def test_a_channel_that_is_kept_connects_again_with_the_new_certificate(tmp_path
                 await caller.unary(remote, NODE_INFO, b"", 10)
             own.renew(node(Owner(2, CLUSTER), new).own)
             await caller.unary(remote, NODE_INFO, b"", 10)
+        await caller.close()
+
+    run(scenario())
+
+
+def test_channels_to_nodes_that_are_gone_are_closed(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("raftd.transport.caller.UNUSED_S", -1)
+    listen = f"127.0.0.1:{free_port()}"
+
+    async def scenario() -> None:
+        caller, remote = (
+            Caller(member_node(CLUSTER, 2, "n2"), FaultTable("n2", None)),
+            RemoteNode("n1", 1, listen),
+        )
+        async with serving(make_host(tmp_path, listen=listen)):
+            first = await caller.connect(remote, Purpose.LOGS, 10)
+            await caller.connect(remote, Purpose.BLOBS, 10)
+            assert first.get_state() is grpc.ChannelConnectivity.READY
+        await first.wait_for_state_change(grpc.ChannelConnectivity.READY)
+        with pytest.raises(PeerUnreachable):
+            await caller.connect(remote, Purpose.FORWARD, 10)
+        assert first.get_state() is grpc.ChannelConnectivity.SHUTDOWN
         await caller.close()
 
     run(scenario())
