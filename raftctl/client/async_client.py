@@ -130,16 +130,21 @@ class AsyncClient(Caller, FileTransfers):
         Raises:
             Unavailable: see `submit`.
         """
-        found, blobs = requests.messages_of(submissions, self.surroundings)
-        messages = [one for one in found if isinstance(one, pb.Submission)]
-        async with self._sender.explaining():
-            await self.calls.shared_blobs.store(blobs)
-            replies = iter(await self.calls.submit(messages, self._sender.limit_s(timeout_s)))
-        answers = [next(replies) if isinstance(one, pb.Submission) else one for one in found]
-        if accepted := next((one for one in reversed(answers) if isinstance(one, m.Accepted)), None):
-            self._note(accepted)
-            if submissions[-1].complete_output:  # the caller is going to read the output
-                self._router.connect_output()
+        messages, invalid, blobs = requests.messages_of(submissions, self.surroundings)
+        try:
+            if blobs:
+                await self.calls.shared_blobs.store(blobs)
+            answers = await self.calls.submit(messages, self._sender.limit_s(timeout_s))
+        except errors.Unavailable as failure:
+            raise await self._sender.explain(failure) from failure
+        for position in sorted(invalid):
+            answers.insert(position, invalid[position])
+        for answer in reversed(answers):
+            if isinstance(answer, m.Accepted):
+                self._note(answer)
+                if submissions[-1].complete_output:  # the caller is going to read the output
+                    self._router.connect_output()
+                break
         return answers
 
     async def submit_graph(self, graph: m.Graph, *, timeout_s: float | None = None) -> m.Accepted:
@@ -147,12 +152,14 @@ class AsyncClient(Caller, FileTransfers):
         if not graph.request_id:
             graph = replace(graph, request_id=new_request_id())
         request = pb.SubmitGraphRequest(graph=wire.graph_to_wire(graph))
-        messages = [task.submission for task in request.graph.tasks]
+        messages = dict(enumerate(task.submission for task in request.graph.tasks))
         blobs, failed = self.surroundings.add_to_all(messages, [task.submission for task in graph.tasks])
         for error in failed.values():
             raise error
-        async with self._sender.explaining():
+        try:
             await self.calls.shared_blobs.store(blobs)
+        except errors.Unavailable as failure:
+            raise await self._sender.explain(failure) from failure
         answer = await self._sender.call(
             lambda s: s.scheduler.SubmitGraph, request, timeout_s, lambda request: note_age(request.graph)
         )

@@ -2,8 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator, Callable
-from contextlib import asynccontextmanager
+from collections.abc import Callable
 
 from raftctl.client import errors
 from raftctl.client.routing import diagnosis
@@ -27,13 +26,9 @@ class Sender:
         """Return `timeout_s`, or the client's timeout if it is None."""
         return self.timeout_s if timeout_s is None else timeout_s
 
-    @asynccontextmanager
-    async def explaining(self) -> AsyncIterator[None]:
-        """If the block raises `Unavailable`, ask all nodes for the cause, and raise a more precise error."""
-        try:
-            yield
-        except errors.Unavailable as failure:
-            raise await diagnosis.explain(self.router, failure) from failure
+    async def explain(self, failure: errors.Unavailable) -> errors.RaftdError:
+        """Ask all nodes for the cause of a failure, and return a more precise error."""
+        return await diagnosis.explain(self.router, failure)
 
     async def call(
         self,
@@ -43,8 +38,10 @@ class Sender:
         before_try: Callable[[Req], None] = lambda request: None,
     ) -> Res:
         """Send a request that is safe to repeat. The arguments are those of `Router.call`."""
-        async with self.explaining():
+        try:
             return await self.router.call(pick, request, self.limit_s(timeout_s), before_try)
+        except errors.Unavailable as failure:
+            raise await self.explain(failure) from failure
 
     async def call_once(
         self,
@@ -59,4 +56,4 @@ class Sender:
         except (errors.OutcomeUnknown, errors.TransferFailed):
             raise  # these errors already say what has happened
         except errors.Unavailable as failure:
-            raise await diagnosis.explain(self.router, failure) from failure
+            raise await self.explain(failure) from failure

@@ -33,12 +33,6 @@ _NEEDS = Mirror(Needs, pb.Needs)
 _ARRAY = Mirror(m.ArrayRange, pb.Array)
 _GRAPH = Mirror(m.Graph, pb.Graph, only_message=["request_age_ms"])
 _TASK = Mirror(m.Task, pb.Task, only_record=["read"])
-_ACCEPTED = Mirror(
-    m.Accepted,
-    pb.Accepted,
-    only_record=["request_id", "task_ids"],
-    only_message=["first_task_id", "task_count"],
-)
 _AFFECTED = Mirror(m.Affected, pb.Affected, only_record=["error"], only_message=["refusal"])
 _EXECUTING = Mirror(m.ExecutingRow, pb.ExecutingRow)
 _STATUS = Mirror(m.Status, pb.StatusResponse)
@@ -185,9 +179,11 @@ def accepted(reply: pb.SubmitReply) -> m.Accepted | Exception:
     """Convert the reply to one submission to an `Accepted` or an error."""
     if reply.WhichOneof("reply") == "refusal":
         return refusal(reply.refusal)
-    first, count = reply.accepted.first_task_id, reply.accepted.task_count
-    task_ids = tuple([f"t{number}" for number in range(first, first + count)])
-    return _ACCEPTED.from_message(reply.accepted, request_id=reply.request_id, task_ids=task_ids)
+    found = reply.accepted
+    task_ids: tuple[str, ...] = ()
+    if count := found.task_count:
+        task_ids = tuple([f"t{number}" for number in range(found.first_task_id, found.first_task_id + count)])
+    return m.Accepted(reply.request_id, found.task_id, found.job_id, task_ids, found.duplicate)
 
 
 def accepted_or_raise(reply: pb.SubmitReply) -> m.Accepted:

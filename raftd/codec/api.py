@@ -7,6 +7,9 @@ differences. For example, the message ``Task`` contains the fields of two record
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
+from functools import lru_cache
+
+from msgspec.structs import replace
 
 from raftd.codec.mirror import Mirror, parse_id
 from raftd.errors import InvalidRequest
@@ -42,7 +45,7 @@ from raftd.scheduler.replies import (
     Reply,
     TaskChanged,
 )
-from raftd.scheduler.request_ids import as_chosen, graph_digest, request_digest, retry_digest
+from raftd.scheduler.request_ids import as_chosen, compared, graph_digest, request_digest, retry_digest
 from raftd.scheduler.resources import GPUS_LABEL, MEMORY_LABEL
 from raftd.scheduler.values import fill_all, task_args, task_title
 
@@ -135,11 +138,26 @@ def decode_submission(submission: pb.Submission, created_ms: int) -> Submit:
     Raises:
         InvalidRequest: the kind is missing, or an id or the condition of a dependency is invalid.
     """
+    common = pb.Submission()
+    common.CopyFrom(submission)
+    common.request_id, common.request_age_ms, common.payload = "", 0, b""
+    common.ClearField("args")
+    spec, identifying, array, after = _decode_common(common.SerializeToString(deterministic=True))
+    args, payload = tuple(submission.args[:]), submission.payload
+    digest = request_digest(replace(identifying, args=args, payload=payload), array, after)
+    spec = replace(spec, args=args, payload=payload)
+    return Submit(submission.request_id, digest, created_ms, spec, array, after)
+
+
+@lru_cache(
+    maxsize=1
+)  # a client often sends thousands of submissions that differ only in arguments and payloads
+def _decode_common(data: bytes) -> tuple[TaskSpec, TaskSpec, ArraySpec | None, tuple[Dependency, ...]]:
+    """Return the spec of an encoded submission, the part of it that its digest covers, its array and dependencies."""
+    submission = pb.Submission.FromString(data)
     spec = _decode_spec(submission)
     array = _ARRAY.from_message(submission.array) if submission.HasField("array") else None
-    after = _decode_dependencies(submission.after)
-    digest = request_digest(spec, array, after)
-    return Submit(submission.request_id, digest, created_ms, spec, array, after)
+    return spec, compared(spec), array, _decode_dependencies(submission.after)
 
 
 def decode_graph(graph: pb.Graph, created_ms: int) -> SubmitGraph:
@@ -253,17 +271,20 @@ def _condition(number: int) -> Condition:
 
 def encode_submit_reply(request_id: str, reply: Reply) -> pb.SubmitReply:
     """Return the answer to a submission."""
-    request_id = as_chosen(request_id)
+    message = pb.SubmitReply(request_id=as_chosen(request_id))
     if isinstance(reply, Refused):
-        return pb.SubmitReply(request_id=request_id, refusal=encode_refusal(reply))
+        message.refusal.CopyFrom(encode_refusal(reply))
+        return message
     if not isinstance(reply, Accepted):
         raise TypeError(f"unexpected reply to a Submit: {reply!r}")
-    accepted = pb.Accepted(job_id=job_name(reply.job_id), duplicate=reply.duplicate)
+    accepted = message.accepted
+    accepted.duplicate = reply.duplicate
     if reply.job_id is None:
         accepted.task_id = task_name(reply.first_task_id)
     else:
+        accepted.job_id = job_name(reply.job_id)
         accepted.first_task_id, accepted.task_count = reply.first_task_id, reply.count
-    return pb.SubmitReply(request_id=request_id, accepted=accepted)
+    return message
 
 
 def encode_purge_reply(reply: Reply) -> pb.PurgeResponse:

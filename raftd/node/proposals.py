@@ -52,6 +52,7 @@ from raftd.scheduler.commands import (
 )
 from raftd.scheduler.machine import StateMachine
 from raftd.scheduler.member_rules import check_change
+from raftd.scheduler.merging import submission_count
 from raftd.scheduler.replies import Reply
 
 MAX_BATCH_BYTES = 768 * 1024
@@ -96,6 +97,7 @@ class Proposal:
         append_at: the loop time until which it can wait for other proposals, to share an entry with them.
         appended: whether it is in the log. Then the next leader may commit it, even if this node loses the leadership.
         upkeep: whether it was queued with priority.
+        count: how many commands it has in the queue. Each merged submission counts, because each takes its time.
     """
 
     commands: tuple[Command, ...]
@@ -105,6 +107,7 @@ class Proposal:
     append_at: float = 0.0
     appended: bool = False
     upkeep: bool = False
+    count: int = 0
 
 
 @dataclass(slots=True, eq=False)
@@ -154,7 +157,7 @@ class Proposals:
             TooManyUncommitted: too many client proposals are queued.
         """
         if is_upkeep(proposal.commands):
-            proposal.upkeep = True
+            proposal.upkeep, proposal.count = True, len(proposal.commands)
             self._upkeep.append(proposal)
             self._append_at = min(self._append_at, proposal.append_at)
             return
@@ -163,6 +166,7 @@ class Proposals:
                 f"{self._clients_bytes} bytes wait to be proposed; the limit is {MAX_QUEUED_BYTES}",
                 try_="try again in a moment",
             )
+        proposal.count = sum(map(submission_count, proposal.commands))
         self._clients_bytes += proposal.size_bytes
         self._clients.append(proposal)
         self._append_at = min(self._append_at, proposal.append_at)
@@ -175,7 +179,7 @@ class Proposals:
             while queue:
                 proposal = queue[0]
                 if batch and (
-                    size + proposal.size_bytes > MAX_BATCH_BYTES or commands + len(proposal.commands) > limit
+                    size + proposal.size_bytes > MAX_BATCH_BYTES or commands + proposal.count > limit
                 ):
                     return batch
                 queue.popleft()
@@ -190,7 +194,7 @@ class Proposals:
                     continue
                 batch.append(proposal)
                 size += proposal.size_bytes
-                commands += len(proposal.commands)
+                commands += proposal.count
         self._append_at = math.inf
         return batch
 

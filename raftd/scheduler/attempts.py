@@ -46,6 +46,7 @@ from raftd.scheduler.replies import (
     CHANGE_TO,
     Accepted,
     Assigned,
+    Merged,
     Occupied,
     Refused,
     Reply,
@@ -313,14 +314,17 @@ def occupy(ctx: ApplyContext, command: Occupy) -> Reply:
 def occupy_new(ctx: ApplyContext, command: OccupyNew) -> Reply:
     """Start an attempt of a task that a submission in the same entry has just created."""
     made = ctx.replies[command.position] if 0 <= command.position < len(ctx.replies) else None
+    offset = command.offset
+    if isinstance(made, Merged) and 0 <= offset < len(made.replies):
+        made, offset = made.replies[offset], 0
     if not isinstance(made, Accepted) or made.duplicate:
         return _refuse_for_now(f"command {command.position} of this entry has created no task")
-    if not 0 <= command.offset < made.count:
+    if not 0 <= offset < made.count:
         return _refuse_for_now(
             f"command {command.position} of this entry has created only {made.count} tasks, so none has the "
-            f"offset {command.offset}"
+            f"offset {offset}"
         )
-    task_id = made.first_task_id + command.offset
+    task_id = made.first_task_id + offset
     place = (command.node, command.incarnation, command.slot, command.extra_slots)
     return occupy(ctx, Occupy(task_id, *place, seal=command.seal))
 

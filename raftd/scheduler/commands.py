@@ -79,6 +79,17 @@ class RegisterNode(Record, tag=1):
     ends_at_ms: int = 0
 
 
+class Variant(Record):
+    """A further submission in a ``Submit``: the fields in which it differs from the first one (``merging``)."""
+
+    request_id: str
+    digest: bytes
+    created_ms: int
+    args: tuple[str, ...] = ()
+    payload: bytes = b""
+    payload_ref: BlobRef | None = None
+
+
 class Submit(Record, tag=2):
     """Create one task, or an array of tasks as one job. The whole request is accepted or refused.
 
@@ -88,6 +99,7 @@ class Submit(Record, tag=2):
             not say how old the id is.
         payload_holders: the nodes that have stored the payload, if it is a blob.
         schedule: for a spec with ``cron``, what the leader has found: its first dates and its invitation.
+        variants: further submissions. Each is accepted or refused by itself, and the reply is a ``Merged``.
     """
 
     request_id: str
@@ -98,6 +110,12 @@ class Submit(Record, tag=2):
     after: tuple[Dependency, ...] = ()
     payload_holders: tuple[str, ...] = ()
     schedule: Schedule | None = None
+    variants: tuple[Variant, ...] = ()
+
+    @property
+    def requests(self) -> tuple[Submit | Variant, ...]:
+        """For each submission, the record with its request id."""
+        return (self, *self.variants)
 
 
 class GraphEdge(Record):
@@ -163,7 +181,7 @@ class OccupyNew(Record, tag=10):
     Attributes:
         position: position of the Submit in the batch, from 0. If that Submit was refused or was a repetition, this
             command is refused.
-        offset: position of the task among those of the submission, from 0.
+        offset: position of the task among those of the submission, or of its submission among merged ones, from 0.
     """
 
     position: int

@@ -13,6 +13,7 @@ from bisect import bisect_left, bisect_right, insort
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass, field
 from heapq import merge
+from itertools import chain
 from typing import Any, Generic, Literal, Protocol, TypeVar
 
 from raftd.scheduler.file_names import SURROUNDINGS
@@ -162,14 +163,8 @@ def input_sizes(spec: TaskSpec) -> tuple[int, int]:
         blob_bytes = spec.payload_ref.size_bytes
     elif memory_bytes > INLINE_PAYLOAD_BYTES:
         memory_bytes, blob_bytes = 0, memory_bytes  # the leader has not stored it yet
-    memory_bytes += len(spec.name) + len(spec.owner)
-    for texts in (spec.args, spec.inputs, spec.outputs):
-        for text in texts:
-            memory_bytes += len(text)
-    for pairs in (spec.env, spec.files, spec.require):
-        for name, value in pairs:
-            memory_bytes += len(name) + len(value)
-    return memory_bytes, blob_bytes
+    texts = chain(spec.args, spec.inputs, spec.outputs, *spec.env, *spec.files, *spec.require)
+    return memory_bytes + len("".join(texts)) + len(spec.name) + len(spec.owner), blob_bytes
 
 
 @dataclass(slots=True)

@@ -39,20 +39,7 @@ def refuse_spec(spec: TaskSpec, settings: Settings) -> Refused | None:
     """Check a spec against the limits, not against the state. Return why it is refused, or None."""
     if not 0 < len(spec.kind) <= MAX_KIND_CHARS:
         return Refused("invalid_request", f"the name of a task kind has 1 to {MAX_KIND_CHARS} characters")
-    if len(spec.payload) > settings.max_payload_bytes:
-        return Refused(
-            "payload_too_large",
-            f"the payload has {len(spec.payload)} bytes, the limit is {settings.max_payload_bytes}",
-            "store large inputs as blobs and pass the reference",
-        )
-    text_bytes = len(encode(spec)) - len(spec.payload)
-    if text_bytes > settings.max_args_bytes:
-        return Refused(
-            "payload_too_large",
-            f"the task has {text_bytes} bytes without its payload, the limit is {settings.max_args_bytes}",
-            "pass large inputs as the payload or as a blob",
-        )
-    refusal = refuse_priority(spec.priority)
+    refusal = refuse_sizes((spec,), settings) or refuse_priority(spec.priority)
     if refusal is not None:
         return refusal
     if not 0 <= spec.retries <= MAX_RETRIES:
@@ -76,6 +63,25 @@ def refuse_spec(spec: TaskSpec, settings: Settings) -> Refused | None:
     if not 0 <= spec.grace_ms <= MAX_GRACE_MS:
         return Refused("invalid_request", "the grace of a task is at most 10 minutes", "--grace 2m")
     return None if spec.needs is None else refusal_of(check_needs, spec.needs)
+
+
+def refuse_sizes(specs: Iterable[TaskSpec], settings: Settings) -> Refused | None:
+    """Return why one of these specs is too large, or None."""
+    for spec in specs:
+        if len(spec.payload) > settings.max_payload_bytes:
+            return Refused(
+                "payload_too_large",
+                f"the payload has {len(spec.payload)} bytes, the limit is {settings.max_payload_bytes}",
+                "store large inputs as blobs and pass the reference",
+            )
+        text_bytes = len(encode(spec)) - len(spec.payload)
+        if text_bytes > settings.max_args_bytes:
+            return Refused(
+                "payload_too_large",
+                f"the task has {text_bytes} bytes without its payload, the limit is {settings.max_args_bytes}",
+                "pass large inputs as the payload or as a blob",
+            )
+    return None
 
 
 def refusal_of(check: Callable[[T], None], value: T) -> Refused | None:
@@ -150,7 +156,9 @@ def refuse_queue(state: State, count: int) -> Refused | None:
     )
 
 
-def refuse_inputs(state: State, specs: Iterable[TaskSpec], values_bytes: int = 0) -> Refused | None:
+def refuse_inputs(
+    state: State, specs: Iterable[TaskSpec], values_bytes: int = 0, *, can_split: bool = False
+) -> Refused | None:
     """Return why there is no room for the inputs of new tasks, or None.
 
     Accept any inputs if no other task is waiting or running. Otherwise, a low limit could refuse them for ever.
@@ -158,10 +166,11 @@ def refuse_inputs(state: State, specs: Iterable[TaskSpec], values_bytes: int = 0
     Args:
         specs: the specs of the new tasks.
         values_bytes: the size of the values that the tasks have in addition.
+        can_split: whether the tasks can also be accepted one by one. Then the limits hold for them in any case.
     """
     inputs, settings = state.indexes.inputs, state.settings
     memory_bytes, blob_bytes = inputs.memory_bytes, inputs.blob_bytes
-    if not memory_bytes + blob_bytes:
+    if not memory_bytes + blob_bytes and not can_split:
         return None
     memory_bytes += values_bytes
     for array in state.arrays.values():

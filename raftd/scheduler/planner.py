@@ -463,9 +463,9 @@ def place_new_tasks(
     commands: list[OccupyNew] = []
     for _, position, command in sorted(submits, key=lambda submit: submit[:2]):
         array, wanted = command.array, class_of(command.spec)
-        count = (
-            1 if array is None else min(array.size, array.max_running or array.size, state.settings.max_array)
-        )
+        count = len(command.requests)
+        if array is not None:
+            count = min(array.size, array.max_running or array.size, state.settings.max_array)
         for offset in range(count):
             place = ranking.take(wanted)
             if place is None:

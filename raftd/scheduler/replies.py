@@ -72,6 +72,12 @@ class Accepted(Struct, frozen=True, gc=False):
         return range(self.first_task_id, self.first_task_id + self.count)
 
 
+class Merged(Struct, frozen=True, gc=False):
+    """The reply to a Submit with variants: one reply for each of its submissions, in order."""
+
+    replies: tuple[Accepted | Refused, ...]
+
+
 class Occupied(Struct, frozen=True, gc=False):
     """The reply to Occupy: the attempt has started on its slot, or waits until the slot is free."""
 
@@ -189,6 +195,7 @@ Reply: TypeAlias = (
     Refused
     | Registered
     | Accepted
+    | Merged
     | Occupied
     | Vacated
     | Affected

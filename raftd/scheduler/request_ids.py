@@ -15,11 +15,12 @@ from __future__ import annotations
 
 import hashlib
 from collections.abc import Sequence
+from typing import TypeAlias
 
 from msgspec import to_builtins
 from msgspec.structs import astuple, replace
 
-from raftd.scheduler.commands import GraphTask, Retry, Submit, SubmitGraph
+from raftd.scheduler.commands import GraphTask, Retry, Submit, SubmitGraph, Variant
 from raftd.scheduler.file_names import SURROUNDINGS, SURROUNDINGS_VARIABLE
 from raftd.scheduler.model import (
     ArraySpec,
@@ -31,6 +32,9 @@ from raftd.scheduler.model import (
 )
 from raftd.scheduler.replies import Accepted, Refused
 from raftd.scheduler.state import ApplyContext
+
+Identified: TypeAlias = Submit | Variant | SubmitGraph | Retry
+"""The records with a request id."""
 
 MAX_REQUEST_ID_CHARS = 128
 
@@ -67,7 +71,7 @@ def created_ms(age_ms: int, now_ms: int, settings: Settings) -> int:
     return max(1, now_ms - age_ms - min(MAX_TRANSIT_MS, settings.request_retention_ms // 2))
 
 
-def _compared(spec: TaskSpec) -> TaskSpec:
+def compared(spec: TaskSpec) -> TaskSpec:
     """Return the part of a submission that must be the same if the submission is repeated with the same request id.
 
     This is everything except the environment, the directory and the process of the submitter. A variable of the shell
@@ -75,7 +79,7 @@ def _compared(spec: TaskSpec) -> TaskSpec:
     """
     if spec.program:
         spec = replace(spec, program="")
-    if all(name != SURROUNDINGS_VARIABLE for name, _ in spec.env):
+    if SURROUNDINGS_VARIABLE not in dict(spec.env):
         return spec
     env = tuple([one for one in spec.env if one[0] != SURROUNDINGS_VARIABLE])
     return replace(spec, env=env, files=tuple([one for one in spec.files if one[0] != SURROUNDINGS]))
@@ -90,12 +94,12 @@ def request_digest(spec: TaskSpec, array: ArraySpec | None = None, after: Sequen
         listed = astuple(array)[:-1]
         if not array.further_indexes and not array.max_running:
             listed = (array.first_index, array.last_index, array.max_failures)
-    return _digest("submit", _compared(spec), listed, tuple(after))
+    return _digest("submit", compared(spec), listed, tuple(after))
 
 
 def graph_digest(name: str, tasks: Sequence[GraphTask], max_failures: int) -> bytes:
     """Return the digest of the submission of a graph."""
-    tasks = [replace(task, spec=_compared(task.spec)) for task in tasks]
+    tasks = [replace(task, spec=compared(task.spec)) for task in tasks]
     return _digest("graph", name, tuple(tasks), max_failures)
 
 
@@ -111,7 +115,7 @@ def _digest(*parts: object) -> bytes:
     return hashlib.sha256(encode(plain)).digest()[:DIGEST_BYTES]
 
 
-def answer_known(ctx: ApplyContext, command: Submit | SubmitGraph | Retry) -> Accepted | Refused | None:
+def answer_known(ctx: ApplyContext, command: Identified) -> Accepted | Refused | None:
     """Return the answer to a request whose id is known, too old or malformed; None if the request is new."""
     settings = ctx.state.settings
     chosen = as_chosen(command.request_id)
@@ -138,7 +142,7 @@ def answer_known(ctx: ApplyContext, command: Submit | SubmitGraph | Retry) -> Ac
 
 def record_request(
     ctx: ApplyContext,
-    command: Submit | SubmitGraph | Retry,
+    command: Identified,
     first_task_id: int,
     count: int,
     job_id: int | None = None,

@@ -30,8 +30,10 @@ from raftd.scheduler.limits import (
     refuse_named_limits,
     refuse_priority,
     refuse_queue,
+    refuse_sizes,
     refuse_spec,
 )
+from raftd.scheduler.merging import can_merge, specs_of, split
 from raftd.scheduler.model import (
     INLINE_PAYLOAD_BYTES,
     ArraySpec,
@@ -42,8 +44,8 @@ from raftd.scheduler.model import (
     TaskSpec,
     TaskState,
 )
-from raftd.scheduler.replies import Accepted, Affected, Refused, Reply, no_job, no_task
-from raftd.scheduler.request_ids import answer_known, record_request
+from raftd.scheduler.replies import Accepted, Affected, Merged, Refused, Reply, no_job, no_task
+from raftd.scheduler.request_ids import Identified, answer_known, record_request
 from raftd.scheduler.returned_files import (
     ReturnedFiles,
     refuse_inputs_of,
@@ -56,35 +58,51 @@ from raftd.scheduler.schedules import refuse_schedule
 from raftd.scheduler.state import ApplyContext, State
 
 _NO_DEPENDENCIES = Resolution()
+_NOT_MERGED = Refused("invalid_request", "these submissions must be checked one by one")
 
 
 def submit(ctx: ApplyContext, command: Submit) -> Reply:
-    """Create one task or one array of tasks.
+    """Create one task or one array of tasks, or one task for each of several merged submissions.
 
-    Refuse the request if its id was used for another request or is too old, or if a limit is exceeded. Repeat the first
+    Refuse a request if its id was used for another request or is too old, or if a limit is exceeded. Repeat the first
     answer if the request is known.
     """
-    answer = answer_known(ctx, command)
-    if answer is not None:
-        return answer
-    resolution = _check_submit(ctx, command)
-    if isinstance(resolution, Refused):
-        return resolution
-    state, spec, array = ctx.state, ctx.shared(command.spec), command.array
+    replies = _submit_all(ctx, command)
+    return Merged(tuple(replies)) if command.variants else replies[0]
+
+
+def _submit_all(ctx: ApplyContext, command: Submit) -> list[Accepted | Refused]:
+    specs = specs_of(command)
+    resolution = _check_submit(ctx, command, specs)
+    if isinstance(resolution, Resolution):
+        return [
+            answer_known(ctx, request) or _create(ctx, command, request, ctx.shared(spec), resolution)
+            for request, spec in zip(command.requests, specs, strict=True)
+        ]
+    if command.variants:  # they do not fit together, but some of them may
+        return [reply for one in split(command) for reply in _submit_all(ctx, one)]
+    return [answer_known(ctx, command) or resolution]
+
+
+def _create(
+    ctx: ApplyContext, command: Submit, request: Identified, spec: TaskSpec, resolution: Resolution
+) -> Accepted:
+    """Create the task or the array for one request of a command."""
+    state, array = ctx.state, command.array
     _record_payload(state, spec, command.payload_holders)
     first_task_id = state.next_task_id
     job_id: int | None = None
     if array is None:
         task = add_task(
-            ctx, spec, command.request_id, first_task_id, after=resolution.unmet, schedule=command.schedule
+            ctx, spec, request.request_id, first_task_id, after=resolution.unmet, schedule=command.schedule
         )
         state.next_task_id = first_task_id + 1
         if resolution.cancel_reason:
             end_pending(ctx, task, TaskState.CANCELLED, resolution.cancel_reason)
     else:
-        job_id = add_array(ctx, command.request_id, spec, array, resolution.unmet, resolution.cancel_reason)
+        job_id = add_array(ctx, request.request_id, spec, array, resolution.unmet, resolution.cancel_reason)
     ctx.ended += resolution.ended
-    return record_request(ctx, command, first_task_id, state.next_task_id - first_task_id, job_id)
+    return record_request(ctx, request, first_task_id, state.next_task_id - first_task_id, job_id)
 
 
 def _record_payload(state: State, spec: TaskSpec, holders: tuple[str, ...]) -> None:
@@ -93,9 +111,9 @@ def _record_payload(state: State, spec: TaskSpec, holders: tuple[str, ...]) -> N
         record_holders(state, spec.payload_ref, holders, is_payload=True)
 
 
-def _check_submit(ctx: ApplyContext, command: Submit) -> Resolution | Refused:
-    """Return the dependencies of the new tasks, or why the request is refused."""
-    refusal = _refuse_submit(ctx.state, command)
+def _check_submit(ctx: ApplyContext, command: Submit, specs: Sequence[TaskSpec]) -> Resolution | Refused:
+    """Return the dependencies of the new tasks, or why not all submissions of a command can be accepted."""
+    refusal = _refuse_submit(ctx.state, command, specs)
     if refusal is not None:
         return refusal
     spec, array = command.spec, command.array
@@ -140,16 +158,18 @@ def _refuse_task(state: State, spec: TaskSpec) -> Refused | None:
     )
 
 
-def _refuse_submit(state: State, command: Submit) -> Refused | None:
+def _refuse_submit(state: State, command: Submit, specs: Sequence[TaskSpec]) -> Refused | None:
     spec, settings = command.spec, state.settings
     refusal = _refuse_task(state, spec) or refuse_schedule(state, command)
     if refusal is None and command.array is not None:
         refusal = refuse_array(command.array, spec, settings)
+    if refusal is None and command.variants:
+        refusal = refuse_sizes(specs, settings) if can_merge(command) else _NOT_MERGED
     if refusal is not None:
         return refusal
     array = command.array
-    count = 1 if array is None else array.size
-    created = min(count, settings.max_array)
+    count = len(specs) if array is None else array.size
+    created = count if array is None else min(count, settings.max_array)
     waiting = 0 if array is None or not array.max_running else max(created - array.max_running, 0)
     after_count = len(command.after) + len(sources_of(spec.inputs))
     if after_count or waiting:
@@ -159,7 +179,8 @@ def _refuse_submit(state: State, command: Submit) -> Refused | None:
     if spec.needs is not None:
         refusal = refusal or refuse_named_limits(state, (spec,))
     values_bytes = 0 if array is None else array.values_bytes
-    return refusal or refuse_queue(state, count) or refuse_inputs(state, (spec,), values_bytes)
+    refusal = refusal or refuse_queue(state, count)
+    return refusal or refuse_inputs(state, specs, values_bytes, can_split=bool(command.variants))
 
 
 _CYCLE_SHOWN = 8
@@ -502,6 +523,14 @@ def _find_ended(state: State, job_id: int, *, failed_only: bool) -> list[Task] |
     return _refuse_incomplete(state, job, len(tasks), failed_only=failed_only) or tasks
 
 
+def accepts_all(state: State, command: Submit) -> bool:
+    """Return whether it is certain that none of the submissions in a command would be refused now."""
+    ctx = ApplyContext(state, state.applied_index, 0)
+    answers = [answer_known(ctx, request) for request in command.requests]
+    checked = _check_submit(ctx, command, specs_of(command))
+    return Refused not in map(type, (checked, *answers))
+
+
 def refuse_new(state: State, command: Submit | SubmitGraph | Retry) -> Refused | None:
     """Return why this request would be refused now; None if it would be accepted, or if its id is known.
 
@@ -513,7 +542,7 @@ def refuse_new(state: State, command: Submit | SubmitGraph | Retry) -> Refused |
         return answer if isinstance(answer, Refused) else None
     checked: object
     if isinstance(command, Submit):
-        checked = _check_submit(ctx, command)
+        checked = _check_submit(ctx, command, (command.spec,))
     elif isinstance(command, SubmitGraph):
         checked = _check_graph(ctx, replace(command, tasks=tuple(map(with_edges, command.tasks))))
     else:

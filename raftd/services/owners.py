@@ -7,6 +7,7 @@ command is proposed still holds when the command is applied.
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from typing import Any
 
 from raftd.codec.mirror import parse_id
@@ -134,9 +135,10 @@ def invitation_for_schedule(state: State, now_ms: int) -> str:
     return ""
 
 
-def claim(submission: pb.Submission) -> None:
-    """Make the caller the owner of a submission. With the cluster's token, the word of the client counts."""
-    if proved_caller().has_name:
-        submission.owner = proved_caller().owner
+def claim(submissions: Iterable[pb.Submission]) -> None:
+    """Make the caller the owner of submissions. With the cluster's token, the word of the client counts."""
+    caller = proved_caller()
+    for submission in submissions if caller.has_name else ():
+        submission.owner = caller.owner
         # Otherwise a caller could keep the tasks of another owner alive, or run its code in their interpreter.
         submission.client, submission.program = private(submission.client), private(submission.program)

@@ -14,6 +14,7 @@ from raftd.monitoring.raft_events import RaftEvent
 from raftd.pb import admin_pb2 as pb
 from raftd.raft.types import Entry, EntryType
 from raftd.scheduler.commands import NameBlob, RemoveBlobName
+from raftd.scheduler.merging import submission_count
 from raftd.services.grpc_status import Context, served
 from raftd.services.serving_member import MemberService
 
@@ -86,7 +87,8 @@ def content_of(entry: Entry) -> str:
         task_id, name = getattr(command, "task_id", None), getattr(command, "name", "")
         if isinstance(command, NameBlob | RemoveBlobName):
             name = ""  # the name of a blob is enough to read it, and all roles may read the log
-        subjects[_words(type(command).__name__)].append(f"t{task_id}" if task_id else name)
+        subject = f"t{task_id}" if task_id else name
+        subjects[_words(type(command).__name__)] += [subject] * submission_count(command)
     return ", ".join(_command(verb, named) for verb, named in subjects.items())
 
 

@@ -40,7 +40,7 @@ their results are sent."""
 
 SUBMISSIONS_AT_ONCE = 4_000
 PAYLOAD_BYTES_AT_ONCE = 16 * 1024 * 1024
-"""With this many unanswered submissions of one stream, or this many bytes of their payloads, further requests wait in
+"""With this many unanswered submissions of one stream, or this many bytes of them, further requests wait in
 the stream."""
 
 TOGETHER_BYTES = 4096
@@ -190,12 +190,12 @@ class RunStream:
     def begin(self, request: pb.RunRequest) -> None:
         """Count a request that is being handled now. Earlier requests may still be in progress."""
         self._unanswered_count += 1 + len(request.submit.submissions)
-        self._unanswered_bytes += _payload_bytes(request)
+        self._unanswered_bytes += request.ByteSize()
 
     def end(self, request: pb.RunRequest) -> None:
         """Record that a request was handled."""
         self._unanswered_count -= 1 + len(request.submit.submissions)
-        self._unanswered_bytes -= _payload_bytes(request)
+        self._unanswered_bytes -= request.ByteSize()
         self._answered.set()
 
     def run(self, work: Coroutine[Any, Any, None]) -> None:
@@ -367,8 +367,9 @@ class Runs:
 
     async def _replies(self, requests: Sequence[Request]) -> Sequence[pb.SubmitReply]:
         """Return the replies to all submissions of these requests, in order."""
-        submissions = [submission for _, request in requests for submission in request.submit.submissions]
-        together = pb.SubmitRequest(submissions=submissions)
+        together = pb.SubmitRequest()
+        for _, request in requests:
+            together.MergeFrom(request.submit)
         try:
             return (await self._submissions.submit(together, own_call(), len(requests))).replies
         except (RaftdError, CallFailed) as failure:
@@ -378,6 +379,7 @@ class Runs:
                 alone = await asyncio.gather(*(self._replies([one]) for one in requests))
                 return [reply for replies in alone for reply in replies]
             refusal = encode_refusal(refuse(error))
+            submissions = [one for _, request in requests for one in request.submit.submissions]
             return [pb.SubmitReply(request_id=one.request_id, refusal=refusal) for one in submissions]
 
     async def _look_up(self, stream: RunStream, accepted: Mapping[str, str]) -> None:
@@ -399,10 +401,6 @@ class Runs:
                 raise InvalidRequest(f"t{number} belongs to a job", try_="watch the job")
             else:
                 stream.found(task)
-
-
-def _payload_bytes(request: pb.RunRequest) -> int:
-    return sum([len(submission.payload) for submission in request.submit.submissions])
 
 
 def _is_single_task(request: pb.SubmitRequest) -> bool:

@@ -5,8 +5,10 @@ from __future__ import annotations
 import asyncio
 import secrets
 from collections import Counter
-from collections.abc import Collection, Iterable, Mapping, Sequence
-from typing import TypeAlias
+from collections.abc import Collection, Iterable, Mapping, Sequence, Sized
+from functools import lru_cache
+from itertools import chain
+from typing import TypeAlias, cast
 
 from msgspec.structs import replace
 
@@ -26,16 +28,17 @@ from raftd.node.proposals import MAX_CLIENT_COMMANDS
 from raftd.pb import scheduler_pb2 as pb
 from raftd.scheduler import commands
 from raftd.scheduler.limits import filled_chars, refuse_array, refuse_large_values, refuse_spec
-from raftd.scheduler.model import INLINE_PAYLOAD_BYTES, MAX_TIME_MS, BlobRef, Schedule, TaskSpec
+from raftd.scheduler.merging import merge, split_replies, submission_count
+from raftd.scheduler.model import INLINE_PAYLOAD_BYTES, MAX_TIME_MS, ArraySpec, BlobRef, Schedule, TaskSpec
 from raftd.scheduler.replies import Refused, Reply
 from raftd.scheduler.request_ids import created_ms
 from raftd.scheduler.returned_files import MAX_SEARCHED_CHARS, sources_of
 from raftd.scheduler.state import State
-from raftd.scheduler.submission import refuse_new
+from raftd.scheduler.submission import accepts_all, refuse_new
 from raftd.scheduler.values import fill, has_placeholder
 from raftd.services import owners
 from raftd.services.grpc_status import Context, refuse, remaining_s
-from raftd.services.proved_caller import check_still_allowed
+from raftd.services.proved_caller import check_still_allowed, proved_caller
 from raftd.services.serving_member import MemberService, ServingMember, on_leader
 from raftd.tasks.files import check_files
 
@@ -96,10 +99,9 @@ class Submissions(MemberService):
 
     async def _identify_and_submit(self, request: pb.SubmitRequest, context: Context) -> pb.SubmitResponse:
         _check_count(request.submissions, "submissions")
-        _check_task_count(sum(map(self._task_count, request.submissions)))
-        for submission in request.submissions:
-            self._identify(submission)
-            owners.claim(submission)
+        _check_task_count(self._task_count(request.submissions))
+        self._identify(request.submissions)
+        owners.claim(request.submissions)
         return await self._submit(request, context)
 
     async def submit_graph(self, request: pb.SubmitGraphRequest, context: Context) -> pb.SubmitGraphResponse:
@@ -111,15 +113,14 @@ class Submissions(MemberService):
             raise InvalidRequest(
                 f"the graph has {len(graph.tasks)} tasks; the limit is {limit}", try_="submit it in parts"
             )
-        self._identify(graph)
-        for task in graph.tasks:
-            owners.claim(task.submission)
+        self._identify((graph,))
+        owners.claim(task.submission for task in graph.tasks)
         return await self._submit_graph(request, context)
 
     @on_leader()
     async def _submit_graph(self, request: pb.SubmitGraphRequest, context: Context) -> pb.SubmitGraphResponse:
         graph = request.graph
-        command = decode_graph(graph, self._created_ms(graph))
+        command = decode_graph(graph, self._created_ms(graph, self._member.cluster_clock.now_ms()))
         for task in command.tasks:
             await self._check_one(task.spec)
         size = request.ByteSize() + 64 * len(graph.tasks)
@@ -133,13 +134,13 @@ class Submissions(MemberService):
         They keep their owner, also if an operator asks. Otherwise that owner's code would run with the operator's name.
         """
         _check_count(request.items, "tasks")
-        for item in request.items:
-            self._identify(item)
+        self._identify(request.items)
         return await self._retry(request, context)
 
     @on_leader()
     async def _retry(self, request: pb.RetryRequest, context: Context) -> pb.RetryResponse:
-        wanted = [decode_retry(item, self._created_ms(item)) for item in request.items]
+        now_ms = self._member.cluster_clock.now_ms()
+        wanted = [decode_retry(item, self._created_ms(item, now_ms)) for item in request.items]
         state = self._member.state
         jobs = filter(None, (state.jobs.get(one.job_id or 0) for one in wanted))
         _check_task_count(sum([min(job.total, state.settings.max_array) for job in jobs]))
@@ -151,32 +152,31 @@ class Submissions(MemberService):
             ]
         )
 
-    def _identify(self, request: Identified) -> None:
-        """Create a request id if there is none, and make it private to the caller.
+    def _identify(self, requests: Iterable[Identified]) -> None:
+        """Create the request ids that are missing, and make all of them private to the caller.
 
         This must happen before the request is forwarded, so that both nodes use the same id.
 
         A client can send the age of its request id, so that the cluster can refuse an id that it may have forgotten. If
         this node's event loop was blocked, the request may have waited here. So add this time to the age.
         """
-        if not request.request_id:
-            request.request_id = secrets.token_hex(16)
-        elif request.HasField("request_age_ms"):
-            request.request_age_ms = min(
-                request.request_age_ms + round(self._member.node.late_ms), MAX_TIME_MS
-            )
-        request.request_id = owners.private(request.request_id)
+        late_ms, has_name = round(self._member.node.late_ms), proved_caller().has_name
+        for request in requests:
+            if not request.request_id:
+                request.request_id = secrets.token_hex(16)
+            elif late_ms and request.HasField("request_age_ms"):
+                request.request_age_ms = min(request.request_age_ms + late_ms, MAX_TIME_MS)
+            if has_name:
+                request.request_id = owners.private(request.request_id)
 
-    def _created_ms(self, request: Identified) -> int:
+    def _created_ms(self, request: Identified, now_ms: int) -> int:
         """Return the earliest cluster time at which the client can have created the request id.
 
         Return 0 if the client has not sent the age of the id.
         """
         if not request.HasField("request_age_ms"):
             return 0
-        return created_ms(
-            request.request_age_ms, self._member.cluster_clock.now_ms(), self._member.state.settings
-        )
+        return created_ms(request.request_age_ms, now_ms, self._member.state.settings)
 
     @on_leader()
     async def _submit(self, request: pb.SubmitRequest, context: Context) -> pb.SubmitResponse:
@@ -209,14 +209,16 @@ class Submissions(MemberService):
         """
         answers: list[pb.SubmitReply | None] = []
         submits: list[commands.Submit] = []
-        size, searched_chars = request.ByteSize(), 0
+        size = request.ByteSize() + 64 * self._task_count(request.submissions)
+        searched_chars, now_ms = 0, self._member.cluster_clock.now_ms()
         for submission in request.submissions:
-            count = self._task_count(submission)
-            size += 64 * count
             try:
-                command = decode_submission(submission, self._created_ms(submission))
-                searched_chars += self._check_values(command, count, searched_chars)
-                await self._check_arguments(command)
+                command = decode_submission(submission, self._created_ms(submission, now_ms))
+                if command.array is None:
+                    await self._check_one(command.spec)
+                else:
+                    searched_chars += self._check_values(command.spec, command.array, searched_chars)
+                    await self._check_arguments(command.spec, command.array)
                 if command.spec.cron:
                     command = replace(command, schedule=await self._new_schedule(command.spec))
             except RaftdError as error:
@@ -242,14 +244,16 @@ class Submissions(MemberService):
     ) -> pb.SubmitResponse:
         following = iter(zip(submits, replies, strict=True))
         response = pb.SubmitResponse()
+        add = response.replies.append
         for answer in answers:
             await self._pause()
             if answer is not None:
-                response.replies.append(answer)
-            else:
-                command, reply = next(following)
+                add(answer)
+                continue
+            command, reply = next(following)
+            if isinstance(reply, Refused):
                 reply = self._explained(reply, [command.spec.kind])
-                response.replies.append(encode_submit_reply(command.request_id, reply))
+            add(encode_submit_reply(command.request_id, reply))
         return response
 
     def _explained(self, reply: Reply, kinds: Iterable[str]) -> Reply:
@@ -270,13 +274,29 @@ class Submissions(MemberService):
         Those that would be refused anyway are not written to the log. Otherwise, a client that repeats a large request
         would fill the disks of all nodes.
         """
-        refused = await self._refusals(wanted, range(len(wanted)))
-        if refused:
-            await self._member.node.catch_up(timeout=timeout)
-            refused = await self._refusals(wanted, refused)
+        refused = await self._refusals(wanted, await self._doubtful(wanted))
+        if not refused:
+            return await self._propose_in_parts(wanted, size, timeout)
+        await self._member.node.catch_up(timeout=timeout)
+        refused = await self._refusals(wanted, refused)
         proposed = [request for position, request in enumerate(wanted) if position not in refused]
         replies = iter(await self._propose_in_parts(proposed, size, timeout) if proposed else ())
         return [refused.get(position) or next(replies) for position in range(len(wanted))]
+
+    async def _doubtful(self, wanted: Sequence[Request]) -> list[int]:
+        """Check similar submissions together. Return the positions of the requests that need a check of their own.
+
+        Merged submissions name no files of other tasks, so ``_refuse_others`` has nothing to refuse in them.
+        """
+        doubtful: list[int] = []
+        start = 0
+        for command in chain.from_iterable(map(merge, _parts_of(wanted))):
+            count = submission_count(command)
+            await self._pause(count)
+            if count == 1 or not accepts_all(self._member.state, cast("commands.Submit", command)):
+                doubtful += range(start, start + count)
+            start += count
+        return doubtful
 
     async def _refusals(self, wanted: Sequence[Request], positions: Iterable[int]) -> dict[int, Refused]:
         """Return why the applied state refuses some of the requests at these positions, by position."""
@@ -294,27 +314,26 @@ class Submissions(MemberService):
 
     async def _propose_in_parts(self, wanted: Sequence[Request], size: int, timeout: float) -> list[Reply]:
         """Propose the requests in several parts, so that other proposals can come between them."""
-        self._open_ids.update(request.request_id for request in wanted)
+        request_ids = [request.request_id for request in wanted]
+        self._open_ids.update(request_ids)
         try:
             wanted, stored_bytes = await self._store_payloads(wanted)
             check_still_allowed()  # a caller can make a call wait for minutes, behind its own large ones
             size = max(0, size - stored_bytes)
-            parts = [
-                wanted[start : start + MAX_CLIENT_COMMANDS]
-                for start in range(0, len(wanted), MAX_CLIENT_COMMANDS)
-            ]
+            parts = _parts_of(wanted)
             proposing = [
-                self._member.node.propose(part, timeout=timeout, size_bytes=size * len(part) // len(wanted))
+                self._member.node.propose(
+                    merge(part), timeout=timeout, size_bytes=size * len(part) // len(wanted)
+                )
                 for part in parts
             ]
             # A task for a single part would only cost time.
             done = [await proposing[0]] if len(parts) == 1 else await asyncio.gather(*proposing)
         finally:
-            for request in wanted:
-                self._open_ids[request.request_id] -= 1
-                if not self._open_ids[request.request_id]:
-                    del self._open_ids[request.request_id]
-        return [reply for replies in done for reply in replies]
+            for request_id in request_ids:
+                if count := self._open_ids.pop(request_id) - 1:
+                    self._open_ids[request_id] = count
+        return split_replies(chain.from_iterable(done))
 
     async def _store_payloads(self, wanted: Sequence[Request]) -> tuple[Sequence[Request], int]:
         """Store the payloads that are too large for the log, and replace them by references.
@@ -342,23 +361,23 @@ class Submissions(MemberService):
         changed = [_with_stored_payloads(request, stored, holders) for request in wanted]
         return changed, sum(map(len, payloads))
 
-    def _task_count(self, submission: pb.Submission) -> int:
-        """Return how many records of tasks a submission creates at once. Those of a large array are created later.
+    def _task_count(self, submissions: Sequence[pb.Submission]) -> int:
+        """Return how many records of tasks the submissions create at once. Those of a large array are created later.
 
         An array of invalid size counts as one task. It is refused later, with its own error.
         """
-        return max(1, min(task_count(submission), self._member.state.settings.max_array))
+        limit = self._member.state.settings.max_array
+        arrays = [max(1, min(task_count(one), limit)) for one in submissions if one.HasField("array")]
+        return len(submissions) - len(arrays) + sum(arrays)
 
-    def _check_values(self, command: commands.Submit, count: int, searched_chars: int) -> int:
+    def _check_values(self, spec: TaskSpec, array: ArraySpec, searched_chars: int) -> int:
         """Refuse an array whose values cause too much work. Return the size of the patterns that its tasks look up.
 
         Args:
-            count: the number of its tasks.
             searched_chars: the sum of the results for the earlier submissions of the same call.
         """
-        spec, array, settings = command.spec, command.array, self._member.state.settings
-        if array is None:
-            return 0
+        settings = self._member.state.settings
+        count = max(1, min(array.size, settings.max_array))
         if refusal := refuse_spec(spec, settings) or refuse_large_values(array, spec, settings):
             raise from_code(refusal.code, refusal.message, refusal.try_)
         own = [text for text in spec.inputs if has_placeholder(text, array)]
@@ -367,18 +386,17 @@ class Submissions(MemberService):
             raise InvalidRequest("the inputs of these tasks have too long names", try_="submit in parts")
         return size
 
-    async def _check_arguments(self, command: commands.Submit) -> None:
-        """Check the arguments of a task. In an array, check those of the tasks that get records now, and the last one.
+    async def _check_arguments(self, spec: TaskSpec, array: ArraySpec) -> None:
+        """Check the arguments of those tasks of an array that get records now, and of the last one.
 
         If another task of a large array has wrong arguments, only this task fails.
         """
-        spec, array = command.spec, command.array
-        if array is None or not any(has_placeholder(arg, array) for arg in spec.args):
+        if not any(has_placeholder(arg, array) for arg in spec.args):
             await self._check_one(spec)
             return
         if refuse_array(array, spec, self._member.state.settings) is not None:
             return  # the state machine refuses it with the same error
-        check_files(dict(spec.files), spec.outputs)
+        _check_files(spec.files, spec.outputs)
         env = dict(spec.env)
         created = range(min(array.size, self._member.state.settings.max_array))
         for index in map(array.index_at, {*created, array.size - 1}):
@@ -390,7 +408,8 @@ class Submissions(MemberService):
     async def _check_one(self, spec: TaskSpec) -> None:
         await self._pause()
         self._check(spec.kind, spec.args, dict(spec.env))
-        check_files(dict(spec.files), spec.outputs)
+        if spec.files or spec.outputs:
+            _check_files(spec.files, spec.outputs)
 
     def _check(self, kind: str, args: tuple[str, ...], env: Collection[str]) -> None:
         try:
@@ -401,11 +420,23 @@ class Submissions(MemberService):
             if kind in self._member.registry.broken and kind not in self._member.state.kinds:
                 raise
 
-    async def _pause(self) -> None:
+    async def _pause(self, count: int = 1) -> None:
         """Yield to the event loop regularly, so that messages of peers do not wait for thousands of checks."""
-        self._checked += 1
-        if self._checked % CHECKS_AT_ONCE == 0:
+        self._checked += count
+        if self._checked >= CHECKS_AT_ONCE:
+            self._checked = 0
             await asyncio.sleep(0)
+
+
+@lru_cache(maxsize=1)  # similar submissions have the same files
+def _check_files(files: tuple[tuple[str, str], ...], outputs: tuple[str, ...]) -> None:
+    check_files(dict(files), outputs)
+
+
+def _parts_of(wanted: Sequence[Request]) -> list[Sequence[Request]]:
+    """Return the requests in parts, each of which fits into one entry."""
+    starts = range(0, len(wanted), MAX_CLIENT_COMMANDS)
+    return [wanted[start : start + MAX_CLIENT_COMMANDS] for start in starts]
 
 
 def _refuse_others(state: State, request: Request) -> Refused | None:
@@ -446,9 +477,9 @@ def _check_task_count(count: int) -> None:
         raise InvalidRequest(f"{count} tasks in one call; the limit is {MAX_TASKS}", try_="submit in parts")
 
 
-def _check_count(items: Iterable[object], what: str) -> None:
+def _check_count(items: Sized, what: str) -> None:
     """Refuse a request without items, or with too many."""
-    count = sum(1 for _ in items)
+    count = len(items)
     if not count:
         raise InvalidRequest("the request is empty")
     if count > MAX_SUBMISSIONS:

@@ -60,6 +60,7 @@ from raftd.scheduler.commands import (
     Uninvite,
     UseFormat,
     Vacate,
+    Variant,
 )
 from raftd.scheduler.members import Genesis, Member
 from raftd.scheduler.model import (
@@ -166,6 +167,13 @@ COMMANDS: list[Command] = [
     RecordBackup("n1", "anna"),
     ChangeKeys(Keys(), Keys(("old", "new"), "new", 1), "anna"),
     Fire(17, 1_800_000_000_000, 1_800_000_060_000, 1_800_000_120_000, 3, False, "why"),
+    Submit(
+        "id",
+        b"",
+        0,
+        SPEC,
+        variants=(Variant("b", b"\x00", 5, ("1",), b"x"), Variant("c", b"", 0, (), b"", REF)),
+    ),
 ]
 
 

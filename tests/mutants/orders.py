@@ -106,8 +106,8 @@ DEPENDENCIES_AND_QUEUE = (
         (
             Edit(
                 "raftd/scheduler/request_ids.py",
-                '_digest("submit", _compared(spec), listed, tuple(after))',
-                '_digest("submit", _compared(spec), listed)',
+                '_digest("submit", compared(spec), listed, tuple(after))',
+                '_digest("submit", compared(spec), listed)',
             ),
         ),
         checks=WHERE,

@@ -29,6 +29,7 @@ from raftd.raft.types import Role, SoftState
 from raftd.scheduler.commands import Cancel, Vacate
 from raftd.scheduler.machine import StateMachine
 from raftd.scheduler.members import MemberRecord, Standing
+from raftd.scheduler.merging import merge
 from raftd.scheduler.model import (
     AttemptOutcome,
     Eligibility,
@@ -52,6 +53,7 @@ from raftd.scheduler.replies import (
 from raftd.scheduler.state import State
 from tests.node.cluster import Cluster
 from tests.node.test_node import run
+from tests.scheduler.test_merging import numbered
 from tests.support import eventually
 
 HOUR_MS = 3_600_000
@@ -146,6 +148,18 @@ def test_batches_are_limited_in_bytes_and_commands_but_never_empty() -> None:
         assert [len(book.take(0)) for _ in range(5)] == [2, 1, 1, 1, 0]
         for commands in (MAX_BATCH_COMMANDS - 1, 1, 1):
             book.add(an_end(commands=commands))
+        assert [len(book.take(0)) for _ in range(3)] == [2, 1, 0]
+
+    run(scenario())
+
+
+def test_each_merged_submission_counts_towards_the_limit_of_an_entry() -> None:
+    async def scenario() -> None:
+        book = Proposals()
+        for _ in range(3):
+            proposal = a_proposal()
+            proposal.commands = tuple(merge(numbered(MAX_CLIENT_COMMANDS // 2)))
+            book.add(proposal)
         assert [len(book.take(0)) for _ in range(3)] == [2, 1, 0]
 
     run(scenario())

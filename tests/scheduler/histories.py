@@ -52,6 +52,7 @@ from raftd.scheduler.commands import (
     Uninvite,
     UseFormat,
     Vacate,
+    Variant,
 )
 from raftd.scheduler.machine import Outcome, StateMachine
 from raftd.scheduler.member_rules import check_change
@@ -350,7 +351,19 @@ class Historian:
         elif random.random() < 0.1:
             array = random.choice(_ABSURD_ARRAYS)
         command = submission(request_id, spec, array, self._dependencies(state))
-        return replace(command, payload_holders=("n1", "n2"))
+        variants = [self._variant(command) for _ in range(random.choice((0, 0, 0, 1, 3)))]
+        return replace(command, payload_holders=("n1", "n2"), variants=tuple(variants))
+
+    def _variant(self, first: Submit) -> Variant:
+        """Return a further submission for a command, also for one that a leader would not merge."""
+        random = self._random
+        request_id = random.choice(
+            (first.request_id, f"r{random.randrange(12)}", f"r{random.getrandbits(64)}")
+        )
+        args, payload = ("{}",) * random.randrange(3), bytes(random.choice((0, 0, 0, 3_000, 300_000)))
+        spec = replace(first.spec, args=args, payload=payload, payload_ref=random.choice(_PAYLOADS))
+        digest = submission(request_id, spec, first.array, first.after).digest
+        return Variant(request_id, digest, 0, args, payload, spec.payload_ref)
 
     def _schedule(self, state: State) -> Command:
         """Submit a schedule, or fire one, with dates that are mostly right."""

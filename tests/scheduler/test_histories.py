@@ -142,6 +142,7 @@ def test_histories_reach_every_state_and_every_kind_of_reply() -> None:
         "Expired",
         "Lost",
         "Marked",
+        "Merged",
         "NodeForgotten",
         "NodeSet",
         "Occupied",

@@ -7,7 +7,8 @@ cluster time at which the id was created. Here, the simulated client computes th
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Sequence
+from functools import partial
 from random import Random
 from typing import TYPE_CHECKING, TypeVar, cast
 
@@ -16,6 +17,7 @@ from msgspec.structs import replace
 from raftd.errors import NoLeader, NotLeader, OutcomeUnknown, RaftdError, TooManyUncommitted
 from raftd.node.clock import START_MS
 from raftd.scheduler.commands import Cancel, Command, GraphEdge, GraphTask, Purge, Retry, Submit, SubmitGraph
+from raftd.scheduler.merging import merge, split_replies
 from raftd.scheduler.model import (
     INLINE_PAYLOAD_BYTES,
     ArraySpec,
@@ -88,6 +90,8 @@ class Client:
         what = self._random.randrange(10)
         if self._world.plan.orders and self._random.random() < 0.3:
             await self._order_something()
+        elif what < 1:
+            await self._submit_similar()
         elif what < 5:
             await self._submit(self._new_submission())
         elif what < 7:
@@ -194,10 +198,30 @@ class Client:
         return Purge(tuple(chosen[0].task_ids), jobs if chosen[0].job_id not in jobs else ())
 
     async def _submit(self, command: Submit | SubmitGraph | Retry, *, patient: bool = True) -> None:
-        reply = await self._propose(command, patient=patient)
+        self._note(command, await self._propose(command, patient=patient))
+
+    def _note(self, command: Submit | SubmitGraph | Retry, reply: Reply | None) -> None:
         if isinstance(reply, Accepted):
             self._told(lambda: self._world.checks.ledger.acknowledged(command.request_id, reply))
             self._accepted.append((command, reply))
+
+    async def _submit_similar(self) -> None:
+        """Send submissions that the leader merges. One of them may have been accepted before, alone or merged."""
+        random = self._random
+        known = [one for one, _ in self._accepted if isinstance(one, Submit)]
+        first = random.choice(known) if known and random.random() < 0.3 else self._new_submission()
+        group = [first]
+        for _ in range(random.randrange(1, 4)):
+            args = (str(random.choice((20, 200))),) if first.spec.args else ()
+            spec = replace(
+                first.spec, args=args, payload=bytes(random.choice((0, 1, len(first.spec.payload))))
+            )
+            digest = request_digest(spec, first.array, first.after)
+            group.append(replace(first, request_id=self._new_id(), digest=digest, spec=spec))
+        random.shuffle(group)
+        replies = await self._ask(partial(self._propose_on, group))
+        for command, reply in zip(group, replies or (), strict=False):
+            self._note(command, reply)
 
     async def _again(self) -> None:
         """Repeat a request, or send a different one under its id.
@@ -273,24 +297,27 @@ class Client:
         Args:
             patient: whether to retry after a temporary refusal.
         """
-
-        async def work(called: Host) -> Reply:
-            host = cast("SimulatedNode", called)
-            request = (
-                self._aged(command, host) if isinstance(command, Submit | SubmitGraph | Retry) else command
-            )
-            if isinstance(request, Submit) and len(request.spec.payload) > INLINE_PAYLOAD_BYTES:
-                request = await self._with_stored_payload(request, host)
-            (reply,) = await host.node.propose((request,), timeout=CALL_TIMEOUT_S)
-            return reply
-
         longest_s = 0.6
-        while (reply := await self._ask(work)) is not None:
+        while (replies := await self._ask(partial(self._propose_on, [command]))) is not None:
+            (reply,) = replies
             if not isinstance(reply, Refused) or not reply.retryable or not patient:
                 return reply
             await sleep(0.3 + self._random.random() * longest_s)
             longest_s = min(2 * longest_s, LONGEST_PAUSE_S)
         return None
+
+    async def _propose_on(self, commands: Sequence[Command], called: Host) -> list[Reply]:
+        """Propose commands on a node, as ``raftd.services.submissions`` does."""
+        host = cast("SimulatedNode", called)
+        requests = []
+        for command in commands:
+            request = (
+                self._aged(command, host) if isinstance(command, Submit | SubmitGraph | Retry) else command
+            )
+            if isinstance(request, Submit) and len(request.spec.payload) > INLINE_PAYLOAD_BYTES:
+                request = await self._with_stored_payload(request, host)
+            requests.append(request)
+        return split_replies(await host.node.propose(merge(requests), timeout=CALL_TIMEOUT_S))
 
     async def _with_stored_payload(self, request: Submit, host: SimulatedNode) -> Submit:
         """Let the leader store some large payloads as blobs, as ``raftd.services.submissions`` does with all of them.

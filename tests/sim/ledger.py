@@ -15,6 +15,7 @@ from msgspec.structs import replace
 from raftd.codec.entries import decode_batch
 from raftd.raft.types import Entry
 from raftd.scheduler.commands import Command, OccupyNew, Retry, Submit, SubmitGraph, Vacate
+from raftd.scheduler.merging import split, split_replies, submission_count
 from raftd.scheduler.model import AttemptOutcome, FencingToken, TaskState
 from raftd.scheduler.replies import (
     Accepted,
@@ -100,8 +101,11 @@ class Ledger:
         if replies:
             freed = {effect.token for effect in effects if isinstance(effect, SlotFreed)}
             batch = decode_batch(entry.data)
-            self._replies(entry, batch.commands, replies, freed)
-            answered = tuple(zip(batch.commands, replies, strict=True))
+            commands, replies = _one_by_one(batch.commands), split_replies(replies)
+            if len(commands) > len(batch.commands):
+                self._trace.count("merged submissions")
+            self._replies(entry, commands, replies, freed)
+            answered = tuple(zip(commands, replies, strict=True))
             self._books.applied(answered, effects, batch.header.cluster_time_ms, state)
         for task_state in (TaskState.PENDING, TaskState.RESERVED, TaskState.RUNNING):
             if self._counts[task_state] != state.indexes.count(task_state):
@@ -327,6 +331,23 @@ class Ledger:
                         raise Broken("TasksConserved", f"t{task_id} was purged, but the state has {task}")
                 elif task is None or task.state is not self._states[task_id]:
                     raise Broken("AckedKept", f"t{task_id} of {request_id} is {task}")
+
+
+def _one_by_one(commands: Sequence[Command]) -> list[Command]:
+    """Return the commands of an entry as if no submissions were merged. The same rules must hold for both."""
+    found: list[Command] = []
+    starts = []
+    for command in commands:
+        starts.append(len(found))
+        if isinstance(command, OccupyNew) and command.position < len(starts):
+            start = starts[command.position]
+            if submission_count(commands[command.position]) > 1:
+                found.append(replace(command, position=start + command.offset, offset=0))
+            else:
+                found.append(replace(command, position=start))
+        else:
+            found += split(command) if isinstance(command, Submit) else [command]
+    return found
 
 
 def _plain(answer: Accepted) -> tuple[int, int, int | None]:

@@ -49,6 +49,7 @@ EXPECTED = (
     "lost end refused",
     "member added",
     "member removed",
+    "merged submissions",
     "message dropped",
     "no quorum unseated a leader",
     "node cordoned",

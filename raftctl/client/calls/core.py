@@ -106,10 +106,15 @@ class Call(Struct, eq=False):
 
 
 class Request(Struct, eq=False):
-    """A task or array that a caller submits, and whose ids it wants."""
+    """A task or array that a caller submits, and whose ids it wants.
 
-    future: asyncio.Future[Accepted | Exception]
+    Attributes:
+        future: gets None if there is no answer at the time ``until_s``.
+    """
+
+    future: asyncio.Future[Accepted | Exception | None]
     submission: pb.Submission
+    until_s: float = math.inf
     stage: Stage = Stage.WAITING
 
     def message(self) -> pb.Submission:
@@ -232,6 +237,11 @@ class CallCore:
         return [one for one in tuple(self._open.values()) if isinstance(one, Call)]
 
     @property
+    def requests(self) -> list[Request]:
+        """All requests that have not ended."""
+        return [one for one in self._open.values() if isinstance(one, Request)]
+
+    @property
     def is_idle(self) -> bool:
         """Whether everything has ended."""
         return not self._open
@@ -351,6 +361,7 @@ class CallCore:
         sent: list[Submitted] = []
         unstored: list[Call] = []
         room = Room()
+        add = message.submit.submissions.append
         while (queue := next(filter(None, queues), None)) is not None:
             one = queue[0]
             if one.stage is Stage.QUEUED:
@@ -361,7 +372,7 @@ class CallCore:
                     if not room.takes(submission):
                         break
                     sent.append(one)
-                    message.submit.submissions.append(submission)
+                    add(submission)
                     self._move(one, Stage.SENT)
                 else:
                     self._move(one, Stage.STORING)

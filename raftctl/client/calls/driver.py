@@ -10,6 +10,7 @@ from __future__ import annotations
 import asyncio
 import concurrent.futures
 import contextlib
+import math
 import random
 import threading
 from collections import deque
@@ -41,6 +42,7 @@ UNREACHABLE_TIMEOUT_S = 120.0
 FIRST_PAUSE_S = 0.1
 LONGEST_PAUSE_S = 2.0
 BLOBS_AT_ONCE = 8
+EXPIRE_EVERY_S = 0.02  # look for requests whose timeout has passed at most this often
 FLUSH_S = 5.0  # how long `close` waits for the cluster to cancel the last calls
 
 
@@ -69,6 +71,8 @@ class Calls:
         self._inbox: deque[Call] = deque()  # calls from all threads that the core does not know yet
         self._is_woken = False  # whether the event loop is going to run `_take_inbox`
         self._transfers: set[asyncio.Task[None]] = set()
+        self._expiry: asyncio.TimerHandle | None = None  # runs `_expire` at `_expiry_s`
+        self._expiry_s = math.inf
         self._heard_at_s = 0.0  # when a node last answered
         self._to_cancel: list[str] = []  # ids of tasks to cancel
         self._cancelling: asyncio.Task[None] | None = None
@@ -140,7 +144,7 @@ class Calls:
                 self._await_arguments(call)
 
     async def submit(
-        self, submissions: Sequence[pb.Submission], timeout_s: float
+        self, submissions: Iterable[pb.Submission], timeout_s: float
     ) -> list[Accepted | Exception]:
         """Submit tasks and arrays. Return for each its ids, or why it was refused.
 
@@ -148,22 +152,46 @@ class Calls:
             Overloaded, Unavailable: no answer came in time.
         """
         loop = asyncio.get_running_loop()
-        requests = [Request(loop.create_future(), submission) for submission in submissions]
-        for request in requests:
+        until_s = loop.time() + timeout_s
+        requests = []
+        for submission in submissions:
+            requests.append(request := Request(loop.create_future(), submission, until_s))
             self._core.add(request)
+        if until_s < self._expiry_s:
+            self._expire_at(until_s)
         # The answers to one message wake all its callers, which often submit again. So send in the next turn of the
         # event loop. Otherwise the first new request would be sent alone, and the others would wait for its answer.
         if not self._is_woken:
             self._is_woken = True
             loop.call_soon(self._take_inbox)
+        answers = []
         try:
-            async with asyncio.timeout(timeout_s):
-                return [await request.future for request in requests]
-        except TimeoutError:
-            raise self._core.why or errors.NodeUnreachable("no node answered in time") from None
-        finally:
+            for request in requests:
+                if (answer := await request.future) is None:
+                    raise self._core.why or errors.NodeUnreachable("no node answered in time")
+                answers.append(answer)
+        except BaseException:
             for request in requests:
                 self._core.end(request)
+            raise
+        return answers
+
+    def _expire_at(self, at_s: float) -> None:
+        """Set the one timer of all requests. A timer for each would be a fifth of the cost of a submission."""
+        if self._expiry is not None:
+            self._expiry.cancel()
+        self._expiry_s = at_s
+        self._expiry = asyncio.get_running_loop().call_at(at_s, self._expire) if at_s < math.inf else None
+
+    def _expire(self) -> None:
+        """Wake the callers whose timeout has passed."""
+        now_s, next_s = self._now_s(), math.inf
+        for request in self._core.requests:
+            if request.until_s > now_s:
+                next_s = min(next_s, request.until_s)
+            elif not request.future.done():
+                request.future.set_result(None)
+        self._expire_at(max(next_s, now_s + EXPIRE_EVERY_S))
 
     def join(self) -> None:
         """Wait until every future has been completed. Call it after `close`, and not on the event loop."""
@@ -448,6 +476,7 @@ class Calls:
         self._empty_inbox()
         for submitted in self._core.end_all():
             self._answer(submitted, because(submitted))
+        self._expire_at(math.inf)
         self.notice.end_calls()
 
 

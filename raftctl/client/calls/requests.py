@@ -92,32 +92,29 @@ def message_of(submission: Submission) -> pb.Submission:
 
 
 def messages_of(
-    submissions: Iterable[Submission], surroundings: ProgramSurroundings
-) -> tuple[list[pb.Submission | InvalidRequest], Mapping[str, bytes]]:
+    submissions: Sequence[Submission], surroundings: ProgramSurroundings
+) -> tuple[Iterable[pb.Submission], Mapping[int, InvalidRequest], Mapping[str, bytes]]:
     """Convert submissions to messages.
 
     Args:
         surroundings: the directory and environment that the tasks get from this program.
 
     Returns:
-        For each submission its message, or an error if it is invalid. Then the blobs to store before you send the
-        messages.
+        The messages of the valid submissions, the errors of the others by position, and the blobs to store before you
+        send the messages.
     """
-    found: list[pb.Submission | InvalidRequest] = []
-    valid: dict[int, tuple[pb.Submission, Submission]] = {}
+    messages: dict[int, pb.Submission] = {}
+    invalid: dict[int, InvalidRequest] = {}
     for position, submission in enumerate(submissions):
         try:
-            message = message_of(submission)
+            messages[position] = message_of(submission)
         except InvalidRequest as error:
-            found.append(error)
-        else:
-            found.append(message)
-            valid[position] = message, submission
-    blobs, failed = surroundings.add_to_all(*zip(*valid.values(), strict=True)) if valid else ({}, {})
-    positions = list(valid)
-    for number, refusal in failed.items():
-        found[positions[number]] = refusal
-    return found, blobs
+            invalid[position] = error
+    blobs, failed = surroundings.add_to_all(messages, submissions)
+    for position in failed:
+        del messages[position]
+        invalid[position] = failed[position]
+    return messages.values(), invalid, blobs
 
 
 def age_ms(request_id: str) -> int | None:

@@ -86,8 +86,6 @@ class SentSurroundings(Record):
             message.files.update(self.files)
 
 
-_NOTHING = SentSurroundings()
-
 _Variables = tuple[tuple[str, bytes], ...]
 
 
@@ -269,9 +267,9 @@ class ProgramSurroundings:
         return changed
 
     def add_to_all(
-        self, messages: Sequence[pb.Submission], submissions: Sequence[Submission]
+        self, messages: Mapping[int, pb.Submission], submissions: Sequence[Submission]
     ) -> tuple[Mapping[str, bytes], Mapping[int, InvalidRequest]]:
-        """Add the directory and environment of each task to its message.
+        """Add the directory and environment of tasks to their messages, which are given by position in `submissions`.
 
         Tasks that differ only in `Submission.env` share one blob. One for each of thousands of tasks would take much
         longer.
@@ -282,9 +280,9 @@ class ProgramSurroundings:
         blobs: dict[str, bytes] = {}
         failed: dict[int, InvalidRequest] = {}
         groups: dict[_Options, dict[int, _Variables]] = {}
-        for position, submission in enumerate(submissions):
-            if not _has_surroundings(submission):
-                _NOTHING.add_to(messages[position])
+        for position, message in messages.items():
+            if not _has_surroundings(submission := submissions[position]):
+                message.program = program_name()
                 continue
             try:
                 options = _options_of(submission)

@@ -15,6 +15,7 @@ from random import Random
 from typing import Any
 
 from grpc import aio
+from msgspec.structs import replace
 
 from raftctl import AsyncClient
 from raftctl.client import models as m
@@ -138,9 +139,11 @@ class Client:
         if recent and chance < 40 and self._shared.backlog() >= BACKLOG_COUNT:
             chance = 60  # too many tasks are unfinished: read tasks instead of submitting more
         if not recent or chance < 40:
-            request = Request(self._new(recent))
-            self._shared.requests.append(request)
-            await self._submit(client, request)
+            first = self._new(recent)
+            similar = [self._similar(first) for _ in range(self._random.choice((0, 0, 0, 2)))]
+            requests = [Request(one) for one in (first, *similar)]
+            self._shared.requests += requests
+            await asyncio.gather(*(self._submit(client, request) for request in requests))
         elif chance < 48:
             # Repeat a request of any client. That client may be sending it at the same time. It must take effect once.
             await self._submit(client, self._random.choice(self._shared.requests[-20:]))
@@ -178,6 +181,11 @@ class Client:
             after=self._after(others),
             request_id=f"{self._name}-{self._made}",
         )
+
+    def _similar(self, first: m.Submission) -> m.Submission:
+        """Return a submission with other arguments and another payload. The leader merges it with the first one."""
+        new = self._new(())
+        return replace(first, args=new.args, payload=new.payload, request_id=new.request_id)
 
     def _after(self, others: Sequence[Request]) -> tuple[m.Dependency, ...]:
         """Choose dependencies among recently acknowledged requests; they may be pending, running or ended."""

@@ -55,9 +55,9 @@ def test_invalid_submissions_keep_their_position_in_a_batch() -> None:
 def test_a_submission_that_fits_into_no_message_is_refused_alone() -> None:
     """A node would close the connection, on which other submissions wait for answers."""
     large = Submission("noop", payload=bytes(MAX_BYTES))
-    found, _ = messages_of([Submission("noop"), large], ProgramSurroundings(None, ""))
-    assert isinstance(found[0], pb.Submission)
-    assert isinstance(found[1], PayloadTooLarge)
+    messages, invalid, _ = messages_of([Submission("noop"), large], ProgramSurroundings(None, ""))
+    assert [len(one.payload) for one in messages] == [0]
+    assert isinstance(invalid[1], PayloadTooLarge)
 
 
 def test_blobs_in_arguments_are_kept_until_the_task_has_ended() -> None:

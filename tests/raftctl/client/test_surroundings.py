@@ -35,7 +35,7 @@ def add_to(
     surroundings: ProgramSurroundings, message: pb.Submission, submission: Submission
 ) -> Mapping[str, bytes]:
     """Add the surroundings of one task to its message. Return the blobs to store, or raise the error."""
-    blobs, failed = surroundings.add_to_all([message], [submission])
+    blobs, failed = surroundings.add_to_all({0: message}, [submission])
     for error in failed.values():
         raise error
     return blobs

@@ -1,0 +1,81 @@
+"""The leader merges similar submissions. Clients see no difference."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+from raftd.codec.api import decode_submission
+from raftd.codec.entries import decode_batch
+from raftd.pb import scheduler_pb2 as pb
+from raftd.scheduler.commands import SetSettings, Submit
+from raftd.scheduler.file_names import SURROUNDINGS, SURROUNDINGS_VARIABLE
+from raftd.scheduler.model import INLINE_PAYLOAD_BYTES, TaskSpec
+from raftd.scheduler.request_ids import request_digest
+from tests.node.test_node import run
+from tests.services.members import ServedMember, served_cluster
+from tests.services.test_task_calls import ready, submit
+
+
+def later(request_id: str, *args: str, payload: bytes = b"") -> pb.Submission:
+    return pb.Submission(kind="noop", request_id=request_id, args=args, payload=payload, delay_ms=3_600_000)
+
+
+def logged(leader: ServedMember) -> list[list[str]]:
+    """Return the request ids of each Submit in the log."""
+    entries = [one for one in leader.member.node.last_entries(100) if one.index > 1 and one.data]
+    commands = [command for entry in entries for command in decode_batch(entry.data).commands]
+    return [
+        [one.request_id for one in command.requests] for command in commands if isinstance(command, Submit)
+    ]
+
+
+def outcomes(replies: list[pb.SubmitReply]) -> list[str]:
+    return [one.refusal.code or one.accepted.task_id + " again" * one.accepted.duplicate for one in replies]
+
+
+def test_each_merged_submission_has_its_own_answer(tmp_path: Path) -> None:
+    large = bytes(INLINE_PAYLOAD_BYTES + 1)
+
+    async def scenario() -> None:
+        async with served_cluster(tmp_path, 1) as served:
+            leader, executor = await ready(served)
+            a, b, c, d = later("a", "1"), later("b", "2"), later("c", "3", payload=large), later("d", "4")
+            assert outcomes(await submit(leader, a)) == ["t1"]
+            huge = later("huge", "1", payload=bytes(300_000))
+            replies = await submit(leader, b, later("bad", "bad"), a, huge, later("a", "9"), c, b)
+            assert outcomes(replies) == [
+                "t2", "invalid_arguments", "t1 again", "payload_too_large", "request_id_conflict", "t3", "t2 again",
+            ]  # fmt: skip
+            assert outcomes(await submit(leader, c)) == ["t3 again"]
+            assert logged(leader) == [["a"], ["b", "a", "c", "b"], ["c"]], (
+                "nothing that was refused is in the log"
+            )
+            specs = [task.spec for task in leader.member.state.tasks.values()]
+            assert [(one.args, bool(one.payload_ref)) for one in specs] == [
+                (("1",), False), (("2",), False), (("3",), True),
+            ]  # fmt: skip
+
+            await leader.member.node.propose((SetSettings((("max_queue", 4),)),), timeout=30)
+            e, f = later("e", "5"), later("f", "6")
+            assert outcomes(await submit(leader, d, e, f)) == ["t4", "queue_full", "queue_full"]
+            before = logged(leader)
+            assert outcomes(await submit(leader, e, f)) == ["queue_full", "queue_full"]
+            assert logged(leader) == before
+            await executor.detach()
+
+    run(scenario())
+
+
+def test_the_digest_does_not_depend_on_the_submission_before() -> None:
+    """Request ids that earlier versions have recorded must still be recognized."""
+    common = {
+        "env": {"A": "", SURROUNDINGS_VARIABLE: "key"},
+        "files": {SURROUNDINGS: "ab" * 32},
+        "program": "p",
+    }
+    for args, payload in [(("1",), b"x"), ((), b""), (("1", "2"), b"")]:
+        message = pb.Submission(kind="shell", args=args, payload=payload, **common)  # type: ignore[arg-type]  # by name
+        found = decode_submission(message, 0)
+        assert (found.spec.args, found.spec.payload, found.spec.program) == (args, payload, "p")
+        assert found.digest == request_digest(TaskSpec("shell", args, payload, env=(("A", ""),)))
+    assert found.digest.hex() == "61d2675025f706a4d5e5fd38bd60c110"
