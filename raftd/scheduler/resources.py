@@ -41,9 +41,9 @@ def parse_memory_mib(text: str) -> int:
 
 
 def format_memory(mib: float) -> str:
-    """Return a size in the form of ``--mem``, with at most two decimals: ``500M``, ``9.1G``, ``1.25T``."""
-    unit = next((unit for unit in "TG" if mib >= _UNITS_MIB[unit]), "M")
-    return f"{round(mib / _UNITS_MIB[unit], 2 if unit != 'M' else 0):g}{unit}"
+    """Return a size in the form of ``--mem``, such as ``500M`` or ``9.12G``. It is never more than the true size."""
+    unit = next((unit for unit in "TG" if mib >= _UNITS_MIB[unit]), "")
+    return f"{mib * 100 // _UNITS_MIB[unit] / 100:g}{unit}" if unit else f"{int(mib)}M"
 
 
 def rounded_up(amount: int) -> int:

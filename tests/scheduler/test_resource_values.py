@@ -1,7 +1,7 @@
 """Sizes, GPUs and limits as people write them, and the values that the state machine refuses."""
 
 import pytest
-from hypothesis import given
+from hypothesis import example, given
 from hypothesis import strategies as st
 
 from raftd.scheduler.commands import SetLabels
@@ -18,6 +18,7 @@ def test_sizes(text: str, mib: int) -> None:
     assert parse_memory_mib(text) == mib
 
 
+@example(1281)
 @given(st.integers(1, MAX_MEMORY_MIB))
 def test_a_size_is_rounded_up_by_at_most_an_eighth_and_only_once(mib: int) -> None:
     rounded = rounded_up(mib)
