@@ -8,13 +8,14 @@ from xml.etree import ElementTree
 
 import pytest
 
-from scripts._bench import peers, report, systems
+from scripts._bench import peers, release, report, rounds, systems
 
 CALLS = {
     "version": "Ray 1",
-    "calls": 1000.0,
+    "map": 8000.0,
+    "submit": 1000.0,
     "call_ms": 2.0,
-    "cpu_ms": {"calls": {"system": 0.5, "client": 0.25}},
+    "cpu_ms": {"submit": {"system": 0.5, "client": 0.25}},
 }
 COMMITS = {
     "version": "etcd 3",
@@ -42,12 +43,12 @@ def found() -> report.Comparison:
 
 def test_the_tables_show_medians_ranges_and_cpu_time(found: report.Comparison) -> None:
     lines = report.tables(found).splitlines()
-    assert "| Ray | 1,000 (500 to 2,000) | 2.0 ms (1.0 to 4.0) |" in lines
+    assert "| Ray | 8,000 (4,000 to 16,000) | 1,000 (500 to 2,000) | - | 2.0 ms (1.0 to 4.0) |" in lines
     assert (
         "| etcd | 1.0 ms (0.5 to 2.0) | 5,000 (2,500 to 10,000) | 9,000 (4,500 to 18,000) | 1.50 s (0.75 to 3.00) |"
         in lines
     )
-    assert "| a Python call, 3,000 at once | Ray | - | - | - | 0.500 | 0.250 | 0.750 |" in lines
+    assert "| a call in a loop of `submit` | Ray | - | - | - | 0.500 | 0.250 | 0.750 |" in lines
     assert "| Versions | Ray 1, etcd 3 |" in lines
 
 
@@ -63,8 +64,26 @@ def test_only_the_part_between_the_markers_is_replaced(found: report.Comparison,
         assert text.count("### Commits") == 1
         assert "old" not in text
     picture = ElementTree.parse(tmp_path / "images" / "performance.svg").getroot()
-    assert len(picture.findall("{*}rect")) == 1 + 2 + 3
+    assert len(picture.findall("{*}rect")) == 1 + 3 + 3
 
 
 def test_every_system_can_be_measured_and_has_a_title() -> None:
-    assert peers.PEERS.keys() == systems.SYSTEMS.keys() == report.TITLES.keys()
+    assert peers.PEERS.keys() == systems.SYSTEMS.keys() == report.TITLES.keys() - {report.BEFORE}
+    assert rounds.FIGURES.keys() == report.FIGURES.keys()
+
+
+@pytest.mark.parametrize(
+    ("key", "values", "is_too_slow"),
+    [
+        ("map", (50, 50, 50, 50, 200), True),
+        ("map", (50, 50, 50, 90, 90), False),
+        ("commit_ms", (20, 20, 20, 20, 20), False),
+        ("commit_ms", (900, 900, 900, 900, 900), True),
+    ],
+)
+def test_a_figure_is_slower_than_the_release_if_all_rounds_but_one_say_so(
+    key: str, values: tuple[int, ...], is_too_slow: bool
+) -> None:
+    before = dict.fromkeys(report.FIGURES, 100)
+    figures = {report.BEFORE: [before] * 5, report.OURS: [before | {key: value} for value in values]}
+    assert release.too_slow(report.Comparison({}, 5, figures)) == [key] * is_too_slow

@@ -7,7 +7,7 @@ import os
 import sys
 import tempfile
 
-from scripts._bench import clusters, overload, peers, pool, state
+from scripts._bench import clusters, overload, peers, pool, release, state
 
 MEASUREMENTS = {
     one.__name__: one
@@ -16,6 +16,7 @@ MEASUREMENTS = {
         *(state.placement, state.classes, state.snapshot, state.memory),
         overload.overload,
         pool.pool,
+        release.release,
     )
 }
 

@@ -4,15 +4,11 @@ import os
 
 from celery import Celery
 
+from scripts._bench.systems import square
+
 app = Celery(broker=os.environ["BENCH_REDIS"], backend=os.environ["BENCH_REDIS"])
 # A worker acknowledges a task after it has run, so that no task is lost if the worker is killed. This project promises
 # the same.
 app.conf.update(task_acks_late=True, worker_prefetch_multiplier=4, result_expires=600)
-
-
-def square(number: int) -> int:
-    """Return the square of a number."""
-    return number * number
-
 
 task = app.task(square)

@@ -1,7 +1,7 @@
-"""A client of etcd that costs almost no CPU time: it sends the same put again and again.
+"""A client of etcd that costs almost no CPU time: it can only send puts.
 
 A client with the gRPC library for Python needs more CPU time than the three nodes of etcd together. The benchmark would
-then measure the client. This client speaks only as much HTTP/2 (RFC 9113) as a put needs, and encodes the put once.
+then measure the client. This client speaks only as much HTTP/2 (RFC 9113) as a put needs.
 """
 
 from __future__ import annotations
@@ -16,7 +16,6 @@ _END_STREAM, _ACK, _END_HEADERS = 1, 1, 4
 _WINDOW_BYTES = 2**30
 
 KEY = b"scripts/bench"
-VALUE = b"x" * 100
 
 
 class Refused(Exception):
@@ -44,16 +43,18 @@ class EtcdClient:
         """Connect to a node on this machine."""
         return cls(*await asyncio.open_connection("127.0.0.1", port))
 
-    def put(self) -> asyncio.Future[None]:
-        """Send a put. The returned future ends when etcd has acknowledged the put, or fails with `Refused`."""
+    def put(self, value: bytes) -> asyncio.Future[None]:
+        """Send a put of at most 127 bytes. The future ends when etcd has acknowledged it, or fails with `Refused`."""
         stream, self._stream = self._stream, self._stream + 2
         future = asyncio.get_running_loop().create_future()
         if self._lost:
             future.set_exception(Refused("the connection is lost"))
             return future
         self._waiting[stream] = future
+        message = _KEY_FIELD + _field(2, value)
+        put = struct.pack(">BI", 0, len(message)) + message
         self._writer.write(
-            _frame(_HEADERS, _END_HEADERS, stream, _REQUEST) + _frame(_DATA, _END_STREAM, stream, _PUT)
+            _frame(_HEADERS, _END_HEADERS, stream, _REQUEST) + _frame(_DATA, _END_STREAM, stream, put)
         )
         return future
 
@@ -113,5 +114,4 @@ _REQUEST = (
     + _header(b"content-type", b"application/grpc")
     + _header(b"te", b"trailers")
 )
-_MESSAGE = _field(1, KEY) + _field(2, VALUE)
-_PUT = b"\0" + struct.pack(">I", len(_MESSAGE)) + _MESSAGE
+_KEY_FIELD = _field(1, KEY)

@@ -18,7 +18,6 @@ import tempfile
 import time
 import uuid
 import venv
-from collections import defaultdict
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass
@@ -29,9 +28,14 @@ from typing import Any
 from raftctl.commands.bench.timing import percentile
 from raftctl.discovery.process import marked_with, send_signal, wait_gone
 from scripts._bench import report
+from scripts._bench.report import BEFORE, OURS
+from scripts._bench.rounds import figures_of
+from scripts._bench.systems import SYSTEMS
+from tests.old_versions import packages_of
 
 ROOT = Path(__file__).parent.parent.parent
-ROUNDS = 5
+ROUNDS = 3
+DURATION_S = 1.0
 TIMEOUT_S = 300.0
 MARK = "RAFT_BENCH"
 """An environment variable that all processes of a measured system inherit. `marked` finds the processes by it."""
@@ -55,51 +59,87 @@ class Peer:
 
 _CELERY = Peer(("celery", "redis", "packaging"), ("redis-server", "redis-cli"), "redis-server")
 PEERS = {
-    "raft-scheduler": Peer(),
+    OURS: Peer(),
     "etcd": Peer(programs=("etcd", "etcdctl"), conda="etcd"),
     "ray": Peer(("ray",)),
     "dask": Peer(("distributed",)),
     "celery": _CELERY,
     "celery-everysec": _CELERY,
     "pool": Peer(),
+    "joblib": Peer(),
     "hyperqueue": Peer(("hyperqueue",)),
     "parallel": Peer(programs=("parallel",), conda="parallel"),
     "xargs": Peer(),
 }
 
 
-def main(arguments: Sequence[str]) -> None:
-    """Read the options, and compare the systems."""
+@dataclass(frozen=True, slots=True)
+class Runner:
+    """How a system is measured.
+
+    Attributes:
+        system: its name in `PEERS`.
+        python: the Python of its environment.
+        path, python_path: the environment variables PATH and PYTHONPATH.
+    """
+
+    system: str
+    python: Path
+    path: str = os.environ["PATH"]
+    python_path: str = str(ROOT)
+
+
+def runner_of(code: str, directory: Path) -> Runner:
+    """Return the runner for another version of this project: a checkout or a git revision. Ends if there is none."""
+    try:
+        packages = packages_of(code, directory / BEFORE)
+    except subprocess.CalledProcessError:
+        sys.exit(f"{code} is neither a checkout nor a revision of this repository")
+    return Runner(OURS, Path(sys.executable), python_path=f"{packages}:{ROOT}")
+
+
+def _parse(arguments: Sequence[str]) -> argparse.Namespace:
     parser = argparse.ArgumentParser(
         prog="scripts/bench peers",
         description="Compare the project with other systems on this machine, and write docs/performance.md. "
-        "It takes about fifteen minutes, and needs PyPI, Linux, etcd, redis-server and GNU parallel (or micromamba to "
+        "It takes about eight minutes, and needs PyPI, Linux, etcd, redis-server and GNU parallel (or micromamba to "
         "install them).",
     )
-    parser.add_argument(
-        "names", nargs="*", metavar="SYSTEM", help=f"some of {', '.join(PEERS)}; default: all"
-    )
-    parser.add_argument("--rounds", type=int, default=ROUNDS, metavar="N", help=f"default: {ROUNDS}")
-    parser.add_argument(
-        "--environments", type=Path, metavar="DIR", help="keep the environments in DIR, and use them again"
-    )
+    add = parser.add_argument
+    add("names", nargs="*", metavar="SYSTEM", help=f"some of {', '.join(PEERS)}; default: all")
+    add("--only", nargs="+", choices=report.FIGURES, default=list(report.FIGURES), help="only these figures")
+    add("--before", metavar="CODE", help="also measure this checkout or git revision of the project")
+    add("--rounds", type=int, default=ROUNDS, metavar="N", help=f"default: {ROUNDS}")
+    add("--seconds", type=float, default=DURATION_S, help=f"least time for a figure; default: {DURATION_S:g}")
+    add("--environments", type=Path, metavar="DIR", help="keep what is installed in DIR, and use it again")
     asked = parser.parse_args(arguments)
     unknown = [name for name in asked.names if name not in PEERS]
     if unknown:
         parser.error(f"no system is called {unknown[0]}")
+    if asked.rounds < 1 or asked.seconds <= 0:
+        parser.error("--rounds and --seconds must be greater than 0")
+    return asked
+
+
+def main(arguments: Sequence[str]) -> None:
+    """Read the options, and compare the systems. Exit with code 1 if a measurement has failed."""
+    asked = _parse(arguments)
     with tempfile.TemporaryDirectory(prefix="bench-peers-") as temporary:
         environments = Environments((asked.environments or Path(temporary)).absolute())
-        pythons = {name: environments.prepare(name) for name in asked.names or PEERS}
-        chosen = {name: python for name, python in pythons.items() if python is not None}
-        machine = describe_machine()
-        figures = compare(chosen, asked.rounds, environments.path)
-    found = report.Comparison(machine, asked.rounds, figures)
-    print(report.tables(found))
-    if asked.rounds < ROUNDS or len(figures) < len(PEERS):
-        tell(f"docs/performance.md is unchanged: only a run of all systems with {ROUNDS} rounds updates it")
-    else:
+        runners = {BEFORE: runner_of(asked.before, Path(temporary))} if asked.before else {}
+        for name in asked.names or PEERS:
+            if figures_of(SYSTEMS[name], asked.only) and (python := environments.prepare(name)):
+                runners[name] = Runner(name, python, environments.path)
+        found = compare(runners, asked.rounds, asked.seconds, asked.only)
+    print(report.tables(found), report.ratios(found), sep="\n\n")
+    if not found.is_complete:
+        sys.exit("docs/performance.md is unchanged: a measurement has failed")
+    has_all = runners.keys() >= PEERS.keys() and set(asked.only) == set(report.FIGURES)
+    if has_all and asked.rounds >= ROUNDS and asked.seconds >= DURATION_S:
         report.write(found, ROOT / "docs")
         tell("wrote docs/performance.md")
+    else:
+        tell(f"docs/performance.md is unchanged: only a complete run with {ROUNDS} rounds updates it")
 
 
 def tell(text: str) -> None:
@@ -166,37 +206,37 @@ class Environments:
 # --- rounds ----------------------------------------------------------------------------------------------------------
 
 
-def compare(pythons: dict[str, Path], rounds: int, path: str) -> dict[str, list[dict[str, Any]]]:
-    """Measure all systems in turn. Return the figures of each round, by system."""
-    figures: defaultdict[str, list[dict[str, Any]]] = defaultdict(list)
-    names = list(pythons)
+def compare(
+    runners: dict[str, Runner], rounds: int, duration_s: float, wanted: Sequence[str]
+) -> report.Comparison:
+    """Measure all systems in turn. A round in which a system fails has no figures for it."""
+    machine = describe_machine()
+    figures: dict[str, list[dict[str, Any]]] = {name: [] for name in runners}
     for number in range(rounds):
-        # Begin each round with another system, so that no system is always measured first.
-        for name in names[number % len(names) :] + names[: number % len(names)]:
+        # Change the direction, so that no system is always first. Neighbours stay close together in time.
+        for name in reversed(runners) if number % 2 else runners:
             began_s = time.monotonic()
-            found = measure(name, pythons[name], path)
-            took = f"round {number + 1} of {rounds}, {name}: {time.monotonic() - began_s:.0f} s"
-            if found is None:
-                tell(f"{took}, FAILED")
-                continue
-            shown = {key: round(value, 1) for key, value in found.items() if isinstance(value, float)}
-            tell(f"{took}  {shown}")
+            found = measure(runners[name], duration_s, wanted)
+            shown = {key: round(value, 1) for key, value in found.items() if key in wanted}
+            tell(
+                f"round {number + 1} of {rounds}, {name}: {time.monotonic() - began_s:.0f} s  {shown or 'FAILED'}"
+            )
             figures[name].append(found)
-    return {name: figures[name] for name in names if figures[name]}
+    return report.Comparison(machine, rounds, figures)
 
 
-def measure(name: str, python: Path, path: str) -> dict[str, Any] | None:
-    """Measure a system once, and end all processes that it leaves. Return its figures, or None if it failed."""
+def measure(runner: Runner, duration_s: float, wanted: Sequence[str]) -> dict[str, Any]:
+    """Measure a system once, and end all processes that it leaves. Return its figures; none if it failed."""
     with tempfile.TemporaryDirectory(prefix="bench-") as home, marked() as mark:
         environment = {
-            **{key: value for key, value in os.environ.items() if not key.startswith("RAFTCTL_")},
-            "PATH": path,
-            "PYTHONPATH": str(ROOT),
+            **{key: value for key, value in os.environ.items() if not key.startswith(("RAFTCTL_", "RAFTD_"))},
+            "PATH": runner.path,
+            "PYTHONPATH": runner.python_path,
             "HOME": home,
             "XDG_STATE_HOME": home,
             MARK: mark,
         }
-        command = (str(python), "-m", "scripts._bench.systems", name)
+        command = (str(runner.python), "-m", "scripts._bench.rounds", runner.system, str(duration_s), *wanted)
         with open(Path(home, "errors"), "w+", encoding="utf-8") as errors:
             try:
                 ran = subprocess.run(
@@ -211,7 +251,7 @@ def measure(name: str, python: Path, path: str) -> dict[str, Any] | None:
             except (subprocess.CalledProcessError, subprocess.TimeoutExpired) as error:
                 errors.seek(0)
                 tell("\n".join([str(error), *errors.read().splitlines()[-20:]]))
-                return None
+                return {}
         figures: dict[str, Any] = json.loads(ran.stdout.splitlines()[-1])
         return figures
 

@@ -6,7 +6,7 @@ That command compares the speed of this project with the speed of other systems.
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 from statistics import median
 from typing import Any
@@ -14,14 +14,19 @@ from xml.sax.saxutils import escape
 
 BEGIN, END = "<!-- written by scripts/bench peers: -->", "<!-- end -->"
 
+OURS, BEFORE = "raft-scheduler", "before"
+"""The names of this project, and of another version of it. That one is printed, but is not written to the document."""
+
 TITLES = {
-    "raft-scheduler": "**this project**",
+    BEFORE: "before",
+    OURS: "**this project**",
     "etcd": "etcd",
     "ray": "Ray",
     "dask": "Dask",
     "celery": "Celery, fsync each time",
     "celery-everysec": "Celery, fsync each second",
     "pool": "ProcessPoolExecutor",
+    "joblib": "joblib",
     "hyperqueue": "HyperQueue",
     "parallel": "GNU parallel",
     "xargs": "xargs -P 3",
@@ -35,24 +40,35 @@ class Comparison:
 
     Attributes:
         machine: the properties of the machine, such as its processor.
-        figures: for each system, what `systems` printed in each round.
+        figures: for each system, what `rounds` printed in each round; empty if it failed.
     """
 
     machine: Mapping[str, str]
     rounds: int
     figures: Mapping[str, Sequence[Mapping[str, Any]]]
 
+    @property
+    def is_complete(self) -> bool:
+        """Whether no measurement has failed."""
+        return all(map(all, self.figures.values()))
+
+    def speedups(self, other: str, key: str) -> list[float]:
+        """Return for each round how many times as fast as another system this project was, the worst round first."""
+        rounds = zip(self.figures.get(OURS, ()), self.figures[other], strict=False)
+        ratios = [ours[key] / theirs[key] for ours, theirs in rounds if key in ours and key in theirs]
+        return sorted(1 / ratio if key.endswith("_ms") else ratio for ratio in ratios)
+
     def values(self, system: str, key: str) -> list[float]:
         """Return the values that were measured for ``key``, one for each round; empty if the system has none."""
         return [one[key] for one in self.figures[system] if key in one]
 
-    def systems(self, key: str) -> list[str]:
-        """Return the systems that have this figure."""
-        return [system for system in self.figures if self.values(system, key)]
+    def systems(self, *keys: str) -> list[str]:
+        """Return the systems that have one of these figures."""
+        return [system for system in self.figures if any(self.values(system, key) for key in keys)]
 
     def cpu_ms(self, system: str, work: str) -> dict[str, float]:
         """Return the median CPU time of one operation in the processes of each role, such as ``leader``."""
-        found = [one["cpu_ms"][work] for one in self.figures[system] if work in one["cpu_ms"]]
+        found = [one["cpu_ms"][work] for one in self.figures[system] if work in one]
         return {role: median(one[role] for one in found) for role in ROLES if found and role in found[0]}
 
 
@@ -73,7 +89,12 @@ def _with_range(shown: Sequence[str], unit: str = "") -> str:
     return f"{middle}{unit}" + (f" ({' to '.join(ends)})" if ends else "")
 
 
-CALLS = {"calls": ("Calls a second", rate), "call_ms": ("One call at a time", time)}
+CALLS = {
+    "map": ("`map`, a second", rate),
+    "submit": ("Loop of `submit`, a second", rate),
+    "batches": ("Batches chosen by hand, a second", rate),
+    "call_ms": ("One call at a time", time),
+}
 PROGRAMS = {"programs": ("Programs a second", rate)}
 COMMITS = {
     "commit_ms": ("One client", time),
@@ -81,6 +102,7 @@ COMMITS = {
     "commits_256": ("256 callers, a second", rate),
     "failover_ms": ("Failover", time),
 }
+FIGURES = CALLS | PROGRAMS | COMMITS
 
 
 def tables(found: Comparison) -> str:
@@ -99,17 +121,33 @@ def tables(found: Comparison) -> str:
         *_figures(found, COMMITS),
     ]
     lines += ["", "### CPU time", "", *_cpu(found), "", "### Machine", ""]
-    versions = ", ".join(dict.fromkeys(rows[0]["version"] for rows in found.figures.values()))
+    versions = ", ".join(
+        dict.fromkeys(one["version"] for rows in found.figures.values() for one in rows if one)
+    )
     machine = {**found.machine, "Versions": versions, "Rounds": str(found.rounds)}
     lines += _table(["", ""], [[name, value] for name, value in machine.items()])
     return "\n".join(lines)
+
+
+def ratios(found: Comparison) -> str:
+    """Return a table that says how many times as fast as each other system this project is."""
+    rows = [
+        [TITLES[system], *(_spread(found.speedups(system, key), _ratio) for key in FIGURES)]
+        for system in found.figures
+        if system != OURS
+    ]
+    return "\n".join(_table(["Speed, relative to", *(f">{key}" for key in FIGURES)], rows))
+
+
+def _ratio(*values: float) -> str:
+    return _with_range([f"{value:.2f}" for value in values])
 
 
 def _figures(found: Comparison, columns: Mapping[str, tuple[str, Callable[..., str]]]) -> Iterator[str]:
     """Yield a table with the median and the range of each figure."""
     rows = [
         [TITLES[system], *(_spread(found.values(system, key), show) for key, (_, show) in columns.items())]
-        for system in found.systems(next(iter(columns)))
+        for system in found.systems(*columns)
     ]
     yield from _table(["System", *(f">{title}" for title, _ in columns.values())], rows)
 
@@ -120,7 +158,7 @@ def _spread(values: Sequence[float], show: Callable[..., str]) -> str:
 
 def _cpu(found: Comparison) -> Iterator[str]:
     works = {
-        "calls": "a Python call, 3,000 at once",
+        "submit": "a call in a loop of `submit`",
         "commit": "a commit, one client",
         "commits_256": "a commit, 256 callers",
     }
@@ -143,6 +181,7 @@ def _table(heads: Sequence[str], rows: Sequence[Sequence[str]]) -> Iterator[str]
 
 def write(found: Comparison, docs: Path) -> None:
     """Replace the generated part of performance.md, and its picture performance.svg."""
+    found = replace(found, figures={name: rows for name, rows in found.figures.items() if name != BEFORE})
     page = docs / "performance.md"
     text = page.read_text(encoding="utf-8")
     before, rest = text.split(BEGIN)
@@ -154,7 +193,9 @@ def write(found: Comparison, docs: Path) -> None:
 # --- the picture -----------------------------------------------------------------------------------------------------
 
 PANELS = {
-    "calls": ("Python calls a second (more is better)", rate),
+    "map": ("Python calls a second with map and default settings (more is better)", rate),
+    "submit": ("Python calls a second in a loop of submit (more is better)", rate),
+    "batches": ("Python calls a second in batches chosen by hand (more is better)", rate),
     "call_ms": ("one Python call at a time (less is better)", time),
     "programs": ("programs a second, three at a time (more is better)", rate),
     "commits_256": ("commits a second, 256 callers (more is better)", rate),
@@ -174,7 +215,7 @@ def picture(found: Comparison) -> str:
         top += HEAD - 8
         for system, value in values.items():
             length = max(1, round(BAR * value / max(values.values())))
-            colour = "#2a7de1" if system == "raft-scheduler" else "#b4bcc8"
+            colour = "#2a7de1" if system == OURS else "#b4bcc8"
             name = escape(TITLES[system].strip("*"))
             parts.append(f'<text x="{LABEL - 8}" y="{top + 15}" text-anchor="end">{name}</text>')
             parts.append(

@@ -1,16 +1,13 @@
 """The systems that ``scripts/bench peers`` compares: one class each, with the same few operations.
 
-`peers` runs this module once for each system and round, with the Python of that system's environment::
-
-    python -m scripts._bench.systems ray
-
-It starts the system on this machine, measures it, stops it, and prints the figures as one line of JSON. So the top of
-this file imports only what needs no package, and each class imports its own.
+`rounds` imports this module with the Python of a system's environment. So the top of this file imports only what needs
+no package, and each class imports its own.
 """
 
 from __future__ import annotations
 
 import asyncio
+import itertools
 import json
 import os
 import signal
@@ -18,24 +15,25 @@ import subprocess
 import sys
 import time
 from abc import ABC, abstractmethod
-from collections.abc import Awaitable, Sequence
-from concurrent.futures import ProcessPoolExecutor
+from collections.abc import Sequence
+from concurrent.futures import Executor, ProcessPoolExecutor
 from importlib.metadata import version
 from typing import Any
 
-from raftctl.commands.bench import timing
 from scripts._bench import processes
 from scripts._bench.etcd_client import EtcdClient
 
 WORKERS = 3
 """How many processes run calls in each system: a cluster of three nodes has one slot on each."""
-CALLS = 3_000
-PROGRAMS = 1_500
-SINGLE_S = 2.0
-CALLERS = (64, 256)
-CALLERS_S = 3.0
-KILLS = 3
 START_TIMEOUT_S = 60.0
+
+
+_numbers = itertools.count()
+
+
+def new_value() -> str:
+    """Return what a commit stores: 100 characters, other ones each time. They are a valid number of seconds."""
+    return f"0.{next(_numbers):098d}"
 
 
 def square(number: int) -> int:
@@ -62,16 +60,39 @@ class System(ABC):
         """Return the process ids of the system for each role, such as ``leader``. This process is not among them."""
         return {"system": processes.descendants(os.getpid())}
 
-    async def clean(self) -> None:  # noqa: B027  # most systems leave nothing
-        """Delete what a measurement has left, if that would slow down the next one."""
 
-
-class CallSystem(System):
+class MapSystem(System):
     """A system that runs Python functions in other processes."""
 
     @abstractmethod
-    async def call_many(self, count: int) -> None:
-        """Call `square` this many times, each call submitted by itself, and wait for all results."""
+    def map(self, numbers: range, size: int | None) -> list[int]:
+        """Return `square` of each number, with the system's own way to call a function for many arguments.
+
+        Args:
+            size: how many calls to send together; None means the default of the system.
+        """
+
+
+class CallSystem(MapSystem):
+    """A system that also has a future for each call."""
+
+    @abstractmethod
+    def submit(self, numbers: range) -> list[int]:
+        """Return `square` of each number. Submit the calls in a loop, and then wait for them."""
+
+
+class ExecutorSystem(CallSystem):
+    """A system with the interface of ``concurrent.futures``."""
+
+    _executor: Executor
+
+    def map(self, numbers: range, size: int | None) -> list[int]:
+        if size is None:
+            return list(self._executor.map(square, numbers))
+        return list(self._executor.map(square, numbers, chunksize=size))
+
+    def submit(self, numbers: range) -> list[int]:
+        return [future.result() for future in [self._executor.submit(square, one) for one in numbers]]
 
 
 class ProgramSystem(System):
@@ -87,7 +108,7 @@ class StoreSystem(System):
 
     @abstractmethod
     async def store(self) -> None:
-        """Store one command; return when it is acknowledged."""
+        """Store a `new_value`; return when it is acknowledged."""
 
     @abstractmethod
     async def kill_leader(self) -> float:
@@ -100,51 +121,65 @@ class StoreSystem(System):
 # --- the systems -----------------------------------------------------------------------------------------------------
 
 
-class RaftScheduler(CallSystem, ProgramSystem, StoreSystem):
-    """This project."""
+class RaftScheduler(ExecutorSystem, ProgramSystem, StoreSystem):
+    """This project. The class uses only commands and the SDK, so that it can measure old versions, too."""
 
     async def start(self) -> None:
-        from raftctl import AsyncClient
-        from raftctl.cluster.launcher import Launcher
-        from raftctl.cluster.request import UpRequest
-        from raftctl.commands.bench.measurements import Workbench
-        from raftctl.discovery.cluster_files import ClusterDirectory
+        import raftctl
 
-        self._launcher = Launcher(ClusterDirectory("default"), START_TIMEOUT_S)
-        await self._launcher.up(UpRequest(size=3))
-        self._bench = Workbench(AsyncClient())
+        self._sdk = raftctl
+        _raftctl("cluster", "up", "-n", str(WORKERS), "--slots", "1")
+        self._connect()
+
+    def _connect(self) -> None:
+        self._nodes = json.loads(_raftctl("node", "list", "-o", "json"))
+        self._client, self._executor = self._sdk.AsyncClient(), self._sdk.RaftExecutor()
+
+    async def _disconnect(self) -> None:
+        self._executor.shutdown()
+        await self._client.close()
 
     async def stop(self) -> None:
-        await self._bench.client.close()
-        await self._launcher.down(purge=True)
+        await self._disconnect()
+        _raftctl("cluster", "down", "--purge")
 
     def version(self) -> str:
-        return f"raft-scheduler {version('raft-scheduler')}"
+        return f"raft-scheduler {self._sdk.__version__}"
 
     async def processes(self) -> dict[str, list[int]]:
-        nodes = (await self._bench.client.admin.node_infos()).values()
         return {
-            "leader": [node.pid for node in nodes if node.role == "leader"],
-            "followers": [node.pid for node in nodes if node.role != "leader"],
-            "workers": [below for node in nodes for below in processes.descendants(node.pid)],
+            "leader": [node["pid"] for node in self._nodes if node["leads"]],
+            "followers": [node["pid"] for node in self._nodes if not node["leads"]],
+            "workers": [below for node in self._nodes for below in processes.descendants(node["pid"])],
         }
 
-    async def call_many(self, count: int) -> None:
-        await self._bench.call_many(count)
-
     async def run_programs(self, count: int) -> None:
-        await self._bench.run_array(count, "shell", "true")
+        array = self._sdk.Submission("shell", ("true",), array=self._sdk.ArrayRange(1, count))
+        job = await self._client.wait_job((await self._client.submit(array)).job_id)
+        if job.succeeded != count:
+            raise RuntimeError(f"only {job.succeeded} of {count} programs have succeeded")
 
     async def store(self) -> None:
-        await self._bench.store()
-
-    async def clean(self) -> None:
-        await self._bench.clean()
+        # The task never runs: it would start after an hour.
+        await self._client.submit(self._sdk.Submission("sleep", (new_value(),), delay_ms=3_600_000))
 
     async def kill_leader(self) -> float:
-        from raftctl.commands.bench.measurements import kill_leader
+        await self.store()  # opens the connection
+        (leader,) = (await self.processes())["leader"]
+        began_s = time.monotonic()
+        os.kill(leader, signal.SIGKILL)
+        await self.store()
+        took_ms = 1000 * (time.monotonic() - began_s)
+        await self._disconnect()
+        _raftctl("cluster", "start")
+        self._connect()
+        return took_ms
 
-        return await kill_leader(self._bench, self._launcher)
+
+def _raftctl(*words: str) -> bytes:
+    return subprocess.run(
+        (sys.executable, "-m", "raftctl", *words), stdout=subprocess.PIPE, check=True
+    ).stdout
 
 
 class Etcd(StoreSystem):
@@ -203,7 +238,7 @@ class Etcd(StoreSystem):
         }
 
     async def store(self) -> None:
-        await self._client.put()
+        await self._client.put(new_value().encode())
 
     async def kill_leader(self) -> float:
         await self._client.close()
@@ -228,7 +263,7 @@ async def _first_acknowledged(client: EtcdClient) -> None:
     """
     waiting: set[asyncio.Future[None]] = set()
     while True:
-        waiting.add(client.put())
+        waiting.add(client.put(new_value().encode()))
         ended, waiting = await asyncio.wait(waiting, timeout=0.01, return_when=asyncio.FIRST_COMPLETED)
         if any(put.exception() is None for put in ended):
             for put in waiting:
@@ -239,10 +274,11 @@ async def _first_acknowledged(client: EtcdClient) -> None:
 
 
 class Ray(CallSystem):
-    """Ray on one machine."""
+    """Ray on one machine. Its tasks have no ``map``; its replacement for ``multiprocessing.Pool`` has one."""
 
     async def start(self) -> None:
         import ray
+        from ray.util.multiprocessing import Pool
 
         os.environ["RAY_USAGE_STATS_ENABLED"] = "0"
         ray.init(
@@ -254,6 +290,7 @@ class Ray(CallSystem):
             _temp_dir=os.getcwd(),
         )
         self._ray, self._square = ray, ray.remote(square)
+        self._pool = Pool(WORKERS)
 
     async def stop(self) -> None:
         self._ray.shutdown()
@@ -261,8 +298,11 @@ class Ray(CallSystem):
     def version(self) -> str:
         return f"Ray {version('ray')}"
 
-    async def call_many(self, count: int) -> None:
-        self._ray.get([self._square.remote(number) for number in range(count)])
+    def map(self, numbers: range, size: int | None) -> list[int]:
+        return list(self._pool.map(square, numbers, size))
+
+    def submit(self, numbers: range) -> list[int]:
+        return list(self._ray.get([self._square.remote(one) for one in numbers]))
 
 
 class Dask(CallSystem):
@@ -281,8 +321,16 @@ class Dask(CallSystem):
     def version(self) -> str:
         return f"Dask {version('distributed')}"
 
-    async def call_many(self, count: int) -> None:
-        self._client.gather([self._client.submit(square, number, pure=False) for number in range(count)])
+    def map(self, numbers: range, size: int | None) -> list[int]:
+        from dask import bag
+
+        if size is None:
+            return list(self._client.gather(self._client.map(square, numbers, pure=False)))
+        # The `batch_size` of `Client.map` still makes a task for each call. A bag makes one for each partition.
+        return list(bag.from_sequence(numbers, partition_size=size).map(square).compute())
+
+    def submit(self, numbers: range) -> list[int]:
+        return list(self._client.gather([self._client.submit(square, one, pure=False) for one in numbers]))
 
 
 class Celery(CallSystem):
@@ -319,9 +367,16 @@ class Celery(CallSystem):
     def version(self) -> str:
         return f"Celery {version('celery')}, Redis {_said('redis-server', '--version').split()[2][2:]}"
 
-    async def call_many(self, count: int) -> None:
-        for result in [self._task.delay(number) for number in range(count)]:
-            result.get(timeout=START_TIMEOUT_S)
+    def map(self, numbers: range, size: int | None) -> list[int]:
+        from celery import group
+
+        if size is None:
+            return list(group([self._task.s(one) for one in numbers])().get(timeout=START_TIMEOUT_S))
+        chunks = self._task.chunks([(one,) for one in numbers], size)().get(timeout=START_TIMEOUT_S)
+        return list(itertools.chain.from_iterable(chunks))
+
+    def submit(self, numbers: range) -> list[int]:
+        return [result.get(timeout=START_TIMEOUT_S) for result in [self._task.delay(one) for one in numbers]]
 
 
 class CeleryEverySecond(Celery):
@@ -330,21 +385,36 @@ class CeleryEverySecond(Celery):
     fsync = "everysec"
 
 
-class Pool(CallSystem):
+class Pool(ExecutorSystem):
     """``ProcessPoolExecutor`` of the standard library: no network, and nothing survives the program."""
 
     async def start(self) -> None:
-        self._pool = ProcessPoolExecutor(WORKERS)
+        self._executor = ProcessPoolExecutor(WORKERS)
 
     async def stop(self) -> None:
-        self._pool.shutdown()
+        self._executor.shutdown()
 
     def version(self) -> str:
         return f"Python {sys.version.split()[0]}"
 
-    async def call_many(self, count: int) -> None:
-        for future in [self._pool.submit(square, number) for number in range(count)]:
-            future.result()
+
+class Joblib(MapSystem):
+    """joblib with its own processes: no network, and nothing survives the program."""
+
+    async def start(self) -> None:
+        pass
+
+    async def stop(self) -> None:
+        pass
+
+    def version(self) -> str:
+        return f"joblib {version('joblib')}"
+
+    def map(self, numbers: range, size: int | None) -> list[int]:
+        import joblib
+
+        call = joblib.delayed(square)
+        return list(joblib.Parallel(WORKERS, batch_size=size or "auto")(call(one) for one in numbers))
 
 
 class HyperQueue(ProgramSystem):
@@ -406,6 +476,7 @@ SYSTEMS: dict[str, type[System]] = {
     "celery": Celery,
     "celery-everysec": CeleryEverySecond,
     "pool": Pool,
+    "joblib": Joblib,
     "hyperqueue": HyperQueue,
     "parallel": Parallel,
     "xargs": Xargs,
@@ -421,73 +492,3 @@ def _said(*command: str) -> str:
     return subprocess.run(
         command, stdout=subprocess.PIPE, stderr=subprocess.DEVNULL, text=True, check=False
     ).stdout
-
-
-# --- the measurements ------------------------------------------------------------------------------------------------
-
-
-class _Meter:
-    """Measures how much CPU time each process uses for one operation."""
-
-    def __init__(self, system: System) -> None:
-        self._system = system
-        self.cpu_ms: dict[str, dict[str, float]] = {}
-
-    async def run(self, name: str, work: Awaitable[Any], count: Any) -> Any:
-        """Wait for `work`. Store how much CPU time one operation took for each role, such as ``leader``.
-
-        ``count(result, took_s)`` returns the number of operations, from the result of `work` and its duration.
-        """
-        roles = await self._system.processes()
-        before = {role: processes.cpu_ms(pids) for role, pids in roles.items()}
-        client_s, began_s = time.process_time(), time.monotonic()
-        result = await work
-        took_s = time.monotonic() - began_s
-        done = count(result, took_s)
-        used = {role: processes.cpu_ms(pids) - before[role] for role, pids in roles.items()}
-        used["client"] = 1000 * (time.process_time() - client_s)
-        self.cpu_ms[name] = {role: spent / done for role, spent in used.items()}
-        return result
-
-
-async def measure(system: System) -> dict[str, Any]:
-    """Return all figures of a running system: times in milliseconds, and rates in operations a second."""
-    found: dict[str, Any] = {"version": system.version()}
-    meter = _Meter(system)
-    if isinstance(system, CallSystem):
-        await system.call_many(100)  # some systems start their workers only with the first call
-        found["calls"] = await meter.run("calls", timing.burst(system.call_many, CALLS), lambda *_: CALLS)
-        times_ms = await timing.one_at_a_time(lambda: system.call_many(1), SINGLE_S)
-        found["call_ms"] = timing.percentile(times_ms, 50)
-        await system.clean()
-    if isinstance(system, ProgramSystem):
-        await system.run_programs(10)
-        found["programs"] = await timing.burst(system.run_programs, PROGRAMS)
-        await system.clean()
-    if isinstance(system, StoreSystem):
-        work = timing.one_at_a_time(system.store, SINGLE_S)
-        times_ms = await meter.run("commit", work, lambda times, _: len(times))
-        found["commit_ms"] = timing.percentile(times_ms, 50)
-        await system.clean()
-        for callers in CALLERS:
-            name = f"commits_{callers}"
-            rate = timing.at_once(system.store, callers, CALLERS_S)
-            found[name] = await meter.run(name, rate, lambda rate, took_s: rate * took_s)
-            await system.clean()
-        found["failover_ms"] = timing.percentile([await system.kill_leader() for _ in range(KILLS)], 50)
-    return {**found, "cpu_ms": meter.cpu_ms}
-
-
-async def main(name: str) -> None:
-    """Measure one system and print its figures."""
-    system = SYSTEMS[name]()
-    await system.start()
-    try:
-        found = await measure(system)
-    finally:
-        await system.stop()
-    print(json.dumps(found))
-
-
-if __name__ == "__main__":
-    asyncio.run(main(sys.argv[1]))

@@ -1,0 +1,160 @@
+"""One round of ``scripts/bench peers`` for one system, in a process with the Python of that system's environment::
+
+    python -m scripts._bench.rounds SYSTEM SECONDS MEASUREMENT...
+
+It starts the system on this machine, measures it, stops it, and prints the figures as one line of JSON.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import importlib.util
+import json
+import math
+import sys
+import time
+from collections.abc import Awaitable, Callable, Collection
+from functools import partial
+from pathlib import Path
+from statistics import median
+from typing import TYPE_CHECKING, Any
+
+from scripts._bench import processes
+from scripts._bench.systems import SYSTEMS, CallSystem, MapSystem, ProgramSystem, StoreSystem, System, square
+
+if TYPE_CHECKING:
+    from raftctl.commands.bench import timing
+else:  # `raftctl` can be an old version here, and all systems must be timed by the same code
+    _spec = importlib.util.spec_from_file_location(
+        "timing", Path(__file__).parents[2] / "raftctl/commands/bench/timing.py"
+    )
+    timing = importlib.util.module_from_spec(_spec)
+    _spec.loader.exec_module(timing)
+
+BATCH_SIZES = (1_000, 10_000)
+KILLS = 3
+MOST_GROWTH = 30
+"""A burst has at most this many times as many operations as the one before it."""
+
+Burst = Callable[[int], Awaitable[None]]
+
+FIGURES: dict[str, type[System]] = {
+    "failover_ms": StoreSystem,  # first, because a killed node would have to load what the others have stored
+    "call_ms": CallSystem,
+    "submit": CallSystem,
+    "map": MapSystem,
+    "batches": MapSystem,
+    "programs": ProgramSystem,
+    "commit_ms": StoreSystem,
+    "commits_64": StoreSystem,
+    "commits_256": StoreSystem,
+}
+"""All figures in the order in which they are measured, and which systems have them."""
+
+
+def figures_of(system: type[System], wanted: Collection[str]) -> list[str]:
+    """Return those of the wanted figures that a system has."""
+    return [name for name, kind in FIGURES.items() if name in wanted and issubclass(system, kind)]
+
+
+class Round:
+    """Measures a running system.
+
+    Args:
+        duration_s: each figure comes from work that has taken at least this long.
+
+    Attributes:
+        cpu_ms: for each figure, the CPU time of one operation in the processes of each role, such as ``leader``.
+    """
+
+    def __init__(self, system: System, duration_s: float) -> None:
+        self._system = system
+        self._duration_s = duration_s
+        self.cpu_ms: dict[str, dict[str, float]] = {}
+
+    async def figure(self, name: str) -> float:
+        """Return one of the system's `FIGURES`: a time in milliseconds, or operations a second."""
+        system: Any = self._system
+        match name:
+            case "failover_ms":
+                return median([await system.kill_leader() for _ in range(KILLS)])
+            case "call_ms":
+                return await self._one_at_a_time_ms(name, partial(_checked(system.submit), 1))
+            case "submit":
+                return await self._rate(name, _checked(system.submit))
+            case "map":
+                return await self._rate(name, _checked(partial(system.map, size=None)))
+            case "batches":
+                bursts = {size: _checked(partial(system.map, size=size)) for size in BATCH_SIZES}
+                return max([await self._rate(name, burst, 3 * size) for size, burst in bursts.items()])
+            case "programs":
+                return await self._rate(name, system.run_programs)
+            case "commit_ms":
+                return await self._one_at_a_time_ms(name, system.store)
+        return await self._at_once(name, system.store, int(name.removeprefix("commits_")))
+
+    async def _rate(self, name: str, burst: Burst, count: int = 100) -> float:
+        """Return the operations a second of the first of several growing bursts that lasts long enough."""
+        await burst(count)  # some systems start their workers only with the first call
+        while True:
+            count_cpu = await self._cpu_meter(name)
+            rate = await timing.burst(burst, count)
+            if count / rate >= self._duration_s:
+                count_cpu(count)
+                return rate
+            count = min(MOST_GROWTH * count, math.ceil(1.4 * self._duration_s * rate))
+
+    async def _one_at_a_time_ms(self, name: str, action: timing.Action) -> float:
+        await timing.one_at_a_time(action, self._duration_s / 4)
+        count_cpu = await self._cpu_meter(name)
+        times_ms = await timing.one_at_a_time(action, self._duration_s)
+        count_cpu(len(times_ms))
+        return median(times_ms)
+
+    async def _at_once(self, name: str, action: timing.Action, callers: int) -> float:
+        count_cpu, began_s = await self._cpu_meter(name), time.monotonic()
+        rate = await timing.at_once(action, callers, 2 * self._duration_s)
+        count_cpu(rate * (time.monotonic() - began_s))
+        return rate
+
+    async def _cpu_meter(self, name: str) -> Callable[[float], None]:
+        """Return a function that stores the CPU time from now on, divided by a number of operations."""
+        roles = await self._system.processes()
+
+        def used_ms() -> dict[str, float]:
+            return {role: processes.cpu_ms(pids) for role, pids in roles.items()} | {
+                "client": 1000 * time.process_time()
+            }
+
+        def count_cpu(operations: float) -> None:
+            self.cpu_ms[name] = {role: (ms - before[role]) / operations for role, ms in used_ms().items()}
+
+        before = used_ms()
+        return count_cpu
+
+
+def _checked(squares: Callable[[range], list[int]]) -> Burst:
+    """Return a burst of calls that fails if results are missing."""
+
+    async def burst(count: int) -> None:
+        results = squares(range(count))
+        if len(results) != count or results[-1] != square(count - 1):
+            raise RuntimeError(f"the results of {count} calls are wrong")
+
+    return burst
+
+
+async def main(name: str, duration_s: str, *wanted: str) -> None:
+    """Measure one system and print its figures."""
+    system = SYSTEMS[name]()
+    measuring = Round(system, float(duration_s))
+    await system.start()
+    try:
+        found = {one: await measuring.figure(one) for one in figures_of(type(system), wanted)}
+    finally:
+        await system.stop()
+    print(json.dumps({**found, "version": system.version(), "cpu_ms": measuring.cpu_ms}))
+
+
+if __name__ == "__main__":
+    asyncio.run(main(*sys.argv[1:]))
