@@ -327,6 +327,7 @@ def test_tests_wait_for_conditions() -> None:
         path
         for path in python_files()
         if name_of(path).startswith("tests/") and path.name not in ("support.py", "test_tidy.py")
+        if path.parent.name != "budget"  # its time is simulated
     ]
     assert_none(lines_matching(sleeping, tests), "a test waits with tests.support.wait_until or eventually")
 

@@ -68,7 +68,7 @@ class Comparison:
 
     def cpu_ms(self, system: str, work: str) -> dict[str, float]:
         """Return the median CPU time of one operation in the processes of each role, such as ``leader``."""
-        found = [one["cpu_ms"][work] for one in self.figures[system] if work in one]
+        found = [one["cpu_ms"][work] for one in self.figures[system] if work in one.get("cpu_ms", ())]
         return {role: median(one[role] for one in found) for role in ROLES if found and role in found[0]}
 
 
@@ -85,7 +85,7 @@ def time(*values_ms: float) -> str:
 
 
 def _with_range(shown: Sequence[str], unit: str = "") -> str:
-    middle, *ends = shown
+    middle, *ends = shown if len(set(shown)) > 1 else shown[:1]
     return f"{middle}{unit}" + (f" ({' to '.join(ends)})" if ends else "")
 
 

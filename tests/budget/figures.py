@@ -6,7 +6,7 @@ import subprocess
 import sys
 import tomllib
 from collections import Counter
-from collections.abc import Collection, Iterator
+from collections.abc import Collection, Iterator, Mapping
 from pathlib import Path
 from tempfile import TemporaryDirectory
 
@@ -17,7 +17,7 @@ from tests.old_versions import packages_of
 ROOT = Path(__file__).parents[2]
 BUDGET_FILE = Path(__file__).with_name("budget.toml")
 BUDGET_PYTHON = (3, 11)
-"""The budget is for this version, which continuous integration uses. Other versions have other bytecodes."""
+"""The stored figures are for this version, which continuous integration uses. Other versions have other bytecodes."""
 TOLERANCE = 0.05
 ROLES = ("leader", "followers", "slots", "client")
 
@@ -73,8 +73,10 @@ def _run(command: list[str], env: dict[str, str] | None = None, cwd: str | None 
         raise NotCounted(str(error)) from None
 
 
-def read_budget() -> dict[str, int]:
-    """Return the stored bytecodes of each work."""
+def read_budget() -> dict[str, float]:
+    """Return the bytecodes that each work may need. For another Python than `BUDGET_PYTHON`, see `count_budget`."""
+    if sys.version_info[:2] != BUDGET_PYTHON:
+        return {name: cost.bytecodes() for name, cost in count_budget(WORKS).items()}
     return tomllib.loads(BUDGET_FILE.read_text())
 
 
@@ -99,25 +101,24 @@ def changes(now: Cost, before: Cost | None, most: int) -> Iterator[str]:
             yield f"    {amount:{'' if before is None else '+'}8,.0f}  {name}"
 
 
-def excess(costs: dict[str, Cost], budget: dict[str, int]) -> str:
-    """Return a report on the works that exceed the budget; empty if there are none.
+def count_budget(works: Collection[str]) -> dict[str, Cost]:
+    """Count the last commit that has changed the budget. Return nothing if git does not have it."""
+    try:
+        commit = _run(["git", "-C", str(ROOT), "log", "-1", "--format=%h", "--", str(BUDGET_FILE)])
+        return count(works, commit.decode().strip())
+    except NotCounted:
+        return {}
 
-    To find the functions that have grown, this also counts the last commit that has changed the budget.
-    """
-    over = {name: cost for name, cost in costs.items() if cost.bytecodes() > budget[name] * (1 + TOLERANCE)}
+
+def excess(costs: dict[str, Cost], budget: Mapping[str, float]) -> str:
+    """Return a report on the works that exceed their budget, with the functions that have grown; empty if none does."""
+    over = [name for name, limit in budget.items() if costs[name].bytecodes() > limit * (1 + TOLERANCE)]
     if not over:
         return ""
-    try:
-        commit = (
-            _run(["git", "-C", str(ROOT), "log", "-1", "--format=%h", "--", str(BUDGET_FILE)])
-            .decode()
-            .strip()
-        )
-        before, lines = count(costs, commit), [f"These functions have changed most since {commit}:"]
-    except NotCounted:
-        before, lines = {}, ["The commit of the budget cannot be counted. These functions cost most:"]
-    for name, cost in over.items():
-        now = cost.bytecodes()
+    before, lines = count_budget(over), []
+    for name in over:
+        now = costs[name].bytecodes()
         lines.append(f"{WORKS[name][1]}: {now:,.0f} bytecodes, {now / budget[name] - 1:.1%} over the budget")
-        lines += changes(cost, before.get(name), 8)
+        lines.append("  changes since it was stored:" if before else "  the most expensive functions:")
+        lines += changes(costs[name], before.get(name), 8)
     return "\n".join([*lines, "If the change is worth it, raise the budget: scripts/budget --save"])

@@ -2,14 +2,11 @@
 
 from __future__ import annotations
 
-import sys
-
 import pytest
 
 from tests.budget import figures
 
 
-@pytest.mark.skipif(sys.version_info[:2] != figures.BUDGET_PYTHON, reason="the budget is for another Python")
 def test_no_work_exceeds_its_budget() -> None:
     if report := figures.excess(figures.count(), figures.read_budget()):
         pytest.fail(report, pytrace=False)
