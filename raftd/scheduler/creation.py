@@ -8,7 +8,7 @@ changes only the records that exist, and counts the other tasks.
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from typing import TypeAlias
 
 from msgspec.structs import replace
@@ -27,7 +27,7 @@ from raftd.scheduler.model import (
     TaskState,
     Value,
 )
-from raftd.scheduler.replies import JobChange, Refused, TaskChange
+from raftd.scheduler.replies import JobChange, Refused, TaskChange, TaskChanged
 from raftd.scheduler.state import ApplyContext
 
 ArrayTask: TypeAlias = tuple[TaskSpec, int | None, tuple[Value, ...]]
@@ -81,6 +81,17 @@ def add_task(
     ctx.created_count += 1
     ctx.task_changed(TaskChange.SUBMITTED, task)
     return task
+
+
+def add_copies(ctx: ApplyContext, task: Task, copies: Iterable[tuple[TaskSpec, str]]) -> None:
+    """Create copies of a new task, with the next ids and these specs and request ids (``State.add_similar``)."""
+    tasks = [
+        replace(task, id=task_id, spec=spec, request_id=request_id)
+        for task_id, (spec, request_id) in enumerate(copies, task.id + 1)
+    ]
+    ctx.state.add_similar(tasks)
+    ctx.created_count += len(tasks)
+    ctx.effects += [TaskChanged(ctx.index, ctx.now_ms, TaskChange.SUBMITTED, one) for one in tasks]
 
 
 def add_job(

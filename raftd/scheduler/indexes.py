@@ -10,11 +10,11 @@ with equal sort values are in the order of submission. A task that returns to th
 from __future__ import annotations
 
 from bisect import bisect_left, bisect_right, insort
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass, field
 from heapq import merge
 from itertools import chain
-from typing import Any, Generic, Literal, Protocol, TypeVar
+from typing import Any, Generic, Literal, Protocol, TypeVar, cast
 
 from raftd.scheduler.file_names import SURROUNDINGS
 from raftd.scheduler.model import (
@@ -130,7 +130,8 @@ class InputSizes:
 
     def count(self, task: Task, by: Literal[1, -1]) -> None:
         """Add the inputs of a new task, or remove those of a task that has ended."""
-        self.memory_bytes += by * _own_bytes(task)
+        if task.values or task.spec.received:
+            self.memory_bytes += by * _own_bytes(task)
         self._count_digests(task.spec, by)
         if task.job_id is not None and task.array_index is not None:
             before = self._arrays.pop(task.job_id, 0)
@@ -141,6 +142,13 @@ class InputSizes:
         memory_bytes, blob_bytes = input_sizes(task.spec)
         self.memory_bytes += by * memory_bytes
         self.blob_bytes += by * blob_bytes
+
+    def add_similar(self, specs: Sequence[TaskSpec]) -> None:
+        """Add the inputs of the tasks of ``State.add_similar``."""
+        self._count_digests(specs[0], len(specs))
+        memory_bytes, blob_bytes = input_sizes(*specs)
+        self.memory_bytes += memory_bytes
+        self.blob_bytes += blob_bytes
 
     def _count_digests(self, spec: TaskSpec, by: int) -> None:
         if spec.files or spec.received or spec.payload_ref:
@@ -156,15 +164,24 @@ def _own_bytes(task: Task) -> int:
     return values_bytes + (RECEIVED_FILE_BYTES * len(task.spec.received) if task.array_index is None else 0)
 
 
-def input_sizes(spec: TaskSpec) -> tuple[int, int]:
-    """Return about how many bytes of a spec are in memory, and how many are or will be in a blob."""
-    memory_bytes, blob_bytes = len(spec.payload), 0
-    if spec.payload_ref is not None:
-        blob_bytes = spec.payload_ref.size_bytes
-    elif memory_bytes > INLINE_PAYLOAD_BYTES:
-        memory_bytes, blob_bytes = 0, memory_bytes  # the leader has not stored it yet
-    texts = chain(spec.args, spec.inputs, spec.outputs, *spec.env, *spec.files, *spec.require)
-    return memory_bytes + len("".join(texts)) + len(spec.name) + len(spec.owner), blob_bytes
+def input_sizes(first: TaskSpec, *similar: TaskSpec) -> tuple[int, int]:
+    """Return about how many bytes of specs are in memory, and how many are or will be in blobs.
+
+    Args:
+        similar: specs that differ from the first one only in their arguments and payloads.
+    """
+    common = chain(
+        (first.name, first.owner), first.inputs, first.outputs, *first.env, *first.files, *first.require
+    )
+    memory_bytes, blob_bytes = len("".join(common)) * (1 + len(similar)), 0
+    for spec in (first, *similar):
+        size_bytes = len(spec.payload)
+        if spec.payload_ref is not None:
+            blob_bytes += spec.payload_ref.size_bytes
+        elif size_bytes > INLINE_PAYLOAD_BYTES:
+            size_bytes, blob_bytes = 0, blob_bytes + size_bytes  # the leader has not stored it yet
+        memory_bytes += size_bytes + len("".join(spec.args))
+    return memory_bytes, blob_bytes
 
 
 @dataclass(slots=True)
@@ -289,20 +306,24 @@ class Indexes:
         for wanted, keys in self.queue.items():
             self.queue[wanted] = OrderedKeys([queue_key(tasks[task_of(key)], ageing_ms) for key in keys])
 
-    def add_task(self, task: Task) -> None:
-        """Add the record of a task. ``State`` counts its inputs and its blobs."""
+    def add_task(self, task: Task, count: int = 1) -> None:
+        """Add the record of a task. ``State`` counts its inputs and its blobs.
+
+        Args:
+            count: for a pending task, the number of similar ones from its id on. Their keys are consecutive.
+        """
         state = task.state
         if task.spec.client and not state.terminal:
-            self.clients.setdefault(task.spec.client, set()).add(task.id)
+            self.clients.setdefault(task.spec.client, set()).update(range(task.id, task.id + count))
         if task.spec.needs is not None and not state.terminal:
-            self._count_limits(task, task.spec.needs, +1)
-        self._counts[state] += 1
+            self._count_limits(task, task.spec.needs, count)
+        self._counts[state] += count
         if state is TaskState.PENDING:
             if task.after:
                 for one in task.after:
-                    self.dependents.add(dependency_key(one.target, one.job, task.id))
+                    self.dependents.add(dependency_key(one.target, one.job, task.id), count)
             else:
-                self._add_ready(task)
+                self._add_ready(task, count)
         elif state is TaskState.RUNNING:
             self._count_occupied(task.spec, +1)
             deadline_ms = run_deadline_ms(task)
@@ -342,7 +363,7 @@ class Indexes:
         if slots := slots + by * spec.slots:
             self.occupied[spec.owner] = slots, milli_gpus + (by * spec.needs.milli_gpus if spec.needs else 0)
 
-    def _count_limits(self, task: Task, needs: Needs, by: Literal[1, -1]) -> None:
+    def _count_limits(self, task: Task, needs: Needs, by: int) -> None:
         for name, most in needs.limits:
             limit = self.limits.setdefault(name, Limit(most))
             limit.task_count += by
@@ -357,9 +378,9 @@ class Indexes:
         if not tasks:
             del self.clients[task.spec.client]
 
-    def use_blob(self, key: int) -> None:
-        """Record that one more task or name refers to a blob."""
-        self.blob_users[key] = self.blob_users.get(key, 0) + 1
+    def use_blob(self, key: int, count: int = 1) -> None:
+        """Record that more tasks or names refer to a blob."""
+        self.blob_users[key] = self.blob_users.get(key, 0) + count
 
     def release_blob(self, key: int) -> None:
         """Record that a task or a name does not refer to a blob any more."""
@@ -441,14 +462,14 @@ class Indexes:
             for label in new.all_labels:
                 self.labelled.setdefault(label, {})[new.name] = None
 
-    def _add_ready(self, task: Task) -> None:
+    def _add_ready(self, task: Task, count: int = 1) -> None:
         if task.not_before_ms > self.now_ms:
-            self.delayed.add(task_key(task.not_before_ms, task.id))
+            self.delayed.add(task_key(task.not_before_ms, task.id), count)
         else:
-            self._enqueue(task)
+            self._enqueue(task, count)
         deadline_ms = queue_deadline_ms(task)
         if deadline_ms is not None:
-            self.queue_deadlines.add(task_key(deadline_ms, task.id))
+            self.queue_deadlines.add(task_key(deadline_ms, task.id), count)
 
     def _remove_ready(self, task: Task) -> None:
         if task.not_before_ms > self.now_ms:
@@ -463,12 +484,12 @@ class Indexes:
         if deadline_ms is not None:
             self.queue_deadlines.remove(task_key(deadline_ms, task.id))
 
-    def _enqueue(self, task: Task) -> None:
+    def _enqueue(self, task: Task, count: int = 1) -> None:
         wanted = class_of(task.spec)
         keys = self.queue.get(wanted)
         if keys is None:
             keys = self.queue[wanted] = OrderedKeys()
-        keys.add(self.queue_key(task))
+        keys.add(self.queue_key(task), count)
 
 
 def blob_key(digest: str) -> int:
@@ -612,22 +633,23 @@ class OrderedKeys(Generic[K]):
         """The smallest key, or None."""
         return self._blocks[0][0] if self._blocks else None
 
-    def add(self, key: K) -> None:
-        """Add a key, which must not be in the set."""
-        self._count += 1
+    def add(self, key: K, count: int = 1) -> None:
+        """Add a key, or this many consecutive integers from ``key`` on. None of them may be in the set."""
+        self._count += count
         if not self._blocks:
-            self._blocks.append([key])
+            self._blocks.append([])
             self._lasts.append(key)
-            return
-        at = bisect_left(self._lasts, key)
-        if at == len(self._blocks):
-            at -= 1
-            self._blocks[at].append(key)
-            self._lasts[at] = key
+        at = bisect_left(self._lasts, key, 0, len(self._lasts) - 1)  # the last block takes all higher keys
+        block = self._blocks[at]
+        if count == 1:
+            insort(block, key)
         else:
-            insort(self._blocks[at], key)
-        if len(self._blocks[at]) > 2 * _BLOCK:
+            place, first = bisect_left(block, key), cast("int", key)
+            block[place:place] = cast("Iterable[K]", range(first, first + count))
+        self._lasts[at] = block[-1]
+        while len(self._blocks[at]) > 2 * _BLOCK:
             self._split(at)
+            at += 1
 
     def remove(self, key: K) -> None:
         """Remove a key.

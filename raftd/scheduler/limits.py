@@ -157,7 +157,7 @@ def refuse_queue(state: State, count: int) -> Refused | None:
 
 
 def refuse_inputs(
-    state: State, specs: Iterable[TaskSpec], values_bytes: int = 0, *, can_split: bool = False
+    state: State, specs: Sequence[TaskSpec], values_bytes: int = 0, *, merged: bool = False
 ) -> Refused | None:
     """Return why there is no room for the inputs of new tasks, or None.
 
@@ -166,18 +166,17 @@ def refuse_inputs(
     Args:
         specs: the specs of the new tasks.
         values_bytes: the size of the values that the tasks have in addition.
-        can_split: whether the tasks can also be accepted one by one. Then the limits hold for them in any case.
+        merged: whether they belong to merged submissions. Then all but the first have another task that waits.
     """
     inputs, settings = state.indexes.inputs, state.settings
     memory_bytes, blob_bytes = inputs.memory_bytes, inputs.blob_bytes
-    if not memory_bytes + blob_bytes and not can_split:
+    if not memory_bytes + blob_bytes and not merged:
         return None
     memory_bytes += values_bytes
     for array in state.arrays.values():
         if not state.jobs[array.job_id].finished_at_ms:
             memory_bytes += array.values_bytes
-    for spec in specs:
-        more_in_memory, more_in_blobs = input_sizes(spec)
+    for more_in_memory, more_in_blobs in [input_sizes(*specs)] if merged else map(input_sizes, specs):
         memory_bytes += more_in_memory
         blob_bytes += more_in_blobs
     if memory_bytes > settings.max_queue_memory_bytes:

@@ -232,6 +232,18 @@ class State:
         if not task.state.terminal:
             self.indexes.inputs.count(task, +1)
 
+    def add_similar(self, tasks: Sequence[Task]) -> None:
+        """Add new pending tasks without a job, and update each index only once.
+
+        Their ids must be consecutive. They may differ only in their request ids, arguments and inline payloads.
+        """
+        for task in tasks:
+            self.tasks.put(task.id, task)
+        self.indexes.add_task(tasks[0], len(tasks))
+        for key in blobs_of(tasks[0]):
+            self.indexes.use_blob(key, len(tasks))
+        self.indexes.inputs.add_similar([task.spec for task in tasks])
+
     def replace_task(self, old: Task, new: Task) -> None:
         """Replace the record of a task."""
         self.indexes.remove_task(old)
@@ -245,9 +257,11 @@ class State:
         # Other changes, such as the start of an attempt, do not change which blobs a task needs. Counting them again
         # would slow down every call and program, because their environments are blobs.
         if new.state.terminal or new.spec is not old.spec or new.stored != old.stored:
-            for key in blobs_of(new):
-                self.indexes.use_blob(key)
-            self._release_blobs(blobs_of(old))
+            before, after = blobs_of(old), blobs_of(new)
+            if before != after:
+                for key in after:
+                    self.indexes.use_blob(key)
+                self._release_blobs(before)
 
     def remove_dependency(self, new: Task, target: int, job: bool) -> None:
         """Replace the record of a pending task by ``new``, which no longer depends on the task or job ``target``."""

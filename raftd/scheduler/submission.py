@@ -7,13 +7,14 @@ client that has seen the end of a task has seen its final state.
 from __future__ import annotations
 
 from collections.abc import Sequence
+from itertools import groupby
 
 from msgspec.structs import replace
 
 from raftd.scheduler.blob_records import record_holders, refuse_files
 from raftd.scheduler.cancellation import end_pending, find_task_or_job
 from raftd.scheduler.commands import GraphTask, Retry, SetPriority, Submit, SubmitGraph
-from raftd.scheduler.creation import ArrayTask, add_array, add_job, add_task, add_tasks
+from raftd.scheduler.creation import ArrayTask, add_array, add_copies, add_job, add_task, add_tasks
 from raftd.scheduler.dependencies import (
     Resolution,
     merge_duplicates,
@@ -45,7 +46,7 @@ from raftd.scheduler.model import (
     TaskState,
 )
 from raftd.scheduler.replies import Accepted, Affected, Merged, Refused, Reply, no_job, no_task
-from raftd.scheduler.request_ids import Identified, answer_known, record_request
+from raftd.scheduler.request_ids import answer_known, record_request
 from raftd.scheduler.returned_files import (
     ReturnedFiles,
     refuse_inputs_of,
@@ -74,35 +75,48 @@ def submit(ctx: ApplyContext, command: Submit) -> Reply:
 def _submit_all(ctx: ApplyContext, command: Submit) -> list[Accepted | Refused]:
     specs = specs_of(command)
     resolution = _check_submit(ctx, command, specs)
-    if isinstance(resolution, Resolution):
-        return [
-            answer_known(ctx, request) or _create(ctx, command, request, ctx.shared(spec), resolution)
-            for request, spec in zip(command.requests, specs, strict=True)
-        ]
-    if command.variants:  # they do not fit together, but some of them may
-        return [reply for one in split(command) for reply in _submit_all(ctx, one)]
-    return [answer_known(ctx, command) or resolution]
+    if command.variants and (isinstance(resolution, Refused) or resolution.cancel_reason):
+        return [reply for one in split(command) for reply in _submit_all(ctx, one)]  # some of them may fit
+    if isinstance(resolution, Refused):
+        return [answer_known(ctx, command) or resolution]
+    if command.array is not None:
+        return [answer_known(ctx, command) or _create_array(ctx, command, command.array, resolution)]
+    replies: list[Accepted | Refused] = []
+    new: list[tuple[TaskSpec, str]] = []
+    for request, spec in zip(command.requests, specs, strict=True):
+        answer = answer_known(ctx, request)
+        if answer is None:
+            answer = record_request(ctx, request, ctx.state.next_task_id + len(new), 1)
+            new.append((ctx.shared(spec), request.request_id))
+        replies.append(answer)
+    for _, similar in groupby(new, lambda one: one[0].payload_ref):
+        _create_tasks(ctx, command, list(similar), resolution)
+    return replies
 
 
-def _create(
-    ctx: ApplyContext, command: Submit, request: Identified, spec: TaskSpec, resolution: Resolution
-) -> Accepted:
-    """Create the task or the array for one request of a command."""
-    state, array = ctx.state, command.array
+def _create_tasks(
+    ctx: ApplyContext, command: Submit, new: Sequence[tuple[TaskSpec, str]], resolution: Resolution
+) -> None:
+    """Create tasks with these specs and request ids. All of them need the same blobs."""
+    state, (spec, request_id) = ctx.state, new[0]
     _record_payload(state, spec, command.payload_holders)
-    first_task_id = state.next_task_id
-    job_id: int | None = None
-    if array is None:
-        task = add_task(
-            ctx, spec, request.request_id, first_task_id, after=resolution.unmet, schedule=command.schedule
-        )
-        state.next_task_id = first_task_id + 1
-        if resolution.cancel_reason:
-            end_pending(ctx, task, TaskState.CANCELLED, resolution.cancel_reason)
-    else:
-        job_id = add_array(ctx, request.request_id, spec, array, resolution.unmet, resolution.cancel_reason)
+    task = add_task(
+        ctx, spec, request_id, state.next_task_id, after=resolution.unmet, schedule=command.schedule
+    )
+    if len(new) > 1:
+        add_copies(ctx, task, new[1:])
+    state.next_task_id += len(new)
+    if resolution.cancel_reason:
+        end_pending(ctx, task, TaskState.CANCELLED, resolution.cancel_reason)
     ctx.ended += resolution.ended
-    return record_request(ctx, request, first_task_id, state.next_task_id - first_task_id, job_id)
+
+
+def _create_array(ctx: ApplyContext, command: Submit, array: ArraySpec, resolution: Resolution) -> Accepted:
+    spec, first_task_id = ctx.shared(command.spec), ctx.state.next_task_id
+    _record_payload(ctx.state, spec, command.payload_holders)
+    job_id = add_array(ctx, command.request_id, spec, array, resolution.unmet, resolution.cancel_reason)
+    ctx.ended += resolution.ended
+    return record_request(ctx, command, first_task_id, array.size, job_id)
 
 
 def _record_payload(state: State, spec: TaskSpec, holders: tuple[str, ...]) -> None:
@@ -180,7 +194,7 @@ def _refuse_submit(state: State, command: Submit, specs: Sequence[TaskSpec]) -> 
         refusal = refusal or refuse_named_limits(state, (spec,))
     values_bytes = 0 if array is None else array.values_bytes
     refusal = refusal or refuse_queue(state, count)
-    return refusal or refuse_inputs(state, specs, values_bytes, can_split=bool(command.variants))
+    return refusal or refuse_inputs(state, specs, values_bytes, merged=bool(command.variants))
 
 
 _CYCLE_SHOWN = 8

@@ -36,10 +36,12 @@ class Table(Generic[R]):
             the order of their keys. Keys that are added in ascending order are the fastest.
     """
 
-    __slots__ = ("_buckets", "_chunks", "_count", "_shared")
+    __slots__ = ("_buckets", "_chunks", "_count", "_number", "_shared")
 
     def __init__(self, buckets: int = 0) -> None:
         self._buckets = buckets
+        # Returns the number of a key's chunk. A method would double the time of a lookup.
+        self._number = buckets.__rmod__ if buckets else _NEIGHBOURS_BITS.__rrshift__
         self._chunks: dict[int, dict[int, R]] = {}
         # Never iterate over this set: its order may differ between nodes.
         self._shared: set[int] = set()
@@ -143,9 +145,6 @@ class Table(Generic[R]):
         self._shared = set(self._chunks)
         return tuple(self._chunks.values())
 
-    def _number(self, key: int) -> int:
-        return key % self._buckets if self._buckets else key >> _NEIGHBOURS_BITS
-
     def _own(self, number: int, chunk: dict[int, R]) -> dict[int, R]:
         self._shared.discard(number)
         copy = self._chunks[number] = chunk.copy()
@@ -235,7 +234,7 @@ class TaskTable:
     def get(self, task_id: int) -> Task | None:
         """Return the task, or None."""
         record = self._table.get(task_id)
-        return None if record is None else as_task(record)
+        return record if record is None or isinstance(record, Task) else unpack(record)
 
     def __getitem__(self, task_id: int) -> Task:
         return as_task(self._table[task_id])
@@ -369,8 +368,8 @@ class RequestTable:
 
     def add(self, record: RequestRecord) -> None:
         """Add the record of a new request. The record gets the next number."""
-        key, data = pack_request(replace(record, number=self.next_number))
-        self._table.put(key, data)
+        key = key_of(record.request_id)
+        self._table.put(key, encode(replace(record, request_id="", number=self.next_number)))
         self._keys.append(key)
         self.next_number += 1
 

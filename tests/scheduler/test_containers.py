@@ -74,6 +74,16 @@ def test_ordered_keys_behave_like_a_sorted_list(moves: list[tuple[bool, int]], s
     assert len(ordered) == len(plain)
 
 
+def test_consecutive_keys_can_be_added_together_at_any_place() -> None:
+    ordered, plain = OrderedKeys[int](), list[int]()
+    for first, count in ((10_000, 3), (0, 5_000), (20_000, 2_500), (7_000, 3_000), (5_000, 2)):
+        ordered.add(first, count)
+        plain = sorted([*plain, *range(first, first + count)])
+        assert (list(ordered), len(ordered)) == (plain, len(plain))
+    for key in plain:
+        ordered.remove(key)
+
+
 def test_many_ordered_keys_stay_in_order_through_splits_and_empty_blocks() -> None:
     ordered: OrderedKeys[int] = OrderedKeys()
     for key in range(0, 20_000, 2):

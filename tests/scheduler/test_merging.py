@@ -1,11 +1,13 @@
 """Merged submissions are one command, and have the same result as the same submissions one after the other."""
 
+from typing import Any
+
 from hypothesis import given, settings
 from hypothesis import strategies as st
 from msgspec.structs import replace
 
 from raftd.codec.entries import encode_batch
-from raftd.scheduler.commands import Batch, Cancel, Header, OccupyNew, Submit
+from raftd.scheduler.commands import Batch, Cancel, Header, OccupyNew, RecordBlob, Submit
 from raftd.scheduler.merging import merge, split, split_replies
 from raftd.scheduler.model import ArraySpec, BlobRef, Dependency, Needs, Settings, TaskSpec, TaskState
 from raftd.scheduler.planner import InFlight, Observations, PlanningView, place_new_tasks
@@ -59,6 +61,7 @@ def test_merged_tasks_start_in_their_own_entry_and_are_cancelled_one_by_one() ->
     assert world.state.tasks[3].state is TaskState.RUNNING
 
 
+FILE = BlobRef("b2" * 32, 9_000)
 TIGHT = Settings(max_queue=8, max_args_bytes=1_024, max_payload_bytes=3_000, max_queue_memory_bytes=4_000)
 COMMON = st.sampled_from(
     [
@@ -66,6 +69,7 @@ COMMON = st.sampled_from(
         (replace(NOOP, delay_ms=5, queue_timeout_ms=9, client="c"), ()),
         (replace(NOOP, needs=Needs(limits=(("db", 1),))), ()),
         (replace(NOOP, needs=Needs(limits=(("db", 2),))), ()),
+        (replace(NOOP, files=(("scene", FILE.digest),), env=(("A", "x" * 300),)), ()),
         (replace(NOOP, kind="unheard-of"), ()),
         (NOOP, (Dependency(1),)),  # it was cancelled
         (NOOP, (Dependency(2),)),
@@ -82,11 +86,12 @@ OWN = st.tuples(
 
 @given(st.lists(st.tuples(COMMON, st.lists(OWN, min_size=1, max_size=5)), max_size=4), st.booleans())
 @settings(max_examples=100 * EFFORT)
-def test_merging_changes_no_reply_no_effect_and_no_state(groups: list[tuple], is_busy: bool) -> None:  # type: ignore[type-arg]  # see COMMON and OWN
+def test_merging_changes_no_reply_no_effect_and_no_state(groups: list[Any], is_busy: bool) -> None:
     alone, together = worlds = World(["n1"], settings=TIGHT), World(["n1"], settings=TIGHT)
     for world in worlds:
         world.later(TIGHT.request_retention_ms)
         world.do(Cancel(world.submit()))
+        world.do(RecordBlob(FILE, ("n1",)))
         if is_busy:
             world.submit(args=("waits",))
     for (spec, after), members in groups:
