@@ -258,6 +258,8 @@ def _converter(kind: Any, field: Any, *, encodes: bool) -> Convert | None:
         return _converter(parts[0], field, encodes=encodes)
     if origin is tuple and get_origin(parts[0]) is tuple:  # tuple[tuple[str, X], ...]
         convert = _map_converter(get_args(parts[0])[1], field, encodes=encodes)
+        if convert is dict and not encodes:  # `dict` would call the slow method `keys` of the map
+            return lambda found: tuple([(name, found[name]) for name in sorted(found)])
         return convert if encodes else lambda found: tuple(sorted(convert(found).items()))
     if origin is tuple:
         one = _converter(parts[0], field, encodes=encodes)

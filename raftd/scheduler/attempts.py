@@ -343,7 +343,7 @@ def vacate(ctx: ApplyContext, command: Vacate) -> Reply:
         )
     outcome, reason, result = command.outcome, command.reason, command.result
     output_files = command.output_files
-    unusable = result_error(result, state.settings) or outputs_error(output_files)
+    unusable = result_error(result, state.settings) or (outputs_error(output_files) if output_files else "")
     if unusable:
         # The result or the output files are not valid. Do not refuse this command: the slot would then stay occupied
         # for ever. End the attempt without a result.

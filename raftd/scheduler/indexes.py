@@ -83,7 +83,7 @@ def queue_key(task: Task, ageing_ms: int) -> int:
     if not ageing_ms:
         return task_key(-task.spec.priority, task.id)
     order = task.submitted_at_ms - task.spec.priority * ageing_ms
-    if not -_MAX_ORDER <= order <= _MAX_ORDER:
+    if abs(order) > _MAX_ORDER:
         order = _MAX_ORDER if order > 0 else -_MAX_ORDER
     return task_key(order, task.id)
 

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 from itertools import groupby
+from typing import cast
 
 from msgspec.structs import replace
 
@@ -29,9 +30,8 @@ def merge(commands: Iterable[Command]) -> list[Command]:
     merged: list[Command] = []
     for _, group in groupby(commands, _common_part):
         first, *others = group
-        if isinstance(first, Submit) and others:
-            variants = [_variant_of(one) for one in others if isinstance(one, Submit)]
-            first = replace(first, variants=tuple(variants))
+        if others:
+            first = replace(first, variants=tuple(map(_variant_of, cast("list[Submit]", others))))
         merged.append(first)
     return merged
 

@@ -61,6 +61,9 @@ class Stage(IntEnum):
     ENDED = 6
 
 
+_IN_CLUSTER = frozenset((Stage.STORING, Stage.SENT, Stage.ACCEPTED))
+
+
 class Call(Struct, eq=False):
     """A function call.
 
@@ -93,15 +96,18 @@ class Call(Struct, eq=False):
 
     def message(self) -> pb.Submission:
         """Return the message for the next try."""
-        # Create the id only now: it contains the current time, and the cluster refuses ids that are too old.
-        self.request_id = self.request_id or new_request_id()
         submission = pb.Submission()
         submission.CopyFrom(self.template)
-        submission.request_id = self.request_id
+        if self.request_id:
+            submission.request_id = self.request_id
+            note_age(submission)
+        else:
+            # Create the id only now: it contains the current time, and the cluster refuses ids that are too old.
+            submission.request_id = self.request_id = new_request_id()
+            submission.request_age_ms = 0
         submission.payload = self.pickled.payload()
         for digest in self.pickled.parts:
             submission.files[KEPT + digest] = digest
-        note_age(submission)
         return submission
 
 
@@ -400,12 +406,12 @@ class CallCore:
     def _move(self, submitted: Call | Request, stage: Stage) -> None:
         """Change the stage of a call or request, and count what is in the cluster."""
         if isinstance(submitted, Call):
-            was_in = Stage.STORING <= submitted.stage <= Stage.ACCEPTED
-            is_in = Stage.STORING <= stage <= Stage.ACCEPTED
-            if is_in and not was_in:
-                submitted.stored_bytes = submitted.stored_bytes or submitted.pickled.count_new_bytes()
-            self._in_cluster_count += is_in - was_in
-            self._in_cluster_bytes += (is_in - was_in) * submitted.stored_bytes
+            was_in, is_in = submitted.stage in _IN_CLUSTER, stage in _IN_CLUSTER
+            if change := is_in - was_in:
+                if is_in:
+                    submitted.stored_bytes = submitted.stored_bytes or submitted.pickled.count_new_bytes()
+                self._in_cluster_count += change
+                self._in_cluster_bytes += change * submitted.stored_bytes
         submitted.stage = stage
 
     # --- answers of the cluster ---------------------------------------------------------------------------------------

@@ -27,10 +27,8 @@ class SharedBlobs:
 
     def are_stored(self, digests: Iterable[str]) -> bool:
         """Return whether the cluster certainly has all these blobs."""
-        return all(
-            digest in self._stored_at_s and time.monotonic() - self._stored_at_s[digest] < CONFIRM_S
-            for digest in digests
-        )
+        oldest_s = time.monotonic() - CONFIRM_S
+        return all(self._stored_at_s.get(digest, oldest_s) > oldest_s for digest in digests)
 
     async def store(self, blobs: Mapping[str, bytes]) -> None:
         """Store these blobs, given by digest, unless the cluster certainly has them. Raises like `Client.blob_put`."""
