@@ -38,7 +38,7 @@ MOST_GROWTH = 30
 
 Burst = Callable[[int], Awaitable[None]]
 
-FIGURES: dict[str, type[System]] = {
+FIGURES: dict[str, type] = {
     "failover_ms": StoreSystem,  # first, because a killed node would have to load what the others have stored
     "call_ms": CallSystem,
     "submit": CallSystem,
@@ -77,7 +77,7 @@ class Round:
         system: Any = self._system
         match name:
             case "failover_ms":
-                return median([await system.kill_leader() for _ in range(KILLS)])
+                return float(median([await system.kill_leader() for _ in range(KILLS)]))
             case "call_ms":
                 return await self._one_at_a_time_ms(name, partial(_checked(system.submit), 1))
             case "submit":

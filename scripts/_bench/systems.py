@@ -322,7 +322,7 @@ class Dask(CallSystem):
         return f"Dask {version('distributed')}"
 
     def map(self, numbers: range, size: int | None) -> list[int]:
-        from dask import bag
+        from dask import bag  # type: ignore[import-not-found]  # only its own environment has it
 
         if size is None:
             return list(self._client.gather(self._client.map(square, numbers, pure=False)))
@@ -411,7 +411,7 @@ class Joblib(MapSystem):
         return f"joblib {version('joblib')}"
 
     def map(self, numbers: range, size: int | None) -> list[int]:
-        import joblib
+        import joblib  # type: ignore[import-untyped]  # it has no types
 
         call = joblib.delayed(square)
         return list(joblib.Parallel(WORKERS, batch_size=size or "auto")(call(one) for one in numbers))

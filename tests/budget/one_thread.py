@@ -37,14 +37,9 @@ class _Selector(selectors.DefaultSelector):
         return sorted(ready, key=lambda one: one[0].fd)
 
 
-class _Loop(asyncio.SelectorEventLoop):
-    """Does the work of other threads itself."""
-
-    def run_in_executor(self, executor: Any, func: Callable[..., Any], *args: Any) -> asyncio.Future[Any]:
-        async def work() -> Any:
-            return func(*args)
-
-        return self.create_task(work())
+async def _here(executor: object, function: Callable[..., Any], *args: Any) -> Any:
+    """Do the work that `run_in_executor` would give to another thread."""
+    return function(*args)
 
 
 def replace(owner: object, **values: object) -> None:
@@ -61,7 +56,8 @@ def simulate() -> asyncio.AbstractEventLoop:
     random.seed(1)
     replace(os, urandom=random.Random(2).randbytes, fsync=lambda _: None)
     replace(random, _urandom=os.urandom)
-    loop = _Loop(selector)
+    loop = asyncio.SelectorEventLoop(selector)
+    replace(loop, run_in_executor=lambda *args: loop.create_task(_here(*args)))
     _replace_storage_threads(loop)
     _replace_client_threads(loop)
     return loop
