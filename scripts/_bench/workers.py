@@ -1,0 +1,144 @@
+"""Many simulated workers in one process: ``python -m scripts._bench.workers JOIN_FILE COUNT SLOTS TASK_S``.
+
+Each has a certificate, a connection and the Attach loop of a real worker. But its slots start no processes: a task
+only takes TASK_S seconds. All of them share one search for the leader.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import resource
+import sys
+import tempfile
+from collections import deque
+from collections.abc import Collection
+from functools import partial
+from pathlib import Path
+from typing import Any, cast
+
+from raftd.app.credentials import accept_invitation
+from raftd.app.founding import create_worker_dir
+from raftd.base.config import Config
+from raftd.executor.attach_loop import AttachLoop
+from raftd.executor.executor_config import ExecutorConfig
+from raftd.executor.slot_core import SlotCore
+from raftd.scheduler.attach import Assignment, AttemptEnded
+from raftd.scheduler.model import AttemptOutcome, FencingToken, StopReason
+from raftd.security import join_file
+from raftd.security.encryption import Encryption
+from raftd.slot.kernel import boottime_ms
+from raftd.storage.key_files import read_own, read_trusted
+from raftd.transport.attach_client import AttachTransport
+from raftd.transport.caller import Caller
+from raftd.transport.channels import LocalNode
+from raftd.transport.cuts import FaultTable
+from raftd.transport.discovery import Discovery
+from raftd.transport.member_calls import member_reports
+
+
+class Slots:
+    """What the Attach loop needs of a ``SlotCore``. The first attempt in the queue of each slot runs."""
+
+    is_closed = has_discarded = False
+    loop: AttachLoop
+
+    def __init__(self, count: int, task_s: float) -> None:
+        self._task_s = task_s
+        self._queues: list[deque[Assignment]] = [deque() for _ in range(count)]
+        self._refill_at = [0] * count
+        self._newest: dict[int, FencingToken] = {}
+
+    def is_stale(self, one: Assignment) -> bool:
+        """Return whether the slot has already accepted this attempt or a later one."""
+        return one.slot in self._newest and one.token <= self._newest[one.slot]
+
+    def assign(self, one: Assignment) -> None:
+        """Queue an attempt."""
+        if self.is_stale(one):
+            return
+        self._newest[one.slot] = one.token
+        queue = self._queues[one.slot]
+        queue.append(one)
+        self._refill_at[one.slot] = len(queue) // 2
+        if len(queue) == 1:
+            self._begin(one)
+
+    def _begin(self, one: Assignment) -> None:
+        asyncio.get_running_loop().call_later(self._task_s, self._end, one, boottime_ms())
+
+    def _end(self, one: Assignment, began_ms: int) -> None:
+        queue = self._queues[one.slot]
+        if queue and queue[0] is one:
+            self._report(one, AttemptOutcome.SUCCEEDED, began_ms, began_ms + round(1000 * self._task_s))
+            if queue:
+                self._begin(queue[0])
+
+    def _report(self, one: Assignment, outcome: AttemptOutcome, began_ms: int, ended_ms: int) -> None:
+        queue = self._queues[one.slot]
+        queue.remove(one)
+        ended = AttemptEnded(one.task_id, one.attempt, one.token, outcome, "", None, (), began_ms, ended_ms)
+        self.loop.on_ended(ended, len(queue) > self._refill_at[one.slot])
+
+    def stop(self, token: FencingToken, reason: StopReason) -> None:
+        """Give an attempt back if it has not started. One that runs ends soon anyway."""
+        for one in [one for queue in self._queues for one in list(queue)[1:] if one.token == token]:
+            self._report(one, AttemptOutcome.WITHDRAWN, 0, 0)
+
+    def discard(self, tokens: Collection[FencingToken]) -> None:
+        """Drop attempts without a report."""
+        for slot, before in enumerate(self._queues):
+            queue = self._queues[slot] = deque(one for one in before if one.token not in tokens)
+            if queue and queue[0] is not before[0]:
+                self._begin(queue[0])
+
+    def tokens(self) -> set[FencingToken]:
+        """Return all attempts that run or wait."""
+        return {one.token for queue in self._queues for one in queue}
+
+    def nothing(self, *_: Any) -> tuple[()]:
+        """Stand in for the methods about progress, waiting attempts and leases."""
+        return ()
+
+    running = waiting = set_deadline = nothing
+
+
+async def new_caller(joined: join_file.JoinFile, directory: Path) -> Caller:
+    """Let a worker with the name of this directory join."""
+    cluster_id, path = int(joined.cluster_id, 16), str(directory)
+    store_id = create_worker_dir(directory, directory.name, cluster_id)
+    await accept_invitation(path, joined)
+    local = LocalNode(cluster_id, store_id, directory.name, Encryption(read_trusted(path), read_own(path)))
+    return Caller(local, FaultTable(local.name, None))
+
+
+async def work(caller: Caller, leaders: Discovery, slot_count: int, task_s: float) -> None:
+    """Be one worker."""
+
+    async def next_incarnation() -> int:
+        return slots.loop.incarnation + 1
+
+    local, slots = caller.local, Slots(slot_count, task_s)
+    node = Config(Path(), listen="127.0.0.1:9", slots=slot_count)
+    config = ExecutorConfig(node, local.store_id, local.name, "worker", ("noop",))
+    transport, core = AttachTransport(caller), cast(SlotCore, slots)
+    slots.loop = AttachLoop(config, 1, next_incarnation, leaders, transport, core, boottime_ms, lambda _: None)
+    await slots.loop.run()
+
+
+async def main(path: Path, count: int, slot_count: int, task_s: float) -> None:
+    """Run the workers until the process is stopped."""
+    joined = join_file.read(path)
+    with tempfile.TemporaryDirectory() as scratch:
+        callers = [await new_caller(joined, Path(scratch, f"w{number}")) for number in range(count)]
+    addresses = [address for _, address in joined.addresses]
+    leaders = Discovery(partial(member_reports, callers[0]), lambda: addresses, (), lambda _: None)
+    async with asyncio.TaskGroup() as group:
+        group.create_task(leaders.run())
+        for caller in callers:
+            group.create_task(work(caller, leaders, slot_count, task_s))
+            await asyncio.sleep(0.005)  # this process cannot make all handshakes at once
+
+
+if __name__ == "__main__":
+    resource.setrlimit(resource.RLIMIT_NOFILE, (resource.getrlimit(resource.RLIMIT_NOFILE)[1],) * 2)
+    asyncio.run(main(Path(sys.argv[1]), int(sys.argv[2]), int(sys.argv[3]), float(sys.argv[4])))
