@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+import asyncio
 import logging
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
+from itertools import islice
 
 from msgspec.structs import replace
 
@@ -42,6 +44,15 @@ loop, usually for a heartbeat, but at most for this time again. It is not urgent
 WITHDRAW_CHECK_MS = 50
 """How often to check whether tasks that wait for a busy slot (reserved tasks) should move to another node."""
 
+LOOKS_PER_REST_MS = 25
+"""After a plan that has looked at many classes or nodes in vain, the planner rests for 1 ms for this many looks.
+
+That is several times as long as they have taken. Example: 1,000 classes wait for labels that no node has. Without the
+rest, each log entry would be followed by a plan that looks at all of them, and each commit would wait for that.
+"""
+
+MIN_REST_MS = 4
+"""A shorter rest is left out."""
 
 CALENDAR_CHECK_MS = 100
 """Look at the schedules at most this often. There is a plan after each log entry."""
@@ -67,6 +78,7 @@ class Leadership:
         self._reservable = ReservableSlots()
         self.last_plan = LastPlan()
         self._pause_count = 0  # how many callers are within `placing_nothing`
+        self._is_resting = False
         self.next_plan_ms = 0
         self.wake_ms = 0
         self._full_plan_ms = 0
@@ -100,7 +112,9 @@ class Leadership:
             return ()
         cluster_ms = self._member.cluster_clock.now_ms()
         withdrawn = self._withdrawals(now_ms, cluster_ms)
-        planned = self._plan(now_ms, cluster_ms) if now_ms >= self._full_plan_ms else ()
+        planned = (
+            self._plan(now_ms, cluster_ms) if now_ms >= self._full_plan_ms and not self._is_resting else ()
+        )
         is_reserving = bool(self._member.state.indexes.reserving)
         self.next_plan_ms = (
             min(self._full_plan_ms, self._next_withdrawals_ms) if is_reserving else self._full_plan_ms
@@ -118,6 +132,9 @@ class Leadership:
         observations = Observations(expired, excluded, departed, newest)
         view = PlanningView(state, self._in_flight, self._reservable, self.last_plan)
         commands = tuple(map(self._completed, plan(view, observations, cluster_ms)))
+        if (rest_ms := self.last_plan.wasted_looks // LOOKS_PER_REST_MS) >= MIN_REST_MS:
+            self._is_resting = True
+            asyncio.get_running_loop().call_later(min(rest_ms, LEASE_CHECK_MS) / 1000, self._end_rest)
         is_idle = not indexes.pending_count and not indexes.count(TaskState.RUNNING)
         if (first := indexes.schedules.first) is not None:
             date_ms = self._member.cluster_clock.date_ms()
@@ -137,6 +154,10 @@ class Leadership:
                 self.leases.give_up(command)
         return commands
 
+    def _end_rest(self) -> None:
+        self._is_resting = False
+        self._member.node.wake()
+
     def _completed(self, command: Command) -> Command:
         """Add what the planner does not know: the seal of a new attempt, and when a lost node was last heard."""
         if isinstance(command, Occupy | OccupyNew):
@@ -152,7 +173,7 @@ class Leadership:
 
     def extra_commands(self, batch: Sequence[Command]) -> Sequence[Command]:
         """Return commands that start tasks in the same entry that creates them (``planner.place_new_tasks``)."""
-        if not self.leases.active:
+        if not self.leases.active or self._is_resting:
             return ()
         view = PlanningView(self._member.state, self._in_flight, last=self.last_plan)
         observations, now_ms = Observations(silent=self._silent()), self._member.cluster_clock.now_ms()
@@ -205,16 +226,17 @@ class Leadership:
             self._plan_soon()
 
     def _silent(self) -> frozenset[str]:
-        return frozenset(name for name in self._member.state.nodes if name not in self.sessions.attached)
+        return frozenset(self._member.state.nodes) - self.sessions.attached
 
     def _withdrawals(self, now_ms: int, cluster_ms: int) -> Sequence[Command]:
         state = self._member.state
         if now_ms < self._next_withdrawals_ms or not state.indexes.reserving:
             return ()
         self._next_withdrawals_ms = now_ms + WITHDRAW_CHECK_MS
-        commands = withdrawals(
+        wanted = withdrawals(
             state, self._reservable.run_times, self._in_flight.stopping, self._silent(), cluster_ms
         )
+        commands = list(islice(wanted, self._in_flight.room()))
         self._in_flight.proposed(commands)
         return commands
 

@@ -465,7 +465,7 @@ class Loop:
             self.wake()
 
         done.add_done_callback(settle)
-        return Proposal(commands, 128 * len(commands), self._loop.time() + 3600, done)
+        return Proposal(commands, 128 * len(commands), self._loop.time() + 3600, done, upkeep=True)
 
     def _settle_leadership(self) -> None:
         self._leadership.settle(self._raw.state.term, self._applier.last_applied_term)

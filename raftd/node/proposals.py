@@ -1,8 +1,8 @@
 """Requests that wait for consensus: proposals, changes of the membership, and linearizable reads.
 
 Proposals that arrive while the loop is busy share one entry. Their callers receive the replies when that entry is
-applied. There are two queues. Commands that keep the cluster running come first, for example those that record the end
-of a task. Commands of clients are appended in limited portions, so that many of them do not block the others.
+applied. There are two queues: one for commands that keep the cluster running, for example those that record the end of
+a task, and one for commands of clients. Each entry takes some of both, so neither waits for thousands of the other.
 """
 
 from __future__ import annotations
@@ -39,6 +39,7 @@ from raftd.scheduler.commands import (
     Batch,
     Command,
     Expire,
+    ForgetNode,
     Header,
     MarkStopping,
     MembershipChange,
@@ -47,6 +48,7 @@ from raftd.scheduler.commands import (
     OccupyNew,
     RecordBlob,
     RegisterNode,
+    SetWaiting,
     UseFormat,
     Vacate,
 )
@@ -58,7 +60,14 @@ from raftd.scheduler.replies import Reply
 MAX_BATCH_BYTES = 768 * 1024
 """The maximum size of a batch, so that an entry fits into one message of 1 MiB. A single larger proposal is allowed."""
 
-MAX_BATCH_COMMANDS = 8192
+MAX_UPKEEP_COMMANDS = 128
+"""The maximum number of ends and placements in one entry. A single proposal with more commands is allowed."""
+
+ENTRIES_AHEAD = 2
+"""A queue waits while the log has as many of its commands as fit into this many entries, and they are not applied.
+
+Commands in the log cannot be overtaken. So if the leader is late, the backlog must stay in the queue.
+"""
 
 MAX_CLIENT_COMMANDS = 512
 """The maximum number of client commands in one entry, because everything else waits while they are applied.
@@ -76,13 +85,25 @@ one message to each node. So the number of entries does not grow with the number
 MAX_QUEUED_BYTES = 64 * 1024 * 1024
 """The maximum size of client proposals that are not appended yet."""
 
-UPKEEP = frozenset((Vacate, RegisterNode, Occupy, OccupyNew, MarkStopping, NodeLost, Expire, RecordBlob))
-"""Commands that keep the cluster running: they end or place tasks that were accepted already."""
+UPKEEP = frozenset(
+    (
+        Vacate,
+        RegisterNode,
+        ForgetNode,
+        SetWaiting,
+        Occupy,
+        OccupyNew,
+        MarkStopping,
+        NodeLost,
+        Expire,
+        RecordBlob,
+    )
+)
+"""Commands that keep the cluster running: they end or place tasks that were accepted already.
 
-
-def is_upkeep(commands: Iterable[Command]) -> bool:
-    """Return whether these commands have priority over those of clients."""
-    return all(type(command) in UPKEEP for command in commands)
+They share one queue with all plans, and so keep their order. For example, if the loss of a node overtook the end of one
+of its tasks, that task would run again.
+"""
 
 
 @dataclass(slots=True, eq=False)
@@ -96,7 +117,7 @@ class Proposal:
         done: receives one reply per command, or a ``RaftdError``.
         append_at: the loop time until which it can wait for other proposals, to share an entry with them.
         appended: whether it is in the log. Then the next leader may commit it, even if this node loses the leadership.
-        upkeep: whether it was queued with priority.
+        upkeep: whether it is a plan, or has only commands of ``UPKEEP``.
         count: how many commands it has in the queue. Each merged submission counts, because each takes its time.
     """
 
@@ -133,22 +154,65 @@ class _Appended:
     proposals: list[Proposal] = field(default_factory=list)
 
 
+@dataclass(slots=True)
+class _Queue:
+    """Proposals in the order of their arrival.
+
+    Attributes:
+        limit: how many of their commands one entry takes.
+        size_bytes: the size of the waiting proposals.
+        append_at: the earliest ``Proposal.append_at`` since the queue was last empty.
+        unapplied: how many commands have gone from here into the log, and are not applied yet.
+    """
+
+    limit: int
+    waiting: deque[Proposal] = field(default_factory=deque)
+    size_bytes: int = 0
+    append_at: float = math.inf
+    unapplied: int = 0
+
+    def take(self, batch: list[Proposal], now: float) -> None:
+        """Move proposals into the batch of the next entry."""
+        room_bytes, count = MAX_BATCH_BYTES - sum([one.size_bytes for one in batch]), 0
+        while self.waiting:
+            proposal = self.waiting[0]
+            if (batch and proposal.size_bytes > room_bytes) or (
+                count and count + proposal.count > self.limit
+            ):
+                return
+            self.waiting.popleft()
+            self.size_bytes -= proposal.size_bytes
+            if proposal.expires_at <= now:
+                fail([proposal], DeadlinePassed("the deadline passed before the command was proposed"))
+            elif not proposal.done.done():
+                batch.append(proposal)
+                room_bytes -= proposal.size_bytes
+                count += proposal.count
+        self.append_at = math.inf
+
+    def fail(self, error: RaftdError) -> None:
+        """Fail the waiting proposals."""
+        fail(self.waiting, error)
+        self.waiting, self.size_bytes, self.append_at = deque(), 0, math.inf
+
+
 class Proposals:
     """The proposals that are not applied yet: queued ones, and those that are already in the log."""
 
     def __init__(self) -> None:
-        self._upkeep: deque[Proposal] = deque()
-        self._clients: deque[Proposal] = deque()
-        self._clients_bytes = 0
-        self._append_at = math.inf
+        self._upkeep, self._clients = _Queue(MAX_UPKEEP_COMMANDS), _Queue(MAX_CLIENT_COMMANDS)
         self._appended: dict[int, _Appended] = {}
 
     def __len__(self) -> int:
-        return len(self._upkeep) + len(self._clients)
+        return len(self._upkeep.waiting) + len(self._clients.waiting)
 
     def is_due(self, now: float) -> bool:
-        """Return whether a queued proposal cannot wait any longer."""
-        return self._append_at <= now
+        """Return whether a queued proposal may be appended, and should not wait any longer."""
+        return any(queue.append_at <= now for queue in self._ready())
+
+    def _ready(self) -> list[_Queue]:
+        queues = (self._upkeep, self._clients)
+        return [queue for queue in queues if queue.waiting and queue.unapplied < ENTRIES_AHEAD * queue.limit]
 
     def add(self, proposal: Proposal) -> None:
         """Queue a proposal.
@@ -156,59 +220,36 @@ class Proposals:
         Raises:
             TooManyUncommitted: too many client proposals are queued.
         """
-        if is_upkeep(proposal.commands):
-            proposal.upkeep, proposal.count = True, len(proposal.commands)
-            self._upkeep.append(proposal)
-            self._append_at = min(self._append_at, proposal.append_at)
-            return
-        if self._clients and self._clients_bytes + proposal.size_bytes > MAX_QUEUED_BYTES:
-            raise TooManyUncommitted(
-                f"{self._clients_bytes} bytes wait to be proposed; the limit is {MAX_QUEUED_BYTES}",
-                try_="try again in a moment",
-            )
-        proposal.count = sum(map(submission_count, proposal.commands))
-        self._clients_bytes += proposal.size_bytes
-        self._clients.append(proposal)
-        self._append_at = min(self._append_at, proposal.append_at)
+        if proposal.upkeep or UPKEEP.issuperset(map(type, proposal.commands)):
+            queue, proposal.upkeep, proposal.count = self._upkeep, True, len(proposal.commands)
+        else:
+            queue, proposal.count = self._clients, sum(map(submission_count, proposal.commands))
+            if queue.waiting and queue.size_bytes + proposal.size_bytes > MAX_QUEUED_BYTES:
+                raise TooManyUncommitted(
+                    f"{queue.size_bytes} bytes wait to be proposed; the limit is {MAX_QUEUED_BYTES}",
+                    try_="try again in a moment",
+                )
+        queue.size_bytes += proposal.size_bytes
+        queue.waiting.append(proposal)
+        queue.append_at = min(queue.append_at, proposal.append_at)
 
     def take(self, now: float) -> list[Proposal]:
-        """Return the proposals for the next entry; empty if none are queued. Expired proposals fail."""
+        """Return the proposals for the next entry; empty if none may be appended now. Expired proposals fail."""
         batch: list[Proposal] = []
-        size = commands = 0
-        for queue, limit in ((self._upkeep, MAX_BATCH_COMMANDS), (self._clients, MAX_CLIENT_COMMANDS)):
-            while queue:
-                proposal = queue[0]
-                if batch and (
-                    size + proposal.size_bytes > MAX_BATCH_BYTES or commands + proposal.count > limit
-                ):
-                    return batch
-                queue.popleft()
-                if queue is self._clients:
-                    self._clients_bytes -= proposal.size_bytes
-                if proposal.done.done():
-                    continue
-                if proposal.expires_at <= now:
-                    proposal.done.set_exception(
-                        DeadlinePassed("the deadline passed before the command was proposed")
-                    )
-                    continue
-                batch.append(proposal)
-                size += proposal.size_bytes
-                commands += proposal.count
-        self._append_at = math.inf
+        for queue in self._ready():
+            queue.take(batch, now)
         return batch
 
     def refuse_clients(self, error: RaftdError) -> None:
         """Fail all queued proposals of clients."""
-        refused, self._clients = self._clients, deque()
-        self._clients_bytes = 0
-        fail(refused, error)
+        self._clients.fail(error)
 
     def appended(self, index: int, term: int, proposals: Sequence[Proposal]) -> None:
         """Record that these proposals are in the entry (index, term)."""
         self._appended[index] = _Appended(term, list(proposals))
         for proposal in proposals:
             proposal.appended = True
+            (self._upkeep if proposal.upkeep else self._clients).unapplied += proposal.count
 
     def applied(self, index: int, term: int, replies: Sequence[Reply]) -> None:
         """Give the replies of the applied entry (index, term) to the callers.
@@ -218,6 +259,8 @@ class Proposals:
         entry = self._appended.pop(index, None)
         if entry is None:
             return
+        for proposal in entry.proposals:
+            (self._upkeep if proposal.upkeep else self._clients).unapplied -= proposal.count
         if entry.term != term:
             fail(
                 entry.proposals,
@@ -234,14 +277,14 @@ class Proposals:
     def fail_appended(self, error: RaftdError) -> None:
         """Fail the proposals that are in the log. Their outcome is unknown: the next leader may still commit them."""
         appended, self._appended = self._appended, {}
+        self._upkeep.unapplied = self._clients.unapplied = 0
         for entry in appended.values():
             fail(entry.proposals, error)
 
     def fail_queued(self, error: RaftdError) -> None:
         """Fail the queued proposals. They were not appended, and never will be."""
-        queued, self._upkeep = self._upkeep, deque()
-        fail(queued, error)
-        self.refuse_clients(error)
+        self._upkeep.fail(error)
+        self._clients.fail(error)
 
 
 def fail(proposals: Sequence[Proposal] | deque[Proposal], error: RaftdError) -> None:
@@ -302,7 +345,7 @@ class Proposer:
         self._changes.append(change)
 
     def append_queued(self, now: float) -> None:
-        """Append all queued proposals with priority, and one batch of the clients' proposals."""
+        """Append the upkeep that may be appended now, and one batch of the clients' proposals."""
         self._reserve_for_upkeep()
         more = self._proposals.is_due(now)
         while more and (batch := self._proposals.take(now)):
@@ -343,7 +386,7 @@ class Proposer:
     def _reserve_for_upkeep(self) -> None:
         """Refuse proposals of clients if the uncommitted entries have reached three quarters of their maximum size.
 
-        The last quarter is for commands with priority, so that tasks can end even if the quorum is slow.
+        The last quarter is for upkeep, so that tasks can end even if the quorum is slow.
         """
         quota = self._raw.state.quota
         if quota.bytes * 4 > quota.limit_bytes * 3:

@@ -204,6 +204,7 @@ class Indexes:
     Attributes:
         queue: pending tasks that may start now, for each task class. If no node can run a class, the planner does not
             look at its tasks.
+        classes: the classes in ``queue``, for each owner who has any.
         delayed: pending tasks whose ``not_before_ms`` is in the future, sorted by that time.
         dependents: pending tasks with unmet dependencies: one key for each dependency (``dependency_key``). These tasks
             are not in ``queue``, ``delayed`` or ``queue_deadlines``.
@@ -230,6 +231,7 @@ class Indexes:
         "_ageing_ms",
         "_counts",
         "blob_users",
+        "classes",
         "clients",
         "delayed",
         "dependents",
@@ -252,6 +254,7 @@ class Indexes:
 
     def __init__(self, ageing_ms: int) -> None:
         self.queue: dict[TaskClass, OrderedKeys[int]] = {}
+        self.classes: dict[str, dict[TaskClass, None]] = {}
         self.delayed: OrderedKeys[int] = OrderedKeys()
         self.dependents: OrderedKeys[int] = OrderedKeys()
         self.queue_deadlines: OrderedKeys[int] = OrderedKeys()
@@ -479,7 +482,9 @@ class Indexes:
             keys = self.queue[wanted]
             keys.remove(self.queue_key(task))
             if not keys:
-                del self.queue[wanted]
+                del self.queue[wanted], self.classes[wanted.owner][wanted]
+                if not self.classes[wanted.owner]:
+                    del self.classes[wanted.owner]
         deadline_ms = queue_deadline_ms(task)
         if deadline_ms is not None:
             self.queue_deadlines.remove(task_key(deadline_ms, task.id))
@@ -489,6 +494,7 @@ class Indexes:
         keys = self.queue.get(wanted)
         if keys is None:
             keys = self.queue[wanted] = OrderedKeys()
+            self.classes.setdefault(wanted.owner, {})[wanted] = None
         keys.add(self.queue_key(task), count)
 
 

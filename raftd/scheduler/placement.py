@@ -10,6 +10,7 @@ that have them.
 
 from __future__ import annotations
 
+import math
 from collections import Counter
 from collections.abc import Iterable, Iterator, Mapping
 from collections.abc import Set as AbstractSet
@@ -82,11 +83,17 @@ class _Candidates:
     there are no such commands: ``untouched`` yields these nodes in order, from an index of the applied state. The other
     nodes are in a heap. Each time that a task is placed on a node, the node is added to the heap with its new load, and
     its older entries become invalid.
+
+    Args:
+        most_nodes: take only this many nodes from ``untouched``.
     """
 
-    __slots__ = ("_class", "_heap", "_ranking", "_seen", "_untouched", "_upcoming")
+    __slots__ = ("_class", "_heap", "_nodes_left", "_ranking", "_seen", "_untouched", "_upcoming")
 
-    def __init__(self, ranking: Ranking, wanted: TaskClass, untouched: Iterator[tuple[int, str]]) -> None:
+    def __init__(
+        self, ranking: Ranking, wanted: TaskClass, untouched: Iterator[tuple[int, str]], most_nodes: float
+    ) -> None:
+        self._nodes_left = most_nodes
         self._ranking = ranking
         self._class = wanted
         self._untouched = untouched
@@ -103,16 +110,18 @@ class _Candidates:
         while True:
             while heap and not self._holds(*heap[0]):
                 heappop(heap)
-            upcoming = self._upcoming
+            upcoming = self._upcoming if self._nodes_left > 0 else None
             if upcoming is None or (heap and heap[0][0] <= upcoming[0]):
                 return heap[0][1] if heap else None
             self._upcoming = next(self._untouched, None)
             if not ranking.is_touched(upcoming[1]):
-                self._offer(upcoming[1])
+                self._nodes_left -= self._offer(upcoming[1])
 
-    def _offer(self, name: str) -> None:
-        if self._ranking.has_room(name, self._class):
+    def _offer(self, name: str) -> bool:
+        """Add a node to the heap if it has room. Return whether it has."""
+        if has_room := self._ranking.has_room(name, self._class):
             heappush(self._heap, (self._ranking.rank(name), name))
+        return has_room
 
     def _holds(self, rank: int, name: str) -> bool:
         """Return whether the node ``name`` still has this rank, and room for the task."""
@@ -133,6 +142,7 @@ class Ranking:
             them. Each placement by this plan appends a name, even if it is in the list already: the load has changed
             again, so the node must be ranked again.
         held: what is kept free, for one task of each sort (``hold``).
+        looks: how often this plan has checked whether a node could run a task.
     """
 
     def __init__(
@@ -152,6 +162,7 @@ class Ranking:
         self._candidates: dict[object, _Candidates] = {}
         self.touched: list[str] = list(taken)
         self.held: dict[str, Held] = {}
+        self.looks = 0
         self._kept_slots: dict[str, int] = {}
         self._rooms: dict[str, Room] = {}
         self._more_limited: Counter[str] = Counter()
@@ -160,13 +171,16 @@ class Ranking:
             if task.spec.needs is not None and name in state.nodes:
                 self._use(name, task.spec.needs)
 
-    def take(self, wanted: TaskClass, avoided: AbstractSet[str] = frozenset()) -> Place | None:
+    def take(
+        self, wanted: TaskClass, avoided: AbstractSet[str] = frozenset(), most_nodes: float = math.inf
+    ) -> Place | None:
         """Take the slots for a task of this class, or return None if there is no room.
 
         Args:
             avoided: names of nodes that get the task only if no other node has room.
+            most_nodes: this plan begins to fill at most this many nodes with tasks of the class.
         """
-        name = self._best(wanted)
+        name = self._best(wanted, most_nodes)
         if name is None:
             return None
         if name in avoided:
@@ -284,13 +298,15 @@ class Ranking:
             for name, most in needs.limits
         )
 
-    def _best(self, wanted: TaskClass) -> str | None:
+    def _best(self, wanted: TaskClass, most_nodes: float) -> str | None:
         if wanted in self._without_room or self.is_at_limit(wanted):
             return None
         shape = _shape(wanted)
         candidates = self._candidates.get(shape)
         if candidates is None:
-            candidates = self._candidates[shape] = _Candidates(self, wanted, self._untouched(wanted))
+            candidates = self._candidates[shape] = _Candidates(
+                self, wanted, self._untouched(wanted), most_nodes
+            )
         name = candidates.best()
         if name is None:
             self._without_room.add(wanted)
@@ -313,6 +329,7 @@ class Ranking:
         return [nodes[name] for name in min((labelled.get(label, {}) for label in wanted.require), key=len)]
 
     def _fits(self, node: Node, wanted: TaskClass) -> bool:
+        self.looks += 1
         return node.name not in self.excluded and can_run(node, wanted, self._now_ms)
 
     def _free_slots(self, name: str) -> list[int]:

@@ -5,17 +5,19 @@ The planner reads the state and the leader's observations and changes neither. O
 
 The cost of a plan grows with the number of its commands and of task classes, not with the number of pending tasks.
 Tasks come from the queues of their classes, in the order of their turns (``turns``); nodes come in order of their load
-from the index of nodes with a free slot.
+from the index of nodes with a free slot. The number of proposed commands is limited, too: otherwise a leader that is
+late would plan more, and become later.
 """
 
 from __future__ import annotations
 
+import math
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from collections.abc import Set as AbstractSet
 from copy import copy
 from dataclasses import dataclass, field
 from heapq import merge
-from itertools import takewhile
+from itertools import islice, takewhile
 
 from raftd.scheduler.attach import NodeKey
 from raftd.scheduler.commands import (
@@ -44,10 +46,18 @@ from raftd.scheduler.model import (
 from raftd.scheduler.placement import Held, Ranking
 from raftd.scheduler.reservations import ReservableSlots
 from raftd.scheduler.state import State
-from raftd.scheduler.turns import LastPlan, Turns
+from raftd.scheduler.turns import LastPlan, Turns, queues_to_plan
 
 MAX_COMMANDS = 512
 """The maximum number of commands of one plan. The next plan continues with the rest."""
+
+MAX_PLACEMENTS = 128
+"""One plan places at most this many tasks, and none while twice as many placements are not applied yet."""
+
+MIN_NODES = 4
+"""A plan spreads short tasks over at least this many nodes (``_most_nodes``)."""
+
+_LOOKS_FOR_A_PLACEMENT = 8
 
 RUN_TIMEOUT_GRACE_MS = 10_000
 """The executor enforces run timeouts. If an attempt still runs this long after its timeout, the leader stops it."""
@@ -82,6 +92,10 @@ class InFlight:
     lost: set[tuple[str, int]] = field(default_factory=set)
     forgetting: set[str] = field(default_factory=set)
     format: int = 0
+
+    def room(self, max_commands: int = MAX_COMMANDS) -> int:
+        """Return how many more commands that stop or expire tasks may be proposed."""
+        return max(0, max_commands - len(self.stopping) - len(self.expiring))
 
     def proposed(self, commands: Iterable[Command]) -> None:
         """Add commands that have been proposed."""
@@ -202,15 +216,18 @@ def plan(
     if observations.format > max(view.state.format, view.in_flight.format):
         commands.append(UseFormat(observations.format))
     commands += _losses(view, observations)
-    commands += _forgotten(view, now_ms, max_commands - len(commands))
-    commands += _timeouts(view, now_ms, max_commands - len(commands))
-    commands += _drains(view, now_ms, max_commands - len(commands))
-    commands += _departures(view, observations, max_commands - len(commands))
-    if not view.state.indexes.queue and not view.state.indexes.delayed:
+    room = view.in_flight.room(max_commands)
+    commands += _forgotten(view, now_ms, room - len(commands))
+    commands += _timeouts(view, now_ms, room - len(commands))
+    commands += _drains(view, now_ms, room - len(commands))
+    commands += _departures(view, observations, room - len(commands))
+    view.last.wasted_looks = 0
+    indexes = view.state.indexes
+    if not (indexes.queue or indexes.delayed) or len(view.in_flight.tasks) >= 2 * MAX_PLACEMENTS:
         return tuple(commands)
     lost = {command.name for command in commands if isinstance(command, NodeLost)}
     expiring = {command.task_id for command in commands if isinstance(command, Expire)}
-    left = max_commands - len(commands)
+    left = min(max_commands - len(commands), MAX_PLACEMENTS)
     ranking = _ranking(view, lost | observations.silent, now_ms)
     commands += _placements(view, ranking, now_ms, left, expiring)
     return tuple(commands)
@@ -219,14 +236,14 @@ def plan(
 def held_now(view: PlanningView, observations: Observations, now_ms: int) -> list[Held]:
     """Return what a plan would now keep free for tasks that cannot start yet."""
     ranking = _ranking(view, observations.silent, now_ms)
-    _try_placements(view, ranking, now_ms)
+    _try_placements(view, ranking, now_ms, MAX_COMMANDS)
     return list(ranking.held.values())
 
 
-def _try_placements(view: PlanningView, ranking: Ranking, now_ms: int) -> list[Command]:
+def _try_placements(view: PlanningView, ranking: Ranking, now_ms: int, limit: int) -> list[Command]:
     """Return the tasks that a plan would start now. Change nothing but ``ranking``."""
     trial = PlanningView(view.state, view.in_flight, None, copy(view.last))
-    return _placements(trial, ranking, now_ms, MAX_COMMANDS, frozenset())
+    return _placements(trial, ranking, now_ms, limit, frozenset())
 
 
 def next_wakeup_ms(state: State, now_ms: int) -> int | None:
@@ -317,11 +334,12 @@ def _departures(view: PlanningView, observations: Observations, limit: int) -> S
         task for client in observations.departed for task in sorted(state.indexes.clients.get(client, ()))
     ]
     reason = f"its client has not reported for {state.settings.client_timeout_ms // 1000} s"
-    return [
+    commands = (
         Cancel(task_id, reason=reason)
         for task_id in tasks
         if task_id not in view.in_flight.stopping and not _is_being_cancelled(state.tasks[task_id])
-    ][:limit]
+    )
+    return list(islice(commands, max(limit, 0)))
 
 
 def _is_being_cancelled(task: Task) -> bool:
@@ -350,13 +368,13 @@ def _placements(
     due = due_tasks(state, now_ms, limit + len(in_flight.tasks))
     if limit <= 0:
         return commands
-    queues: dict[TaskClass, Iterable[int]] = {**state.indexes.queue}
+    queues = queues_to_plan(state, last)
     queues.update({wanted: merge(queues.get(wanted, ()), keys) for wanted, keys in due.items()})
     skipped = in_flight.tasks | in_flight.expiring | expiring
     turns = Turns(state, queues, skipped, _pending(state, in_flight.nodes), last)
     reserving: set[TaskClass] = set()
     for task, wanted in turns:
-        command = None if wanted in reserving else _place(ranking, reservable, task, wanted)
+        command = None if wanted in reserving else _place(view, ranking, task, wanted)
         if command is None and reservable is not None and reservable.accepts(task):
             reserving.add(wanted)
             if reservation := reservable.take(wanted):
@@ -369,23 +387,36 @@ def _placements(
             if len(commands) == limit:
                 break
     last.slot_turns, last.gpu_turns = turns.slots.last_turns, turns.gpus.last_turns
+    last.number += 1
+    last.wasted_looks = len(queues) + ranking.looks - _LOOKS_FOR_A_PLACEMENT * len(commands)
     held = ranking.held.values()
     last.holders = tuple([one.task_id for one in held if one.is_partial or one.task_id in last.holders])
     return commands
 
 
-def _place(
-    ranking: Ranking, reservable: ReservableSlots | None, task: Task, wanted: TaskClass
-) -> Occupy | None:
+def _place(view: PlanningView, ranking: Ranking, task: Task, wanted: TaskClass) -> Occupy | None:
     """Return the command that starts a task, or None if there is no room for it."""
     # If a node has given the task back, it probably does so again. For example, its version cannot read the task.
     returned_by = {attempt.node for attempt in task.attempts if attempt.outcome is AttemptOutcome.NOT_STARTED}
-    place = ranking.take(wanted, returned_by)
+    place = ranking.take(wanted, returned_by, _most_nodes(view, task, wanted))
     if place is None:
         return None
-    if reservable is not None and wanted.slots == 1:
-        reservable.placed(place[0], place[2], wanted)
+    if view.reservable is not None and wanted.slots == 1:
+        view.reservable.placed(place[0], place[2], wanted)
     return Occupy(task.id, *place)
+
+
+def _most_nodes(view: PlanningView, task: Task, wanted: TaskClass) -> float:
+    """Return over how many nodes one plan spreads the tasks of a class.
+
+    A message to a node costs the leader more than a short task does. So if the queue has short tasks for many plans,
+    each node gets its share of them in one plan, instead of one task in each plan.
+    """
+    indexes = view.state.indexes
+    count = len(indexes.queue.get(wanted, ()))
+    if count <= MAX_PLACEMENTS or view.reservable is None or not view.reservable.accepts(task):
+        return math.inf
+    return max(MIN_NODES, sum(map(len, indexes.free.values())) * MAX_PLACEMENTS / count)
 
 
 def _make_way(
@@ -458,7 +489,7 @@ def place_new_tasks(
     if not submits:
         return ()
     ranking = _ranking(view, observations.silent, now_ms)
-    if state.indexes.queue and _try_placements(view, ranking, now_ms):
+    if state.indexes.queue and _try_placements(view, ranking, now_ms, 1):
         return ()
     commands: list[OccupyNew] = []
     for _, position, command in sorted(submits, key=lambda submit: submit[:2]):
@@ -466,7 +497,7 @@ def place_new_tasks(
         count = len(command.requests)
         if array is not None:
             count = min(array.size, array.max_running or array.size, state.settings.max_array)
-        for offset in range(count):
+        for offset in range(min(count, MAX_COMMANDS - len(commands))):
             place = ranking.take(wanted)
             if place is None:
                 break

@@ -11,7 +11,7 @@ slot is idle.
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from collections.abc import Set as AbstractSet
 
 from raftd.scheduler.commands import MarkStopping
@@ -255,16 +255,26 @@ class ReservableSlots:
         return [kinds for kinds in self._ranked if wanted.kind in kinds]
 
     def _first(self, kinds: Kinds, wanted: TaskClass) -> Place | None:
+        state, found, overdue = self._state, None, []
         for place in self._ranked[kinds]:
             _, name, slot = place
-            if (
+            node = state.nodes[name]
+            if _overdue(state, node, slot, self._now_ms):
+                overdue.append(place)
+            elif (
                 name not in self._excluded
                 and name not in self._closed
-                and can_run(self._state.nodes[name], wanted, self._now_ms)
-                and not _overdue(self._state, self._state.nodes[name], slot, self._now_ms)
+                and can_run(node, wanted, self._now_ms)
             ):
-                return place
-        return None
+                found = place
+                break
+        # A slot stays overdue until its node changes, and then ``begin_plan`` examines it again. If the leader is late,
+        # all slots seem overdue: it must not look at them again for each task.
+        for place in overdue:
+            self._ranked[kinds].remove(place)
+            self._places[place[1]][1].remove(place)
+            del self._lengths[place[1:]]
+        return found
 
 
 def _may_reserve(task: Task) -> bool:
@@ -291,8 +301,8 @@ def _overdue(state: State, node: Node, slot: int, now_ms: int) -> bool:
 
 def withdrawals(
     state: State, run_times: RunTimes, stopping: AbstractSet[int], excluded: AbstractSet[str], now_ms: int
-) -> list[MarkStopping]:
-    """Return commands that withdraw reserved tasks which should not wait any longer.
+) -> Iterator[MarkStopping]:
+    """Yield commands that withdraw reserved tasks which should not wait any longer.
 
     A task is withdrawn if the task that runs on its slot takes too long. It is also withdrawn if it would wait long
     although another slot is idle and could run it now, and no pending task needs that slot.
@@ -303,7 +313,6 @@ def withdrawals(
         stopping: tasks that are being asked to stop.
         excluded: names of nodes on which nothing may be placed.
     """
-    commands: list[MarkStopping] = []
     idle: dict[TaskClass, int] = {}
     for name in state.indexes.reserving:
         node = state.nodes[name]
@@ -332,8 +341,7 @@ def withdrawals(
                     if not idle[wanted]:
                         continue
                     idle[wanted] -= 1
-                commands.append(MarkStopping(task_id, attempt.number, attempt.token, StopReason.WITHDRAWN))
-    return commands
+                yield MarkStopping(task_id, attempt.number, attempt.token, StopReason.WITHDRAWN)
 
 
 def _idle_slots(state: State, wanted: TaskClass, excluded: AbstractSet[str], now_ms: int) -> int:

@@ -11,10 +11,14 @@ from collections.abc import Iterable, Iterator, Mapping
 from collections.abc import Set as AbstractSet
 from dataclasses import dataclass, field
 from heapq import heapify, heappop, heapreplace
+from itertools import islice
 
 from raftd.scheduler.indexes import TaskClass, class_of, task_of
 from raftd.scheduler.model import Task, TaskSpec, TaskState
 from raftd.scheduler.state import State
+
+MAX_CLASSES = 1_000
+"""One plan looks at this many classes of each owner at most."""
 
 
 @dataclass(slots=True)
@@ -26,11 +30,31 @@ class LastPlan:
             Otherwise each task that ends there would make its owner the next one, who would take that part.
         slot_turns, gpu_turns: for the owners who wait, the number of their last turn. Without this, the owner with
             the oldest tasks would always get the only GPU of a cluster.
+        number: how many plans have looked at the queue.
+        wasted_looks: about how many classes and nodes the last plan has looked at without placing a task.
     """
 
     holders: tuple[int, ...] = ()
     slot_turns: dict[str, int] = field(default_factory=dict)
     gpu_turns: dict[str, int] = field(default_factory=dict)
+    number: int = 0
+    wasted_looks: int = 0
+
+
+def queues_to_plan(state: State, last: LastPlan) -> dict[TaskClass, Iterable[int]]:
+    """Return the queues that the next plan looks at.
+
+    If an owner has more than ``MAX_CLASSES``, each plan takes another part of them. So the tasks of this owner may
+    start in another order, but those of the other owners are in every plan.
+    """
+    queue = state.indexes.queue
+    if len(queue) <= MAX_CLASSES:
+        return {**queue}
+    chosen = [class_of(task.spec) for task in map(state.tasks.get, last.holders) if task]
+    for classes in state.indexes.classes.values():
+        start = last.number % -(-len(classes) // MAX_CLASSES) * MAX_CLASSES
+        chosen += islice(classes, start, start + MAX_CLASSES)
+    return {wanted: queue[wanted] for wanted in chosen if wanted in queue}
 
 
 class _Owners:
@@ -169,7 +193,7 @@ class Turns:
         amounts = [(owner, *amount) for owner, amount in state.indexes.occupied.items()]
         amounts += [(one.spec.owner, one.spec.slots, _milli_gpus(one.spec)) for one in placing]
         # Tasks that wait for other tasks do not count, or their children might never get a turn.
-        for node in state.nodes.values():
+        for node in [node for node in state.nodes.values() if node.waiting]:
             for spec in [state.tasks[one].spec for one in node.waiting if one in node.executing]:
                 amounts.append((spec.owner, -spec.slots, -_milli_gpus(spec)))
         for owner, slots, milli_gpus in amounts:

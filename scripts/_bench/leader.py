@@ -178,7 +178,9 @@ def labels(count: int = 10_000) -> None:
     async def measure() -> None:
         async with AsyncClient(timeout_s=ANSWER_S) as client, attached(client, 10, 0.0):
             alone_ms = await submit_times_ms(client, MEASURE_S / 2)
-            tasks = [Submission("noop", require={"rack": str(number)}, owner="eve") for number in range(count)]
+            tasks = [
+                Submission("noop", require={"rack": str(number)}, owner="eve") for number in range(count)
+            ]
             refused = sum(isinstance(answer, Exception) for answer in await client.submit_many(tasks))
             await _beside(client, f"beside {count - refused:,} different labels", alone_ms)
 

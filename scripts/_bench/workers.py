@@ -121,7 +121,9 @@ async def work(caller: Caller, leaders: Discovery, slot_count: int, task_s: floa
     node = Config(Path(), listen="127.0.0.1:9", slots=slot_count)
     config = ExecutorConfig(node, local.store_id, local.name, "worker", ("noop",))
     transport, core = AttachTransport(caller), cast(SlotCore, slots)
-    slots.loop = AttachLoop(config, 1, next_incarnation, leaders, transport, core, boottime_ms, lambda _: None)
+    slots.loop = AttachLoop(
+        config, 1, next_incarnation, leaders, transport, core, boottime_ms, lambda _: None
+    )
     await slots.loop.run()
 
 

@@ -2,20 +2,23 @@
 
 from __future__ import annotations
 
+import asyncio
 from functools import partial
 
 from msgspec.structs import replace
 
 from raftd.blobs.ref import NotEnoughReplicas, ref_of
 from raftd.errors import IncarnationLost, NameTaken, NoLeader, OldCopy, Unavailable, WrongIdentity
+from raftd.leader.leadership import LOOKS_PER_REST_MS
 from raftd.leader.session import registration
 from raftd.scheduler.attach import AttachUp, AttemptLease
 from raftd.scheduler.commands import Cancel
-from raftd.scheduler.model import AttemptOutcome, Health, TaskState
+from raftd.scheduler.model import AttemptOutcome, Health, TaskSpec, TaskState
 from raftd.scheduler.replies import Accepted
 from tests.node.cluster import Cluster, Member
 from tests.node.executors import FakeExecutor
 from tests.node.test_node import run, submit
+from tests.scheduler.world import submission
 from tests.support import eventually
 
 
@@ -421,5 +424,26 @@ def test_executors_of_other_stores_are_refused() -> None:
             misled = FakeExecutor("n1", 1).attach(follower)
             await eventually(lambda: misled.error, 10, "the refusal")
             assert isinstance(misled.error, NoLeader)
+
+    run(scenario())
+
+
+def test_a_planner_that_looks_at_many_classes_in_vain_rests_and_then_goes_on() -> None:
+    async def scenario() -> None:
+        async with Cluster(1) as cluster:
+            leader = await cluster.leader()
+            executor = FakeExecutor("n1", 1).attach(leader)
+            await eventually(lambda: "n1" in leader.state.nodes, 10, "registration")
+            specs = [TaskSpec("noop", require=(("rack", str(number)),)) for number in range(900)]
+            await leader.node.propose([submission(f"r{n}", spec) for n, spec in enumerate(specs)], timeout=30)
+            loop, last = asyncio.get_running_loop(), leader.leadership.last_plan
+            before, began_s = last.number, loop.time()
+            for _ in range(50):
+                await leader.node.propose([Cancel(task_id=10**9)], timeout=30)
+            rest_s = len(specs) // LOOKS_PER_REST_MS / 1000
+            assert last.number - before <= 2 + (loop.time() - began_s) / rest_s
+            await submitted(leader, "a")
+            await eventually(lambda: executor.started, 10, "assignment")
+            await executor.detach()
 
     run(scenario())

@@ -14,10 +14,11 @@ from raftd.node.history import History, task_subject
 from raftd.node.member import MemberLeaderWatch
 from raftd.node.member_views import Members
 from raftd.node.proposals import (
+    ENTRIES_AHEAD,
     MAX_BATCH_BYTES,
-    MAX_BATCH_COMMANDS,
     MAX_CLIENT_COMMANDS,
     MAX_QUEUED_BYTES,
+    MAX_UPKEEP_COMMANDS,
     Proposal,
     Proposals,
     Reads,
@@ -146,7 +147,7 @@ def test_batches_are_limited_in_bytes_and_commands_but_never_empty() -> None:
         for commands in (MAX_CLIENT_COMMANDS - 1, 1, 1, MAX_CLIENT_COMMANDS + 1, 1):
             book.add(a_proposal(commands=commands))
         assert [len(book.take(0)) for _ in range(5)] == [2, 1, 1, 1, 0]
-        for commands in (MAX_BATCH_COMMANDS - 1, 1, 1):
+        for commands in (MAX_UPKEEP_COMMANDS - 1, 1, 1):
             book.add(an_end(commands=commands))
         assert [len(book.take(0)) for _ in range(3)] == [2, 1, 0]
 
@@ -165,18 +166,50 @@ def test_each_merged_submission_counts_towards_the_limit_of_an_entry() -> None:
     run(scenario())
 
 
-def test_upkeep_commands_have_priority_over_those_of_clients() -> None:
+def test_each_entry_takes_some_ends_and_some_commands_of_clients() -> None:
     async def scenario() -> None:
         book = Proposals()
         flood = [a_proposal(commands=MAX_CLIENT_COMMANDS) for _ in range(100)]
+        ends = [an_end(commands=MAX_UPKEEP_COMMANDS) for _ in range(100)]
+        for proposal in flood + ends:
+            book.add(proposal)
+        assert [book.take(0) for _ in flood] == [list(pair) for pair in zip(ends, flood, strict=True)]
+
+    run(scenario())
+
+
+@pytest.mark.parametrize("clients_flood", [False, True])
+def test_a_backlog_stays_in_its_queue_so_that_the_other_queue_can_overtake_it(clients_flood: bool) -> None:
+    async def scenario() -> None:
+        book = Proposals()
+        many, other = (a_proposal, an_end()) if clients_flood else (an_end, a_proposal())
+        flood = [many(commands=100) for _ in range(100)]
         for proposal in flood:
             book.add(proposal)
-        ends = [an_end(), an_end()]
-        for proposal in ends:
+        index = 0
+        while book.is_due(0):
+            book.appended(index := index + 1, 1, book.take(0))
+        assert index == ENTRIES_AHEAD + 1
+        book.add(other)
+        assert book.is_due(0)
+        assert book.take(0) == [other]
+        book.applied(1, 1, ())
+        assert book.take(0)[0] is next(one for one in flood if not one.appended)
+        book.appended(index + 1, 1, flood[50:])
+        assert not book.is_due(0)
+        book.fail_appended(OutcomeUnknown("lost"))
+        assert book.is_due(0), "the entries of an earlier term do not count"
+
+    run(scenario())
+
+
+def test_a_plan_never_overtakes_an_end_whatever_commands_it_has() -> None:
+    async def scenario() -> None:
+        book = Proposals()
+        queued = [an_end(commands=MAX_UPKEEP_COMMANDS), an_end(), replace(a_proposal(), upkeep=True)]
+        for proposal in queued:
             book.add(proposal)
-        assert book.take(0) == ends
-        book.add(a_proposal())
-        assert book.take(0) == flood[:1]
+        assert book.take(0) + book.take(0) == queued
 
     run(scenario())
 

@@ -432,6 +432,7 @@ def indexes_derived(state: State, tasks: Tasks) -> None:
         _require(mine.keys() == theirs.keys(), "IndexesDerived", "{}: {}", name, list(mine))
         for wanted, keys in mine.items():
             _same(f"{name} of {wanted}", keys, theirs[wanted])
+    _require(kept.classes == fresh.classes, "IndexesDerived", "classes: {}", kept.classes)
     _require(sorted(kept.free) == sorted(fresh.free), "IndexesDerived", "free: {}", sorted(kept.free))
     for kinds, ranked in kept.free.items():
         _same(f"free {kinds}", ranked, fresh.free[kinds])

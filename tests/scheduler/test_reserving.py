@@ -64,13 +64,14 @@ class Leader:
 
     def withdrawals(self) -> list[int]:
         """Return the ids of the reserved tasks that the leader would return to the queue now."""
-        commands = withdrawals(
+        found = withdrawals(
             self.world.state,
             self.lines.run_times,
             self.in_flight.stopping,
             self.silent,
             self.world.now_ms,
         )
+        commands = list(found)
         assert all(command.reason is StopReason.WITHDRAWN for command in commands)
         return [command.task_id for command in commands]
 
