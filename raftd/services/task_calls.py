@@ -8,7 +8,7 @@ reads from its own state at once.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator, Collection, Iterator, Mapping
+from collections.abc import AsyncIterator, Collection, Mapping
 from dataclasses import replace
 
 from raftd import errors
@@ -17,7 +17,6 @@ from raftd.codec.api import (
     OFFER,
     decode_purge,
     decode_states,
-    encode_change,
     encode_job,
     encode_page,
     encode_purge_reply,
@@ -28,22 +27,18 @@ from raftd.codec.mirror import parse_id
 from raftd.errors import InvalidRequest, JobNotFound, OutcomeUnknown, RaftdError, TaskNotFound
 from raftd.node.history import (
     EVERYTHING,
-    Changed,
     Follower,
-    Page,
     Subject,
     job_subject,
     job_tasks_subject,
-    subjects_of,
     task_subject,
 )
 from raftd.pb import scheduler_pb2 as pb
 from raftd.pb.scheduler_pb2_grpc import SchedulerServicer
 from raftd.scheduler import commands, job_progress, queries
-from raftd.scheduler.dates import Dates
 from raftd.scheduler.demand import demand
 from raftd.scheduler.model import Job, Task
-from raftd.scheduler.replies import Affected, Refused, Reply, TaskChanged
+from raftd.scheduler.replies import Affected, Refused, Reply
 from raftd.services import owners
 from raftd.services.attach_stream import serve_executor
 from raftd.services.attempt_calls import AttemptCalls
@@ -55,6 +50,7 @@ from raftd.services.proved_caller import proved_caller
 from raftd.services.run_stream import Runs
 from raftd.services.serving_member import ServingMember, on_leader
 from raftd.services.submissions import Submissions
+from raftd.services.watchers import Watchers
 
 DEFAULT_PAGE = 100
 MAX_PAGE = 1000
@@ -77,6 +73,7 @@ class SchedulerService(AttemptCalls, SchedulerServicer):
         super().__init__(member)
         self._view = ClusterView(member)
         self._logs = OutputCalls(member)
+        self._watchers = Watchers()
         self._submissions = Submissions(member)
         self._runs = Runs(member, self._submissions)
 
@@ -328,17 +325,20 @@ class SchedulerService(AttemptCalls, SchedulerServicer):
                         yield pb.WatchResponse(changes=[self._leader_change(leader)], next_index=next_index)
                     page = self._member.history.page(next_index, WATCH_PAGE)
                     next_index = page.next_index
+                    has_more = next_index < self._member.history.next_index
                     is_last = bool(last_index) and (next_index > last_index or not page.changes)
                     if is_last:
                         kept = tuple(change for change in page.changes if change.index <= last_index)
                         page = replace(page, changes=kept)
-                    for response in watch_responses(page, watched, self._member.state.dates):
+                    for response in self._watchers.responses(page, watched, self._member.state.dates):
                         yield response
                     if is_last:
                         return
-                    if page.changes or page.gap:
+                    if has_more:
                         # A watch that starts at an old index has many pages. They must not delay other calls.
                         await asyncio.sleep(0)
+                    elif page.changes or page.gap:
+                        await self._watchers.pause()
                     else:
                         next_index = max(next_index, await follower.changed())
             finally:
@@ -403,43 +403,6 @@ def _affected(name: str, reply: Reply) -> pb.Affected:
         raise TypeError(f"unexpected reply to a command for {name}: {reply!r}")
     state = pb.TaskState.ValueType(0 if reply.state is None else reply.state.public_state)
     return pb.Affected(id=name, state=state, count=reply.count)
-
-
-WATCH_BYTES = 1024 * 1024
-"""When a message has reached this size, the other changes go into the next one. One log entry can change very many
-tasks, for example if it cancels an array."""
-
-
-def watch_responses(page: Page, watched: frozenset[Subject], dates: Dates) -> Iterator[pb.WatchResponse]:
-    """Yield the watched changes of a page as messages of limited size.
-
-    The changes of one entry may be spread over several messages. Then ``next_index`` is the index of that entry, so a
-    client that reconnects gets all changes of the entry again.
-    """
-    response = pb.WatchResponse(gap=page.gap)
-    size = 0
-    for change in page.changes:
-        if watched.isdisjoint(subjects_of(change)):
-            continue
-        if size >= WATCH_BYTES:
-            response.next_index = change.index
-            yield response
-            response, size = pb.WatchResponse(), 0
-        encoded = encode_change(_shown(change), dates)
-        response.changes.append(encoded)
-        size += encoded.ByteSize()
-    if response.changes or response.gap:
-        response.next_index = page.next_index
-        yield response
-
-
-def _shown(change: Changed) -> Changed:
-    """Return what the caller may see of a change. The message about a task can quote its output."""
-    if isinstance(change, TaskChanged) and owners.is_hidden(change.task.spec):
-        return TaskChanged(
-            change.index, change.time_ms, change.change, owners.shown(change.task), change.node
-        )
-    return change
 
 
 def subjects_in(request: pb.WatchRequest) -> frozenset[Subject]:

@@ -11,15 +11,17 @@ from typing import Any
 import grpc
 import pytest
 
+from raftd.codec.api import encode_change
 from raftd.errors import NotLeader
-from raftd.node.history import Page
+from raftd.node.history import Changed, Page
 from raftd.pb import scheduler_pb2 as pb
 from raftd.scheduler.commands import Command, SetSettings
-from raftd.scheduler.replies import Reply
+from raftd.scheduler.dates import Dates
+from raftd.scheduler.replies import Reply, TaskChanged
 from raftd.scheduler.values import MAX_TITLE_CHARS
-from raftd.services import submissions
+from raftd.services import submissions, watchers
 from raftd.services import task_calls as service
-from raftd.services.task_calls import WATCH_BYTES
+from raftd.services.watchers import WATCH_BYTES
 from tests.node.executors import FakeExecutor
 from tests.node.test_node import a_submit, run
 from tests.services.hosts import failure_of
@@ -587,6 +589,39 @@ def test_a_change_wakes_only_the_clients_that_wait_for_it(tmp_path: Path) -> Non
             assert 1 <= wake_ups <= 2, "the stream looks once more after it has sent the change"
             for watch in watches:
                 watch.cancel()
+
+    run(scenario())
+
+
+def test_a_change_is_encoded_once_for_all_who_watch(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    encoded: list[Changed] = []
+
+    def counted(change: Changed, dates: Dates) -> pb.Change:
+        encoded.append(change)
+        return encode_change(change, dates)
+
+    monkeypatch.setattr(watchers, "encode_change", counted)
+
+    async def scenario() -> None:
+        async with served_cluster(tmp_path, 1) as served:
+            leader, executor = await ready(served)
+            await executor.detach()
+            watches = [leader.stub.Watch(pb.WatchRequest()) for _ in range(10)]
+            for watch in watches:
+                await watch.read()
+            for number in range(5):
+                await submit(leader, a_task(f"r{number}"))
+            for watch in watches:
+                changes = [one for response in await changes_of(watch, 5) for one in response.changes]
+                assert [one.task.task_id for one in changes if one.HasField("task")] == [
+                    "t1",
+                    "t2",
+                    "t3",
+                    "t4",
+                    "t5",
+                ]
+                watch.cancel()
+            assert sum(isinstance(change, TaskChanged) for change in encoded) == 5
 
     run(scenario())
 
