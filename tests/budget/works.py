@@ -122,12 +122,17 @@ class Works:
         messages, fsyncs = memory_grpc.Pipe.sent_count, self._fsyncs()
         with counting() as functions:
             work(count)
-            self._loop.run_until_complete(asyncio.sleep(0.02))  # the followers apply the last entry
+            self._loop.run_until_complete(self._until_all_have_applied())
         return {
             "functions": {name: total / count for name, total in functions.items()},
             "messages": (memory_grpc.Pipe.sent_count - messages) / count,
             "fsyncs": (self._fsyncs() - fsyncs) / count,
         }
+
+    async def _until_all_have_applied(self) -> None:
+        """Followers may learn only from the next heartbeat that the last entry is committed."""
+        while len({server.member.state.applied_index for server in self._servers}) > 1:  # noqa:ASYNC110  # simulated
+            await asyncio.sleep(0.05)
 
     def _fsyncs(self) -> int:
         return sum(server.member.storage.metrics().group_count for server in self._servers)
