@@ -6,7 +6,6 @@ import atexit
 import concurrent.futures
 import contextlib
 import copy
-import itertools
 import logging
 import os
 import sys
@@ -16,10 +15,10 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from types import TracebackType
 from typing import TYPE_CHECKING, Any, ParamSpec, TypeVar
 
+from raftctl.client.calls.chunks import Chunks
 from raftctl.client.calls.driver import MAX_IN_FLIGHT, UNREACHABLE_TIMEOUT_S
 from raftctl.client.calls.futures import Future
 from raftctl.client.errors import ClientClosed, ClusterLost, RaftdError
-from raftctl.client.pickling import call_each
 from raftctl.client.program.main_program import ExecutorSetup
 from raftctl.client.progress import CallProgress, shown
 from raftctl.client.sync_client import Client
@@ -133,7 +132,7 @@ class RaftExecutor(concurrent.futures.Executor):
         fn: Callable[..., T],
         *iterables: Iterable[Any],
         timeout: float | None = None,
-        chunksize: int = 1,
+        chunksize: int | None = None,
         progress: bool = False,
         **further: Any,
     ) -> Iterator[T]:
@@ -145,33 +144,31 @@ class RaftExecutor(concurrent.futures.Executor):
             fn: the function.
             iterables: its arguments.
             timeout: all results must be there this many seconds after the call of `map`; None means no limit.
-            chunksize: how many calls to run in one task; more is faster if there are many short calls.
+            chunksize: how many calls to run in one task. By default, calls of less than 5 ms share tasks, and others
+                do not. With options that are meant for each call, such as ``retries``, each call is a task.
             progress: while you iterate, show a line with the number of calls that have ended, if stdout is a terminal
-                or a notebook. A chunk counts as one call.
+                or a notebook.
             further: options that later versions of Python add to ``Executor.map``.
 
         Raises:
             TimeoutError: a result was not there in time; raised while you iterate.
             ValueError: `chunksize` is not positive.
         """
-        if chunksize < 1:
+        if chunksize is not None and chunksize < 1:
             raise ValueError("chunksize must be >= 1.")
-        if chunksize == 1:
-            return self._map(progress, fn, *iterables, timeout=timeout, **further)
-        chunks = _chunks(chunksize, iterables)
-        return _chain(
-            self._map(progress, call_each, itertools.repeat(fn), chunks, timeout=timeout, **further)
-        )
-
-    def _map(
-        self, progress: bool, fn: Callable[..., T], /, *iterables: Iterable[Any], **options: Any
-    ) -> Iterator[T]:
+        if chunksize and isinstance(further.get("buffersize"), int):
+            further["buffersize"] *= chunksize  # it counts chunks, as in a process pool
         with self._pool.caller.batch():
-            if not progress:
-                return super().map(fn, *iterables, **options)
-            recording = _Recording(self)
-            results = recording.map(fn, *iterables, **options)
-        return shown(recording.kept_with(results), CallProgress(recording.futures))
+            # A subclass with its own `submit` must see each call, as in other executors.
+            is_single = chunksize == 1 or type(self).submit is not RaftExecutor.submit
+            chunks = None if is_single else self._pool.chunks(fn, chunksize)
+            mapping = _Mapping(self, chunks, progress)
+            try:
+                results = mapping.kept_with(mapping.map(fn, *iterables, timeout=timeout, **further))
+            finally:
+                if chunks is not None:
+                    chunks.flush()
+        return shown(results, CallProgress(mapping.take_futures())) if progress else results
 
     def shutdown(self, wait: bool = True, *, cancel_futures: bool = False) -> None:
         """Accept no more calls.
@@ -198,19 +195,31 @@ class RaftExecutor(concurrent.futures.Executor):
             self.shutdown()
 
 
-class _Recording(concurrent.futures.Executor):
-    """Submits calls to an executor, and remembers their futures, which ``Executor.map`` hides."""
+class _Mapping(concurrent.futures.Executor):
+    """Submits the calls of one ``Executor.map``, in chunks if possible. Can record the futures, which ``map`` hides."""
 
-    def __init__(self, executor: RaftExecutor) -> None:
+    def __init__(self, executor: RaftExecutor, chunks: Chunks | None, is_recording: bool) -> None:
         self._executor = executor
-        self.futures: list[Any] = []
+        self._chunks = chunks
+        self._futures: list[Any] | None = [] if is_recording else None
 
     def submit(
         self, fn: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs
     ) -> concurrent.futures.Future[T]:
-        future = self._executor.submit(fn, *args, **kwargs)
-        self.futures.append(future)
+        future: concurrent.futures.Future[T]
+        if self._chunks is not None and (member := self._chunks.member(args)) is not None:
+            future = self._executor._pool.admit(member)
+            self._chunks.add(member)
+        else:
+            future = self._executor.submit(fn, *args, **kwargs)
+        if self._futures is not None:
+            self._futures.append(future)
         return future
+
+    def take_futures(self) -> list[Any]:
+        """Return the recorded futures, and forget them, so that the memory of their results can be freed."""
+        futures, self._futures = self._futures or [], None
+        return futures
 
     def kept_with(self, results: Iterator[T]) -> Iterator[T]:
         """Yield the results of ``map``, and keep this object until then.
@@ -230,6 +239,7 @@ class _Pool:
         self, endpoints: Endpoints, max_in_flight: int, unreachable_timeout_s: float, options: dict[str, Any]
     ) -> None:
         self._endpoints = endpoints
+        self._max_in_flight = max_in_flight
         self._client = Client(
             endpoints, unreachable_timeout_s=unreachable_timeout_s, max_in_flight=max_in_flight
         )
@@ -263,8 +273,23 @@ class _Pool:
 
     def submit(self, fn: Callable[..., T], args: tuple[Any, ...], kwargs: dict[str, Any]) -> Future[T]:
         """See `RaftExecutor.submit`."""
-        self._client.calls.home.check()
         call = self.caller.prepare(fn, args, kwargs)
+        future: Future[T] = self.admit(call.future)
+        self.caller.send(call)
+        return future
+
+    def chunks(self, fn: Callable[..., Any], size: int | None) -> Chunks | None:
+        """Return what sends the calls of a ``map`` in chunks; None if they must be ordinary calls."""
+        if not self.caller.can_share_tasks:
+            return None
+        function = self.caller.prepare(fn, (), {})
+        if function.future.done():  # it cannot be pickled, which each call reports
+            return None
+        return Chunks(self._client.calls, function, size, self._max_in_flight)
+
+    def admit(self, future: Future[T]) -> Future[T]:
+        """Count a new call until it has ended, and return its future. Raises like `RaftExecutor.submit`."""
+        self._client.calls.home.check()
         with self._changed:
             if self._broken is not None:
                 raise copy.copy(self._broken) from self._broken.__cause__
@@ -272,13 +297,11 @@ class _Pool:
                 raise RuntimeError("cannot schedule new futures after interpreter shutdown")
             if self._shut:
                 raise RuntimeError("cannot schedule new futures after shutdown")
-            self._under_way.add(call.future)
+            self._under_way.add(future)
             if (self._client_id or self._project) and self._reporting is None:
                 self._reporting = threading.Thread(target=self._report, name="raftctl-alive", daemon=True)
                 self._reporting.start()
-        self.caller.send(call)
-        call.future.on_end(self._forget)
-        future: Future[T] = call.future
+        future.on_end(self._forget)
         return future
 
     def _report(self) -> None:
@@ -328,14 +351,15 @@ class _Pool:
         self.shut_down(cancel_futures=True)
         with self._changed:
             running = [future.task_id for future in self._under_way if future.task_id and not future.done()]
+        tasks = list(dict.fromkeys(running))  # the calls of a chunk have the same task
         if running and not self._client_id:
             log.warning(
                 "%d call%s still running on the cluster\ntry: %s",
                 len(running),
                 " is" if len(running) == 1 else "s are",
-                self._endpoints.command(f"cancel {' '.join(running)}"),
+                self._endpoints.command(f"cancel {' '.join(tasks)}"),
             )
-        closing = self._close(running if self._client_id else ())
+        closing = self._close(tasks if self._client_id else ())
         closing.join(INTERRUPT_S)
         if closing.is_alive():
             log.warning(
@@ -347,14 +371,15 @@ class _Pool:
         self._broken = error
 
     def _forget(self, future: concurrent.futures.Future[Any]) -> None:
+        assert isinstance(future, Future)
+        error = future.error
         with self._changed:
-            assert isinstance(future, Future)
-            error = None if future.cancelled() else future.exception()
             if isinstance(error, concurrent.futures.BrokenExecutor) and str(error).startswith(SETUP_FAILED):
                 self._broken = error
             self._under_way.discard(future)
-            self._changed.notify_all()
-        self._close_if_done()
+            if not self._under_way:
+                self._changed.notify_all()
+                self._close_if_done()
 
     def _close_if_done(self) -> None:
         with self._changed:
@@ -418,17 +443,3 @@ def _imports_main(context: BaseContext | None) -> bool:
     module = sys.modules.get("multiprocessing")
     chosen = module.get_start_method(allow_none=True) if module else None
     return module is not None and chosen not in (None, "fork", module.get_all_start_methods()[0])
-
-
-def _chunks(size: int, iterables: Iterable[Iterable[Any]]) -> Iterator[tuple[tuple[Any, ...], ...]]:
-    rows = zip(*iterables, strict=False)
-    while chunk := tuple(itertools.islice(rows, size)):
-        yield chunk
-
-
-def _chain(lists: Iterator[list[T]]) -> Iterator[T]:
-    """Yield the elements of all lists. Keep no references to them, so that their memory can be freed."""
-    for found in lists:
-        found.reverse()
-        while found:
-            yield found.pop()

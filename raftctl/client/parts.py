@@ -14,6 +14,7 @@ from __future__ import annotations
 import hashlib
 import io
 from collections.abc import Iterator, Mapping, Sequence
+from functools import partial
 from typing import Any, NamedTuple, TypeAlias
 from weakref import WeakValueDictionary
 
@@ -84,7 +85,14 @@ class PickledCall(NamedTuple):
 
     def with_values(self, values: Sequence[Any]) -> PickledCall:
         """Return the call with the values of the futures among its arguments."""
-        whole = pickle_call(call_with_values, (self.steps, values), {}, by_name=self.by_name)
+        return self._inside(call_with_values, self.steps, values)
+
+    def passed_to(self, runner: Any, *args: Any) -> PickledCall:
+        """Return a call of `runner`. It gets a function that unpickles this call, and then `args`."""
+        return self._inside(runner, partial(_load, self.steps), *args)
+
+    def _inside(self, fn: Any, *args: Any) -> PickledCall:
+        whole = pickle_call(fn, args, {}, by_name=self.by_name)
         return PickledCall(whole.steps, {**self.parts, **whole.parts}, self.size_bytes + whole.size_bytes)
 
 
@@ -152,6 +160,8 @@ def _load(steps: Sequence[Step]) -> Any:
     from raftd.tasks.context import current_context
     from raftd.tasks.main_program import load
 
+    if len(steps) == 1 and isinstance(steps[0], bytes):
+        return load(steps[0])
     files = (
         io.BytesIO(step) if isinstance(step, bytes) else current_context().input(step).open("rb", buffering=0)
         for step in steps

@@ -13,17 +13,15 @@ from __future__ import annotations
 import io
 import pickle
 import sys
-from collections.abc import Callable, Collection, Iterable, Iterator
+from collections.abc import Callable, Collection, Iterator
 from dataclasses import dataclass
 from functools import partial
 from operator import is_
 from types import BuiltinFunctionType, CellType, CodeType, FunctionType, ModuleType
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, NamedTuple
 
 from raftctl.client.errors import ResultUnreadable
 from raftd.scheduler.file_names import INLINE_BYTES
-
-T = TypeVar("T")
 
 MAX_NAME = 100  # characters
 
@@ -96,11 +94,6 @@ def load_error(task_id: str, data: bytes) -> BaseException:
             raise ResultUnreadable(f"the error of {task_id} is not an exception but a {type(found).__name__}")
 
 
-def call_each(fn: Callable[..., T], rows: Iterable[tuple[Any, ...]]) -> list[T]:
-    """Call a function once for each tuple of arguments. ``RaftExecutor.map`` with a `chunksize` runs this as a task."""
-    return [fn(*row) for row in rows]
-
-
 @dataclass(frozen=True, slots=True)
 class FutureValue:
     """Stands for a future among the arguments of a call.
@@ -111,10 +104,8 @@ class FutureValue:
     number: int
 
 
-def name_of(fn: Callable[..., Any], args: tuple[Any, ...]) -> str:
+def name_of(fn: Callable[..., Any]) -> str:
     """Return the name of the called function, which ``raftctl`` shows as the task's name."""
-    if fn is call_each:
-        return name_of(args[0], ())
     while isinstance(fn, partial):
         fn = fn.func
     return str(getattr(fn, "__name__", type(fn).__name__))[:MAX_NAME]
@@ -222,10 +213,21 @@ def dump_pieces(
         else:
             if len(function.data) + buffer.tell() <= INLINE_BYTES:
                 return [function.data + _body(buffer.getvalue())[: -len(_PAIR)] + _TRIPLE]
+    return _dump((fn, args, kwargs), by_name)
+
+
+def dump_arguments(args: tuple[Any, ...], *, by_name: bool) -> list[bytes]:
+    """Return only the pickled arguments of a call, in pieces. See `dump_pieces` for `by_name`."""
+    if _ATOMS.issuperset(map(type, args)):
+        return [pickle.dumps(args, _PROTOCOL)]  # creating a pickler takes ten times as long
+    return _dump(args, by_name)
+
+
+def _dump(value: object, by_name: bool) -> list[bytes]:
     from raftd.tasks.pickles import CallPickler, NamePickler  # not at the top, because it loads cloudpickle
 
     pieces = _Pieces()
-    (NamePickler if by_name else CallPickler)(pieces).dump((fn, args, kwargs))
+    (NamePickler if by_name else CallPickler)(pieces).dump(value)
     return pieces.found
 
 

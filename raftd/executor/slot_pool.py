@@ -336,6 +336,7 @@ class SlotPool(SlotPort):
         request = RunRequest(
             task_id=assignment.task_id,
             attempt=assignment.attempt,
+            crashes=assignment.crashes,
             token=attempt.token_text,
             kind=assignment.kind,
             args=assignment.args,

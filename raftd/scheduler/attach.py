@@ -166,6 +166,7 @@ class Assignment(Message):
         memory_bytes: the attempt fails if it uses more; 0 if the task has asked for no memory.
         grace_ms: the time between SIGTERM and SIGKILL; 0 means that of the node.
         node_memory_bytes: the memory that the node offers, if the task has asked for memory. Operators can change it.
+        crashes: as in ``Task``.
     """
 
     task_id: TaskId
@@ -193,6 +194,7 @@ class Assignment(Message):
     memory_bytes: int = 0
     grace_ms: int = 0
     node_memory_bytes: int = 0
+    crashes: int = 0
 
 
 class Welcome(Message):

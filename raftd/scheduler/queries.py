@@ -314,6 +314,7 @@ def assignment(task: Task, access_token: str = "") -> Assignment:
         gpus=attempt.gpus,
         memory_bytes=spec.needs.memory_mib * MIB if spec.needs else 0,
         grace_ms=spec.grace_ms,
+        crashes=task.crashes,
     )
 
 

@@ -78,6 +78,7 @@ class AttemptLink:
             task_id=f"t{request.task_id}",
             attempt=request.attempt,
             fencing_token=request.token,
+            crashes=request.crashes,
             array_index=request.array_index,
             payload=request.payload,
             files=request.files,

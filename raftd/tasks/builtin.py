@@ -236,13 +236,19 @@ def python(ctx: TaskContext, args: Args) -> bytes:
         if function is None and isinstance(error, ImportError | AttributeError) and "'raftd." in str(error):
             # The pickled call refers to something in this package that only a newer version has.
             raise NotStarted(f"raftd {__version__} on this node cannot read the function: {error}") from None
-        # Start the traceback at the submitted function, not at this one.
-        steps = error.__traceback__.tb_next if error.__traceback__ is not None else None
-        text = "".join(traceback.format_exception(type(error), error, steps))
+        pickled, text = describe_exception(error)
         reason = f"{type(error).__name__}: {error}"
-        pickled = _pickled_error(error, text)
-        _say(text)  # last, so that the node can tell it from what the function has printed
         raise TaskFailed(reason, pickled, traceback_bytes=len(text.encode(errors="replace"))) from error
+
+
+def describe_exception(error: BaseException) -> tuple[bytes, str]:
+    """Print the traceback of a function that has failed. Return the pickled exception, and the traceback."""
+    # Start the traceback at the submitted function, not at its caller.
+    steps = error.__traceback__.tb_next if error.__traceback__ is not None else None
+    text = "".join(traceback.format_exception(type(error), error, steps))
+    pickled = _pickled_error(error, text)
+    _say(text)  # last, so that the node can tell it from what the function has printed
+    return pickled, text
 
 
 def _pickled_error(error: BaseException, text: str) -> bytes:

@@ -105,6 +105,7 @@ class TaskContext:
     Attributes:
         task_id: as shown to users: ``t17``.
         attempt: the number of the attempt, from 1.
+        crashes: how many earlier attempts have ended because their process or node died.
         fencing_token: as shown to users: ``1.57``. Later attempts have higher tokens. So a database that remembers the
             highest token can refuse writes of an old attempt.
         array_index: number of this task in its array; None if it is not part of an array.
@@ -114,7 +115,7 @@ class TaskContext:
 
     __slots__ = (
         "_digests", "_files", "_link", "_payload", "_workdir",
-        "array_index", "attempt", "blobs", "cancelled", "fencing_token", "task_id",
+        "array_index", "attempt", "blobs", "cancelled", "crashes", "fencing_token", "task_id",
     )  # fmt: skip
 
     def __init__(
@@ -124,12 +125,14 @@ class TaskContext:
         task_id: str,
         attempt: int,
         fencing_token: str,
+        crashes: int = 0,
         array_index: int | None = None,
         payload: bytes = b"",
         files: Mapping[str, str] | None = None,
     ) -> None:
         self.task_id = task_id
         self.attempt = attempt
+        self.crashes = crashes
         self.fencing_token = fencing_token
         self.array_index = array_index
         self.cancelled = False

@@ -40,6 +40,9 @@ _LARGE_CALL = (
 _NO_OPTIONS = frozenset({"kind", "args", "payload", "array", "request_id"})
 """The fields of `Submission` that `Caller` sets for each call. So users cannot choose them."""
 
+_SHARED_OPTIONS = ("priority", "require", "owner", "files", "client", "backoff", "grace_ms")
+"""The options that mean the same for a task with one call and for a task with many."""
+
 PLAIN = Submission("python", args=(f"{sys.version_info.major}.{sys.version_info.minor}",))
 """A call without options. Its argument is the version of Python, because pickled code does not run on another one."""
 
@@ -131,6 +134,12 @@ class Caller:
             raise TypeError(f"{name!r} is not an option of a call; try: {', '.join(sorted(known))}")
         return Caller(self.calls, surroundings, replace(self._template, **options))
 
+    @property
+    def can_share_tasks(self) -> bool:
+        """Whether several calls may run in one task: no option, such as ``retries``, is meant for each call."""
+        shared = {name: getattr(self._template, name) for name in _SHARED_OPTIONS}
+        return replace(PLAIN, **shared) == self._template and not self.surroundings.is_private
+
     def prepare(self, fn: Callable[..., T], args: tuple[Any, ...], kwargs: dict[str, Any]) -> Call:
         """Return a new call, without sending it. If it cannot be pickled, its future fails."""
         if not callable(fn):
@@ -141,7 +150,7 @@ class Caller:
         future = Future[T](self.calls)
         try:
             sent = self._find_surroundings()
-            message = self._message(self._template.name or pickling.name_of(fn, args), sent)
+            message = self._message(self._template.name or pickling.name_of(fn), sent)
             args, kwargs, awaited = futures.without_futures(args, kwargs)
             pickled = pickle_call(fn, args, kwargs, by_name=sent.by_name)
         except Exception as error:  # pickling runs code of the user's classes, which can raise anything

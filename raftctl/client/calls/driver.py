@@ -118,6 +118,12 @@ class Calls:
             call.future.bind_to_thread()
         self._enqueue(call, self._loop)
 
+    def soon(self, step: Callable[[], object]) -> None:
+        """Run a function on the event loop, if there is one. Safe to call from any thread."""
+        if self._loop is not None:
+            with contextlib.suppress(RuntimeError):  # the client and its loop are closed
+                self._loop.call_soon_threadsafe(step)
+
     def _enqueue(self, call: Call, loop: asyncio.AbstractEventLoop) -> None:
         with self._ending:
             if not self._closed:
@@ -321,9 +327,7 @@ class Calls:
 
     def cancelled(self, future: Future[Any]) -> None:
         """Cancel the task of a future that was cancelled in this process. Safe to call from any thread."""
-        if self._loop is not None:
-            with contextlib.suppress(RuntimeError):  # the client and its loop are closed
-                self._loop.call_soon_threadsafe(self._cancel, future)
+        self.soon(partial(self._cancel, future))
 
     def call_back(self, fn: Callable[[Any], object], future: concurrent.futures.Future[Any]) -> None:
         """Run a callback of a future that has ended, but never on the event loop."""
@@ -417,9 +421,10 @@ class Calls:
         if action.call.stage is Stage.FETCHING:
             self._start_transfer(self._fetch(action.call, action.end))
         else:
-            self._complete(action.call.future, action.end, action.end.inline)
+            self.complete(action.call.future, action.end, action.end.inline)
 
-    def _complete(self, future: Future[Any], end: pb.TaskEnd, data: bytes) -> None:
+    def complete(self, future: Future[Any], end: pb.TaskEnd, data: bytes) -> None:
+        """Complete a future with a pickled result or exception. Call this on the event loop."""
         if end.state == pb.TASK_STATE_SUCCEEDED:
             # Unpickle results of built-in types here, which is quick. `load_plain` fails for all others. Unpickling
             # them can run the user's code, so `futures.end` does it on the callback thread.
@@ -435,7 +440,7 @@ class Calls:
         except Exception as error:  # of any type: otherwise the future would never end
             self._completer.fail(call.future, error)
         else:
-            self._complete(call.future, end, data)
+            self.complete(call.future, end, data)
         finally:
             self._core.end(call)
 

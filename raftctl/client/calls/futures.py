@@ -135,6 +135,11 @@ class Future(concurrent.futures.Future[T]):
         self._refuse_to_block()
         return super().exception(timeout)
 
+    @property
+    def error(self) -> BaseException | None:
+        """The exception of a call that has failed; otherwise None. Unlike `exception`, this never waits or raises."""
+        return self._exception
+
     def bind_to_thread(self) -> None:
         """Remember that this thread's event loop receives the result, so that `result` refuses to block this thread."""
         self._loop_thread = threading.get_ident()

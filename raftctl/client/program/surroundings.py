@@ -255,6 +255,11 @@ class ProgramSurroundings:
         self._sent = SentSurroundings()
         self._of_submissions: dict[_Options, ProgramSurroundings] = {}
 
+    @property
+    def is_private(self) -> bool:
+        """Whether the user has asked for an empty directory for each task."""
+        return self._options.cwd == PRIVATE
+
     def with_options(self, **changes: Any) -> ProgramSurroundings:
         """Return the same surroundings with other options: `cwd`, `inherit_env`, `env`, `send_modules` or `setup`.
 

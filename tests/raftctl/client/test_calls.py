@@ -115,12 +115,11 @@ def test_the_task_of_a_call_has_the_name_of_the_function(cluster: Cluster, clien
         client.call(partial(partial(add, 1), 2)),
         client.call(lambda: None),
         client.call(divmod, 7, 2),
-        client.call(pickling.call_each, add, [(1, 2)]),
         client.with_options(name="mine").call(add, 1, 2),
     ]
     client.gather(calls, timeout_s=DEADLINE_S)
     names = [cluster.tasks[call.task_id or ""].name for call in calls]
-    assert names == ["add", "add", "<lambda>", "divmod", "add", "mine"]
+    assert names == ["add", "add", "<lambda>", "divmod", "mine"]
 
 
 def test_a_call_is_a_task_with_the_options_of_a_submission(cluster: Cluster, client: Client) -> None:

@@ -1,0 +1,100 @@
+"""Which calls of a ``map`` share a task, as a pure core. The calls of one task are a *chunk*.
+
+A task costs the cluster about a millisecond, much more than a short call. The first calls are single tasks, and measure
+the function. If it is quick, the others go out in chunks. A chunk that takes too long returns the calls that it has not
+started, and they are divided again.
+
+Slow calls are often neighbours in the input. So calls are dealt to `WIDTH` chunks in turn, like cards.
+"""
+
+from __future__ import annotations
+
+import math
+from collections import deque
+from collections.abc import Sequence
+from typing import Generic, TypeVar
+
+C = TypeVar("C")
+
+WIDTH = 32
+CHUNK_S = 0.01  # how long a chunk should run; so calls of more than half of this stay single
+MAX_SIZE = 128  # the most calls in a chunk; with small arguments and results, it then needs no blobs
+WINDOW = 128  # while calls are quick, further ones wait until fewer tasks than this are open
+
+HOLD_S = 0.1
+"""The window doubles at this interval, until a quick call ends. So slow calls soon reach the cluster, and survive the
+program. If all went out at once, an interpreter that starts slowly would prevent chunks."""
+
+
+class ChunkCore(Generic[C]):
+    """Divides the calls of one ``map`` into chunks.
+
+    Args:
+        size: the number of calls in a chunk; None to choose it.
+        max_open: how many tasks the client lets into the cluster at a time.
+
+    Attributes:
+        waiting: the calls that have no task. Any thread may append to it.
+        is_complete: whether ``map`` has added its calls, so that it is useless to wait for more.
+        due_s: when `take` must be called again if calls wait, or may come.
+    """
+
+    def __init__(self, size: int | None, max_open: int) -> None:
+        self.waiting: deque[C] = deque()
+        self.is_complete = False
+        self.due_s = math.inf
+        self._is_fixed = size is not None
+        self._size = size or 1
+        self._max_open = max_open
+        self._width = 1 if self._is_fixed else min(WIDTH, max_open)
+        self._window = max_open if self._is_fixed else self._width
+        # The time of a call in the last tasks. The shortest counts, because a busy machine interrupts some of them.
+        self._call_s: deque[float] = deque(maxlen=6)
+        self._open = 0  # tasks that have not ended
+        self._suspects: list[C] = []  # the calls of chunks that have crashed or failed
+
+    @property
+    def is_ready(self) -> bool:
+        """Whether there is room for further tasks, and enough calls wait."""
+        needed = 1 if self.is_complete or self._size == 1 else self._size * self._width
+        return self._open < self._window and len(self.waiting) >= needed
+
+    def take(self, now_s: float, *, are_accepted: bool) -> list[list[C]]:
+        """Return the chunks to send now. Call `on_ended` for each of them.
+
+        Args:
+            are_accepted: whether the cluster has the tasks that were sent. If not, more would only wait here.
+        """
+        is_due = now_s >= self.due_s and not self._is_fixed
+        if is_due and are_accepted:
+            self._window = min(2 * self._window, self._max_open)
+        if now_s >= self.due_s or self.due_s == math.inf:
+            self.due_s = now_s + HOLD_S
+        chunks, self._suspects = [[call] for call in self._suspects], []
+        self._open += len(chunks)
+        # If the input comes slowly, do not wait for full chunks.
+        while self.is_ready or (is_due and self.waiting and self._open < self._window):
+            calls = [self.waiting.popleft() for _ in range(min(self._size * self._width, len(self.waiting)))]
+            count = min(self._width, len(calls))
+            chunks += [calls[first::count] for first in range(count)]
+            self._open += count
+        return chunks
+
+    def on_ended(self, ran_count: int, took_s: float, rest: Sequence[C] = ()) -> None:
+        """Handle the end of a task. If it reports on none of its calls, the rest goes out singly.
+
+        Args:
+            ran_count: how many calls it has measured.
+            took_s: how long these took together.
+            rest: its calls that must be sent again.
+        """
+        self._open -= 1
+        if not ran_count:
+            self._suspects += rest
+            return
+        self.waiting.extendleft(reversed(rest))
+        if not self._is_fixed:
+            self._call_s.append(max(took_s / ran_count, CHUNK_S / MAX_SIZE))
+            self._size = max(1, int(CHUNK_S / min(self._call_s)))
+            if self._size > 1:
+                self._window = min(WINDOW, self._max_open)

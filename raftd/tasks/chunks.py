@@ -1,0 +1,66 @@
+"""What runs in the tasks of ``RaftExecutor.map``: one call, or a chunk of several calls of one function.
+
+Both report how long their calls took, so that the client can choose the size of the next chunks
+(``raftctl.client.calls.chunk_core``).
+"""
+
+from __future__ import annotations
+
+import os
+import time
+from collections.abc import Callable, Sequence
+from typing import Any
+
+from raftd.tasks.context import LimitExceeded, NotStarted, TaskCancelled, current_context
+
+LIMIT_S = 0.05
+RESULTS_BYTES = 1024 * 1024
+
+Loader = Callable[[], tuple[Callable[..., Any], object, object]]
+"""Unpickles a call that has the function, but not its arguments."""
+
+
+def run_single(load_function: Loader, arguments: bytes) -> tuple[Any, float]:
+    """Run one call. Return its result, and how many seconds it took. If it raises an exception, the task fails."""
+    from raftd.tasks.main_program import load  # not at the top, because it loads cloudpickle
+
+    began_s = time.monotonic()
+    return load_function()[0](*load(arguments)), time.monotonic() - began_s
+
+
+def run_chunk(
+    load_function: Loader, rows: Sequence[bytes], is_fixed: bool
+) -> tuple[list[tuple[bool, bytes]], float]:
+    """Run calls one after the other, until they have taken `LIMIT_S` or their results have `RESULTS_BYTES`.
+
+    Args:
+        rows: the pickled arguments of each call.
+        is_fixed: whether the user has chosen the size. Then there is no time limit, and the calls share one copy of the
+            function, as in a process pool. Otherwise each gets its own, so that results do not depend on the chunks.
+
+    Returns:
+        For each call that ran, whether it succeeded, and its pickled result or exception. Then the seconds that they
+        took. No call runs if this task has crashed before, because one of them may be the cause.
+    """
+    from raftd.tasks.builtin import describe_exception
+    from raftd.tasks.main_program import load
+    from raftd.tasks.pickles import dump_result
+
+    ends: list[tuple[bool, bytes]] = []
+    pid, began_s, size_bytes = os.getpid(), time.monotonic(), 0
+    function = None
+    for arguments in () if current_context().crashes else rows:
+        try:
+            if function is None or not is_fixed:
+                function = load_function()[0]
+            ends.append((True, dump_result(function(*load(arguments)))))
+        except BaseException as error:  # also SystemExit, because the submitter waits for a result
+            if isinstance(error, NotStarted | TaskCancelled | LimitExceeded) or os.getpid() != pid:
+                raise
+            ends.append((False, describe_exception(error)[0]))
+        size_bytes += len(ends[-1][1])
+        is_late = not is_fixed and time.monotonic() - began_s > LIMIT_S
+        # A child process that the function has forked must not run the other calls, too.
+        if is_late or size_bytes > RESULTS_BYTES or os.getpid() != pid:
+            break
+    return ends, time.monotonic() - began_s
