@@ -39,6 +39,9 @@ when the wait has fallen to half of the value. So it adds many tasks at once if 
 OVERDUE_MS = 500
 """If a task runs for longer than this, the tasks that are reserved on its slot may move to other slots."""
 
+LATE_MS = 30
+"""If a task runs for longer than this, the tasks that are reserved on its slot move to idle slots."""
+
 WORTHWHILE_US = 10_000
 """If a reserved task is expected to wait for less than this, it keeps its slot: moving it would take just as long."""
 
@@ -325,7 +328,9 @@ def withdrawals(
             hopeless = running.attempts[-1].stopping is not None or _overdue(state, node, slot, now_ms)
             if not hopeless and not state.indexes.free:
                 continue  # no other slot is idle
-            waits_us = 0
+            # A task that has run for long will probably need as long again.
+            ran_ms = now_ms - running.attempts[-1].occupied_at_ms
+            waits_us = 1_000 * ran_ms if ran_ms > LATE_MS else 0
             for ahead, task_id in zip((running.id, *waiting), waiting, strict=False):
                 waits_us += run_times.short_us(state.tasks[ahead].spec.kind) or MAX_WAIT_US
                 task = state.tasks[task_id]

@@ -16,7 +16,14 @@ from raftd.scheduler.model import (
 )
 from raftd.scheduler.planner import InFlight, Observations, PlanningView, place_new_tasks, plan
 from raftd.scheduler.replies import Effect, Refused
-from raftd.scheduler.reservations import MAX_WAIT_US, OVERDUE_MS, ReservableSlots, RunTimes, withdrawals
+from raftd.scheduler.reservations import (
+    LATE_MS,
+    MAX_WAIT_US,
+    OVERDUE_MS,
+    ReservableSlots,
+    RunTimes,
+    withdrawals,
+)
 from tests.scheduler.world import World, submission
 
 
@@ -258,6 +265,17 @@ def test_reserved_tasks_are_withdrawn_when_another_slot_is_idle() -> None:
     leader.silent = frozenset()
     world.submit()
     assert leader.withdrawals() == [], "another task is already reserved on it"
+
+
+def test_a_task_does_not_wait_for_a_slow_one_of_a_quick_kind_while_a_slot_is_idle() -> None:
+    world, leader = leading("n1", "n2")
+    leader.seen("noop", 1)
+    head, second = world.submit(), world.submit()
+    world.occupy(head, "n1")
+    world.reserve(second, "n1")
+    assert leader.withdrawals() == []
+    world.later(LATE_MS + 1)
+    assert leader.withdrawals() == [second]
 
 
 @pytest.mark.parametrize("why", ["stopping", "overdue"])
