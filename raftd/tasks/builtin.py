@@ -241,12 +241,12 @@ def python(ctx: TaskContext, args: Args) -> bytes:
         raise TaskFailed(reason, pickled, traceback_bytes=len(text.encode(errors="replace"))) from error
 
 
-def describe_exception(error: BaseException) -> tuple[bytes, str]:
-    """Print the traceback of a function that has failed. Return the pickled exception, and the traceback."""
+def describe_exception(error: BaseException, hint: str = "") -> tuple[bytes, str]:
+    """Print the traceback of a function that has failed. Return the pickled exception with `hint`, and the text."""
     # Start the traceback at the submitted function, not at its caller.
     steps = error.__traceback__.tb_next if error.__traceback__ is not None else None
     text = "".join(traceback.format_exception(type(error), error, steps))
-    pickled = _pickled_error(error, text)
+    pickled = _pickled_error(error, text + hint)
     _say(text)  # last, so that the node can tell it from what the function has printed
     return pickled, text
 

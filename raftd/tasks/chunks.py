@@ -57,7 +57,8 @@ def run_chunk(
         except BaseException as error:  # also SystemExit, because the submitter waits for a result
             if isinstance(error, NotStarted | TaskCancelled | LimitExceeded) or os.getpid() != pid:
                 raise
-            ends.append((False, describe_exception(error)[0]))
+            hint = f"the output of this call and its chunk: raftctl logs {current_context().task_id}\n"
+            ends.append((False, describe_exception(error, hint)[0]))
         size_bytes += len(ends[-1][1])
         is_late = not is_fixed and time.monotonic() - began_s > LIMIT_S
         # A child process that the function has forked must not run the other calls, too.

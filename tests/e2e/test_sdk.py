@@ -199,6 +199,35 @@ def test_a_call_that_always_kills_its_slot_fails(client: Client) -> None:
     assert client.call(abs, -1).result(DEADLINE_S) == 1
 
 
+def test_a_call_that_kills_its_slot_does_not_harm_the_others_of_its_chunk(client: Client) -> None:
+    with RaftExecutor() as executor:
+        results = executor.map(lambda x: x or os._exit(9), [1, 2, 0], chunksize=3, timeout=DEADLINE_S)
+        assert [next(results), next(results)] == [1, 2]
+        with pytest.raises(errors.TaskFailed, match="died 5 times") as raised:
+            next(results)
+    single = int(str(raised.value).split()[0][1:])
+    assert client.task(f"t{single - 3}").crashes == 1, "the chunk has given up after the first crash"
+
+
+@pytest.mark.nightly
+@pytest.mark.timeout(900)
+def test_the_results_of_a_large_map_are_right_while_leaders_are_killed(cluster: ClusterFactory) -> None:
+    made = cluster(3)
+    count = 100_000
+
+    def numbers() -> Iterator[int]:
+        """Yield the input. Kill a leader just after each quarter of it, while its chunks are under way."""
+        for first in range(0, count, count // 4):
+            leader = made.leader()
+            yield from range(first, first + count // 4)
+            if first + count // 4 < count:
+                made.run("kill", leader)
+                made.run("node", "start", leader)
+
+    with RaftExecutor(cluster=made.endpoints()) as executor:
+        assert list(executor.map(lambda x: x * x, numbers())) == [x * x for x in range(count)]
+
+
 def test_a_thousand_calls_share_log_entries(client: Client) -> None:
     before = client.status().commit_index
     assert sum(client.gather(client.map(lambda x: x, range(300)), timeout_s=DEADLINE_S)) == 44_850

@@ -56,7 +56,7 @@ def main(words: list[str]) -> int:
         seed = options.seed if options.seed is not None else secrets.randbelow(1_000_000)
         directory = options.keep or Path(tempfile.mkdtemp(prefix="workload-"))
         print(f"seed {seed}; history and ledger: {directory}", flush=True)
-        plan = Plan(seed, options.for_s, options.clients)
+        plan = Plan(seed, options.for_s, options.clients, with_map=True)
         report = _on_a_new_cluster(lambda cluster: run(plan, cluster, directory.resolve()))
     print(report)
     return 1 if report.failures else 0

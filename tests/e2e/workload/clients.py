@@ -17,7 +17,7 @@ from typing import Any
 from grpc import aio
 from msgspec.structs import replace
 
-from raftctl import AsyncClient
+from raftctl import AsyncClient, RaftExecutor
 from raftctl.client import models as m
 from raftctl.client import wire
 from raftctl.client.errors import NotFound, RaftdError, RequestIdConflict, Unavailable
@@ -26,11 +26,13 @@ from raftctl.discovery.endpoints import Endpoints
 from raftd.pb.scheduler_pb2 import GetRequest
 from raftd.pb.scheduler_pb2_grpc import SchedulerStub
 from raftd.security.encryption import Encryption, open_channel
-from tests.e2e.workload.history import CANCEL, READ, RECORD, RESULT, SUBMIT, WATCH, History, TaskView
+from tests.e2e.workload.history import CANCEL, MAP, READ, RECORD, RESULT, SUBMIT, WATCH, History, TaskView
 
 CALL_S = 4.0
 """How long a client waits for an answer before it retries or sends another request."""
 RESULT_S = 60.0
+MAP_COUNT = 3_000
+MAP_PAUSE_S = 1.0
 DIRECTLY = (("grpc.enable_http_proxy", 0), ("grpc.max_reconnect_backoff_ms", 500))
 BACKLOG_COUNT = 30
 """Clients submit nothing new while this many tasks are unfinished.
@@ -313,6 +315,21 @@ class Client:
         )
 
 
+async def map_in_chunks(shared: Shared) -> None:
+    """Run one ``map`` of quick calls after the other until `Shared.stopping` is set, and check the results.
+
+    The history leaves out their tasks, which have the kind ``python``.
+    """
+    numbers = range(MAP_COUNT)
+    with RaftExecutor(cluster=shared.endpoints, priority=10) as executor:
+        while not shared.stopping.is_set():
+            invoked_ns = time.monotonic_ns()
+            results = await asyncio.to_thread(lambda: list(executor.map(hex, numbers)))
+            assert results == list(map(hex, numbers)), "map has returned wrong results"
+            shared.history.note("mapper", MAP, "", invoked_ns, answer={})
+            await asyncio.sleep(MAP_PAUSE_S)
+
+
 async def applied_index(shared: Shared) -> int:
     """Return the applied index of the cluster."""
     async with AsyncClient(shared.endpoints, timeout_s=RESULT_S) as client:
@@ -328,7 +345,7 @@ async def watch(shared: Shared, since: int) -> None:
                 answer = {"gap": batch.gap, "interruption": batch.interruption or ""}
                 shared.history.note("watch", WATCH, "", now_ns, answer=answer)
             for change in batch.changes:
-                if change.task is not None:
+                if change.task is not None and change.task.kind != "python":
                     if change.task.state.terminal:
                         shared.ended.add(change.task.task_id)
                     answer = {"index": change.index, "change": change.change}
@@ -351,7 +368,7 @@ async def read_the_record(shared: Shared) -> None:
     """Read every task at the end, and the result of every task that succeeded."""
     async with AsyncClient(shared.endpoints, timeout_s=RESULT_S) as client:
         invoked_ns = time.monotonic_ns()
-        tasks = [task async for task in client.tasks()]
+        tasks = [task async for task in client.tasks() if task.kind != "python"]
         views = tuple(map(TaskView.of, tasks))
         shared.history.note("auditor", RECORD, "", invoked_ns, answer={}, tasks=views)
         for task in tasks:

@@ -21,8 +21,8 @@ from raftctl.client import models as m
 
 Json: TypeAlias = dict[str, Any]
 
-SUBMIT, CANCEL, READ, WATCH, FAULT, RECORD, RESULT = (
-    "submit", "cancel", "read", "watch", "fault", "record", "result",
+SUBMIT, CANCEL, READ, WATCH, FAULT, RECORD, RESULT, MAP = (
+    "submit", "cancel", "read", "watch", "fault", "record", "result", "map",
 )  # fmt: skip
 """Kinds of events. RECORD is the final read of all tasks, RESULT the result of one task."""
 

@@ -19,6 +19,7 @@ from tests.e2e.workload.clients import (
     Shared,
     applied_index,
     find_leader,
+    map_in_chunks,
     read_the_record,
     watch,
 )
@@ -39,12 +40,14 @@ class Plan:
     Attributes:
         for_s: how long faults are injected.
         pause_s: mean time between two operations of a client.
+        with_map: whether a further client calls ``RaftExecutor.map``.
     """
 
     seed: int
     for_s: float
     client_count: int = 8
     pause_s: float = 0.3
+    with_map: bool = False
 
 
 @dataclass(frozen=True, slots=True)
@@ -123,6 +126,8 @@ async def _run(plan: Plan, cluster: Cluster, directory: Path, history: History) 
     async with asyncio.TaskGroup() as group:
         for number in range(1, plan.client_count + 1):
             group.create_task(Client(shared, number).run())
+        if plan.with_map:
+            group.create_task(map_in_chunks(shared))
         striking = group.create_task(asyncio.to_thread(nemesis.run))
         try:
             await asyncio.wait({striking, watching}, timeout=plan.for_s, return_when=asyncio.FIRST_COMPLETED)

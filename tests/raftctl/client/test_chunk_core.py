@@ -1,0 +1,118 @@
+"""Which calls of a ``map`` share a task. The calls are numbers, and the tests play the cluster and the clock."""
+
+from __future__ import annotations
+
+import heapq
+from collections import deque
+from collections.abc import Sequence
+
+import pytest
+from hypothesis import given, settings
+from hypothesis import strategies as st
+
+from raftctl.client.calls.chunk_core import HOLD_S, MAX_SIZE, WIDTH, ChunkCore
+from raftd.tasks.chunks import LIMIT_S
+from tests.support import EFFORT
+
+QUICK_S = 0.00001
+TASK_S = 0.002  # what a task costs in addition to its calls
+
+
+def core_with(count: int, size: int | None = None, max_open: int = 10_000) -> ChunkCore[int]:
+    core = ChunkCore[int](size, max_open)
+    core.waiting.extend(range(count))
+    core.is_complete = True
+    return core
+
+
+def play(calls_s: Sequence[float], slots: int, max_open: int = 10_000) -> tuple[float, list[list[int]]]:
+    """Run calls that take these times. Return when the last one has ended, and the calls that each task has run."""
+    core = core_with(len(calls_s), max_open=max_open)
+    queue: deque[list[int]] = deque()
+    running: list[tuple[float, float, list[int], list[int]]] = []
+    tasks: list[list[int]] = []
+    now_s = 0.0
+    while True:
+        queue += core.take(now_s, are_accepted=True)
+        while queue and len(running) < min(slots, max_open):
+            rest, ran, took_s = queue.popleft(), [], 0.0
+            while rest and took_s <= LIMIT_S:
+                ran.append(rest.pop(0))
+                took_s += calls_s[ran[-1]]
+            tasks.append(ran)
+            heapq.heappush(running, (now_s + TASK_S + took_s, took_s, ran, rest))
+        if not running:
+            return now_s, tasks
+        if core.waiting and core.due_s < running[0][0]:
+            now_s = core.due_s
+        else:
+            now_s, took_s, ran, rest = heapq.heappop(running)
+            core.on_ended(len(ran), took_s, rest)
+
+
+def test_quick_calls_share_tasks() -> None:
+    assert len(play([QUICK_S] * 20_000, 3)[1]) <= 2 * WIDTH + 20_000 / MAX_SIZE
+
+
+def test_slow_calls_stay_single() -> None:
+    assert len(play([0.006] * 1000, 3)[1]) == 1000
+
+
+@pytest.mark.parametrize("slots", [3, 18])
+@pytest.mark.parametrize("before", [50, 200, 2000])
+@pytest.mark.parametrize("after", [0, 100])
+def test_slow_calls_among_quick_ones_spread_over_all_slots(slots: int, before: int, after: int) -> None:
+    took_s, _ = play([QUICK_S] * before + [0.3] * 18 + [QUICK_S] * after, slots)
+    assert took_s <= 1.2 * 18 * 0.3 / slots
+
+
+@settings(max_examples=30 * EFFORT)
+@given(
+    st.lists(st.tuples(st.sampled_from([0.0, 0.001, 0.3]), st.integers(0, 200)), max_size=5),
+    st.sampled_from([1, 2, 10_000]),
+)
+def test_each_call_runs_once(stretches: list[tuple[float, int]], max_open: int) -> None:
+    calls_s = [call_s for call_s, count in stretches for _ in range(count)]
+    ran = [call for task in play(calls_s, 3, max_open)[1] for call in task]
+    assert (ran if max_open == 1 else sorted(ran)) == list(range(len(calls_s)))
+
+
+def test_if_the_first_calls_do_not_end_the_rest_goes_out_singly() -> None:
+    core = core_with(1000)
+    sent = core.take(0.0, are_accepted=True)
+    assert len(sent) == WIDTH
+    assert not core.take(0.99 * HOLD_S, are_accepted=True)
+    assert not core.take(HOLD_S, are_accepted=False), "they would wait in the client anyway"
+    for _ in range(5):
+        sent += core.take(core.due_s, are_accepted=True)
+    assert sent == [[call] for call in range(1000)]
+
+
+def test_quick_calls_stay_in_chunks_while_the_cluster_is_silent() -> None:
+    core = core_with(100_000)
+    core.take(0.0, are_accepted=True)
+    core.on_ended(1, QUICK_S)
+    core.on_ended(1, 1.0)  # the machine was busy
+    sent = [chunk for _ in range(10) for chunk in core.take(core.due_s, are_accepted=True)]
+    assert min(map(len, sent)) > 1
+
+
+def test_calls_do_not_wait_long_for_an_input_that_comes_slowly() -> None:
+    core = ChunkCore[int](None, 10_000)
+    core.waiting.append(0)
+    assert core.take(0.0, are_accepted=True) == [[0]]
+    core.on_ended(1, QUICK_S)
+    core.waiting.append(1)
+    assert not core.take(0.01, are_accepted=True)
+    assert core.take(HOLD_S, are_accepted=True) == [[1]]
+
+
+@pytest.mark.parametrize("size", [None, 50])
+def test_the_calls_of_a_chunk_that_has_crashed_go_out_singly(size: int | None) -> None:
+    core = core_with(1000, size)
+    sent = core.take(0.0, are_accepted=True)
+    core.on_ended(1, QUICK_S)
+    chunk = (sent + core.take(0.0, are_accepted=True))[-1]
+    assert len(chunk) > 1
+    core.on_ended(0, 0.0, chunk)
+    assert core.take(0.0, are_accepted=True) == [[call] for call in chunk]

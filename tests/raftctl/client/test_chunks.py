@@ -1,0 +1,169 @@
+"""Calls of ``RaftExecutor.map`` that share a task behave like calls that do not."""
+
+from __future__ import annotations
+
+import concurrent.futures
+import itertools
+import sys
+import threading
+from collections.abc import Iterator
+from functools import partial
+from typing import Any
+
+import pytest
+
+from raftctl.client import errors
+from raftctl.client.executor import RaftExecutor
+from raftctl.client.pickling import dump_arguments, load_value
+from raftd.tasks import chunks
+from tests.raftctl.harness.cluster import Cluster
+from tests.raftctl.harness.functions import Functions
+from tests.support import wait_until
+
+DEADLINE_S = 20
+gate = threading.Event()
+ran: list[int] = []
+
+
+@pytest.fixture
+def executor(cluster: Cluster, slots: Functions) -> Iterator[RaftExecutor]:
+    gate.clear()
+    ran.clear()
+    with RaftExecutor(cluster=cluster.endpoints) as made:
+        yield made
+        gate.set()
+
+
+def note(x: int) -> int:
+    assert gate.wait(DEADLINE_S)
+    ran.append(x)
+    return x
+
+
+class Unreadable:
+    def __reduce__(self) -> tuple[Any, ...]:
+        return int, ("not a number",)
+
+
+def misbehave(how: Any) -> Any:
+    if how == "exit":
+        sys.exit(3)
+    return {"unreadable": Unreadable(), "lock": threading.Lock(), "fine": 1}[how]
+
+
+def test_quick_calls_share_tasks_by_default(cluster: Cluster, slots: Functions) -> None:
+    with RaftExecutor(2, cluster=cluster.endpoints) as executor:
+        assert list(executor.map(abs, range(0, -1000, -1))) == list(range(1000))
+    assert len(cluster.tasks) < 500
+    assert {task.name for task in cluster.tasks.values()} == {"abs"}
+
+
+@pytest.mark.parametrize(
+    "options",
+    [{"name": "x"}, {"retries": 1}, {"run_timeout_ms": 60_000}, {"cpus": 2}, {"mem": "1G"}, {"gpus": 1},
+     {"limits": {"db": 1}}, {"cwd": "private"}],
+    ids=str,
+)  # fmt: skip
+def test_options_that_are_meant_for_each_call_prevent_chunks(cluster: Cluster, options: Any) -> None:
+    cluster.hold()
+    executor = RaftExecutor(cluster=cluster.endpoints, **options)
+    try:
+        executor.map(abs, range(3), chunksize=3)
+        wait_until(lambda: len(cluster.tasks) == 3, DEADLINE_S, "each call is a task")
+    finally:
+        executor.shutdown(cancel_futures=True)
+
+
+def test_each_call_of_a_chunk_has_its_own_result_or_exception(executor: RaftExecutor) -> None:
+    cases: list[tuple[Any, type[BaseException], str]] = [
+        ("missing", KeyError, "in misbehave"),
+        ("exit", SystemExit, "in misbehave"),
+        ("lock", TypeError, "cannot pickle"),
+        ("unreadable", errors.ResultUnreadable, "not a number"),
+        (threading.Lock(), TypeError, ""),
+    ]
+    for how, kind, cause in cases:
+        results = executor.map(misbehave, ["fine", "fine", how, "fine"], chunksize=4)
+        assert list(itertools.islice(results, 2)) == [1, 1]
+        with pytest.raises(kind) as raised:
+            next(results)
+        assert cause in str(raised.value.__cause__)
+
+
+def test_futures_and_large_values_can_be_arguments(executor: RaftExecutor) -> None:
+    values: list[Any] = [b"a", executor.submit(bytes, 2), bytes(300_000), b"abcd"]
+    assert list(executor.map(len, values, chunksize=4)) == [1, 2, 300_000, 4]
+
+
+def test_large_results_are_not_collected_in_one_task(
+    cluster: Cluster, executor: RaftExecutor, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(chunks, "RESULTS_BYTES", 150)
+    assert list(executor.map(bytes, [100] * 4, chunksize=4)) == [bytes(100)] * 4
+    assert len(cluster.tasks) == 2
+
+
+@pytest.mark.usefixtures("slots")
+def test_a_chunk_starts_no_call_after_its_time_and_gives_each_its_own_function(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    def run(is_fixed: bool) -> list[int]:
+        rows = dump_arguments((), by_name=False) * 3
+        ends, _ = chunks.run_chunk(lambda: (partial(next, itertools.count()), (), {}), rows, is_fixed)
+        return [load_value("t1", data) for _, data in ends]
+
+    monkeypatch.setattr(chunks, "LIMIT_S", DEADLINE_S)
+    assert run(is_fixed=False) == [0, 0, 0]
+    monkeypatch.setattr(chunks, "LIMIT_S", -1)
+    assert run(is_fixed=False) == [0]
+    assert run(is_fixed=True) == [0, 1, 2]
+
+
+@pytest.mark.parametrize("how", ["timeout", "shutdown"])
+def test_chunks_that_have_not_started_are_cancelled(cluster: Cluster, slots: Functions, how: str) -> None:
+    gate.clear()
+    ran.clear()
+    with RaftExecutor(1, cluster=cluster.endpoints) as executor:
+        results = executor.map(note, range(9), chunksize=3, timeout=0 if how == "timeout" else None)
+        wait_until(lambda: " 3 running" in repr(executor), DEADLINE_S, "the first chunk runs")
+        if how == "timeout":
+            with pytest.raises(TimeoutError):
+                next(results)
+        else:
+            executor.shutdown(wait=False, cancel_futures=True)
+        gate.set()
+    assert ran == [0, 1, 2]
+    if how == "shutdown":
+        assert list(itertools.islice(results, 3)) == [0, 1, 2]
+        with pytest.raises(concurrent.futures.CancelledError):
+            next(results)
+
+
+def test_calls_run_although_their_results_are_never_read(executor: RaftExecutor) -> None:
+    executor.map(note, range(100))
+    executor.shutdown(wait=False)
+    gate.set()
+    executor.shutdown()
+    assert sorted(ran) == list(range(100))
+
+
+@pytest.mark.usefixtures("_impatient")
+def test_all_calls_fail_when_the_cluster_is_lost(cluster: Cluster) -> None:
+    cluster.stop(*cluster.nodes)
+
+    def first_result() -> int:
+        # The executor waits for all calls. They must not wait for the timeout one after the other.
+        with RaftExecutor(1, cluster=cluster.endpoints, unreachable_timeout_s=0.3) as executor:
+            results = executor.map(abs, range(1000))
+        return next(results)
+
+    with pytest.raises(errors.ClusterLost):
+        first_result()
+
+
+@pytest.mark.skipif(sys.version_info < (3, 14), reason="older versions have no buffersize")
+def test_an_endless_input_is_read_only_as_far_as_the_buffer_reaches(executor: RaftExecutor) -> None:
+    numbers = itertools.count()
+    results = executor.map(abs, numbers, chunksize=2, buffersize=3)
+    assert list(itertools.islice(results, 10)) == list(range(10))
+    assert next(numbers) <= 10 + 2 * 3
