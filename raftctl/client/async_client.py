@@ -394,12 +394,16 @@ class AsyncClient(Caller, FileTransfers):
         states: Iterable[m.TaskState] = (),
         job_id: str = "",
         name: str = "",
+        name_pattern: str = "",
+        search: str = "",
+        max_age_ms: int | None = None,
         owner: str = "",
         task_ids: Sequence[str] | None = None,
         without_runs: bool = False,
         limit: int | None = None,
         newest_first: bool = False,
         stale: bool = False,
+        source: FollowerReads | None = None,
     ) -> AsyncGenerator[m.Task, None]:
         """Yield tasks; more are fetched as you iterate.
 
@@ -407,12 +411,16 @@ class AsyncClient(Caller, FileTransfers):
             states: only tasks in these states.
             job_id: only tasks of this job.
             name: only tasks with this name.
+            name_pattern: only tasks whose name matches this. ``*`` stands for any text, and ``?`` for one character.
+            search: only tasks whose title, values or reason contain this text, in any case. ``*`` stands for any text.
+            max_age_ms: only tasks that were submitted at most this many milliseconds ago.
             owner: only tasks of this owner.
             task_ids: only these tasks. Those that do not exist are left out.
             without_runs: leave out the tasks that schedules have created.
             limit: at most this many.
             newest_first: the latest first; otherwise the oldest.
             stale: as in `task`.
+            source: ask this follower (`from_follower`) and not the leader. The answer is stale.
         """
         if task_ids is not None and not task_ids:
             return  # in the request, no ids would mean all tasks
@@ -422,22 +430,29 @@ class AsyncClient(Caller, FileTransfers):
             states=[wire.state_to_wire(state) for state in states],
             job_id=job_id,
             name=name,
+            name_pattern=name_pattern,
+            search=search,
+            max_age_ms=max_age_ms,
             owner=owner,
             newest_first=newest_first,
-            options=pb.ReadOptions(stale=stale),
+            options=pb.ReadOptions(stale=stale or source is not None),
         )
-        async with aclosing(self._pages(lambda s: s.scheduler.List, request, limit)) as pages:
+        async with aclosing(self._pages(lambda s: s.scheduler.List, request, limit, source)) as pages:
             async for page in pages:
                 for task in wire.tasks(page):
                     yield task
 
     async def _pages(
-        self, pick: Pick[ListRequest, Page], request: ListRequest, left: int | None
+        self,
+        pick: Pick[ListRequest, Page],
+        request: ListRequest,
+        left: int | None,
+        source: FollowerReads | None = None,
     ) -> AsyncGenerator[Page, None]:
         """Yield the pages of a list, with at most `left` tasks or jobs in all. None means no limit."""
         while left is None or left > 0:
             request.page_size = PAGE_COUNT if left is None else min(left, PAGE_COUNT)
-            page = await self._sender.call(pick, request)
+            page = await (self._sender.call(pick, request) if source is None else source.ask(pick, request))
             yield page
             if not page.next_page_token:
                 return

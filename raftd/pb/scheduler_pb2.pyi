@@ -2308,6 +2308,9 @@ class ListRequest(_message.Message):
     OWNER_FIELD_NUMBER: _builtins.int
     TASK_IDS_FIELD_NUMBER: _builtins.int
     WITHOUT_RUNS_FIELD_NUMBER: _builtins.int
+    NAME_PATTERN_FIELD_NUMBER: _builtins.int
+    SEARCH_FIELD_NUMBER: _builtins.int
+    MAX_AGE_MS_FIELD_NUMBER: _builtins.int
     job_id: _builtins.str
     page_size: _builtins.int
     """default 100, at most 1000; a page with large tasks can have fewer"""
@@ -2320,6 +2323,12 @@ class ListRequest(_message.Message):
     """only tasks of this owner; empty = all"""
     without_runs: _builtins.bool
     """leave out the tasks that schedules have created"""
+    name_pattern: _builtins.str
+    """only tasks whose whole name matches; * stands for any text, and ? for one character"""
+    search: _builtins.str
+    """only tasks whose title, values or reason contain this, in any case; * stands for any text"""
+    max_age_ms: _builtins.int
+    """only tasks that were submitted at most this long ago"""
     @_builtins.property
     def states(self) -> _containers.RepeatedScalarFieldContainer[Global___TaskState.ValueType]: ...
     @_builtins.property
@@ -2341,12 +2350,17 @@ class ListRequest(_message.Message):
         owner: _builtins.str = ...,
         task_ids: _abc.Iterable[_builtins.str] | None = ...,
         without_runs: _builtins.bool = ...,
+        name_pattern: _builtins.str = ...,
+        search: _builtins.str = ...,
+        max_age_ms: _builtins.int | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["options", b"options"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_max_age_ms", b"_max_age_ms", "max_age_ms", b"max_age_ms", "options", b"options"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["job_id", b"job_id", "name", b"name", "newest_first", b"newest_first", "options", b"options", "owner", b"owner", "page_size", b"page_size", "page_token", b"page_token", "states", b"states", "task_ids", b"task_ids", "without_runs", b"without_runs"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_max_age_ms", b"_max_age_ms", "job_id", b"job_id", "max_age_ms", b"max_age_ms", "name", b"name", "name_pattern", b"name_pattern", "newest_first", b"newest_first", "options", b"options", "owner", b"owner", "page_size", b"page_size", "page_token", b"page_token", "search", b"search", "states", b"states", "task_ids", b"task_ids", "without_runs", b"without_runs"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    def WhichOneof(self, oneof_group: _Never) -> None: ...
+    _WhichOneofReturnType__max_age_ms: _TypeAlias = _typing.Literal["max_age_ms"]  # noqa: Y015
+    _WhichOneofArgType__max_age_ms: _TypeAlias = _typing.Literal["_max_age_ms", b"_max_age_ms"]  # noqa: Y015
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__max_age_ms) -> _WhichOneofReturnType__max_age_ms | None: ...
 
 Global___ListRequest: _TypeAlias = ListRequest  # noqa: Y015
 

@@ -33,6 +33,7 @@ from raftd.scheduler.resources import MIB
 from raftd.scheduler.returned_files import files_of
 from raftd.scheduler.room import can_run, why_unfit
 from raftd.scheduler.schedules import has_open_run
+from raftd.scheduler.search import Search
 from raftd.scheduler.shortages import MAX_NAMED, shortages
 from raftd.scheduler.state import BLOB_BUCKETS, State, reserved_on
 from raftd.scheduler.turns import LastPlan
@@ -184,6 +185,8 @@ def task_page(
     owner: str = "",
     task_ids: Collection[int] = (),
     without_runs: bool = False,
+    since_date_ms: int = 0,
+    search: Search | None = None,
     newest_first: bool = False,
 ) -> TaskPage:
     """Return the next page of tasks, in the order of their ids.
@@ -196,6 +199,8 @@ def task_page(
         name, owner: only tasks with this name, and of this owner; empty means all.
         task_ids: only these tasks; empty means all.
         without_runs: leave out the tasks that schedules have created.
+        since_date_ms: only tasks that were submitted at this date or later, in Unix milliseconds.
+        search: only tasks that it finds.
         newest_first: in descending order.
     """
     ids = range(1, state.next_task_id)
@@ -206,19 +211,25 @@ def task_page(
         ids = found.task_ids
     ids = _rest(ids, after, newest_first)
     tasks: list[Task] = []
-    for scanned, candidate in enumerate(_candidates(state, ids, task_ids, states, newest_first)):
+    scanned = 0
+    for candidate in _candidates(state, ids, task_ids, states, newest_first):
         if candidate.id not in ids:
             break
-        if len(tasks) == limit or scanned == MAX_SCANNED:
+        if len(tasks) == limit or scanned >= MAX_SCANNED:
             return TaskPage(tuple(tasks), candidate.id + (1 if newest_first else -1))
+        scanned += 1
         if (
             (not states or candidate.state in states)
             and (job_id is None or candidate.job_id == job_id)
             and (not name or candidate.spec.name == name)
             and (not owner or candidate.spec.owner == owner)
             and not (without_runs and candidate.spec.schedule_id)
+            and (not since_date_ms or state.dates.date_ms(candidate.submitted_at_ms) >= since_date_ms)
         ):
-            tasks.append(candidate)
+            is_found, cost = (True, 0) if search is None else search.examine(candidate)
+            scanned += cost
+            if is_found:
+                tasks.append(candidate)
     return TaskPage(tuple(tasks), None)
 
 

@@ -39,6 +39,7 @@ from raftd.scheduler import commands, job_progress, queries
 from raftd.scheduler.demand import demand
 from raftd.scheduler.model import Job, Task
 from raftd.scheduler.replies import Affected, Refused, Reply
+from raftd.scheduler.search import MAX_PATTERN_CHARS, Search
 from raftd.services import owners
 from raftd.services.attach_stream import serve_executor
 from raftd.services.attempt_calls import AttemptCalls
@@ -233,8 +234,9 @@ class SchedulerService(AttemptCalls, SchedulerServicer):
         size = min(request.page_size or DEFAULT_PAGE, MAX_PAGE)
         after = parse_id(request.page_token, "t") if request.page_token else 0
         job_id = parse_id(request.job_id, "j") if request.job_id else None
-        states = decode_states(request.states)
+        states, search = decode_states(request.states), _search(request)
         await self._until_current(request.options, context)
+        now_date_ms = self._member.state.dates.date_ms(self._member.cluster_clock.now_ms())
         page = queries.task_page(
             self._member.state,
             after=after,
@@ -244,6 +246,8 @@ class SchedulerService(AttemptCalls, SchedulerServicer):
             name=request.name,
             owner=request.owner,
             without_runs=request.without_runs,
+            since_date_ms=now_date_ms - request.max_age_ms if request.HasField("max_age_ms") else 0,
+            search=search,
             task_ids={parse_id(task_id, "t") for task_id in request.task_ids},
             newest_first=request.newest_first,
         )
@@ -379,6 +383,16 @@ class SchedulerService(AttemptCalls, SchedulerServicer):
     ) -> None:
         """Serve the stream of one executor; see docs/internals/attach.md."""
         await serve_executor(self._member, request_iterator, context)
+
+
+def _search(request: pb.ListRequest) -> Search | None:
+    """Return the filters of a list that compare texts; None if there are none."""
+    longest = max(len(request.name_pattern), len(request.search))
+    if longest > MAX_PATTERN_CHARS:
+        raise InvalidRequest(
+            f"the pattern has {longest} characters; the limit is {MAX_PATTERN_CHARS}", try_="a part of it"
+        )
+    return Search(request.name_pattern, request.search, owners.shown) if longest else None
 
 
 def _named(ids: Collection[str]) -> dict[str, tuple[int | None, int | None]]:

@@ -1,10 +1,12 @@
 """Tests of the queries: executing tasks, free nodes, pages, counts and assignments."""
 
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
 from raftd.scheduler import queries
 from raftd.scheduler.model import ArraySpec, AttemptOutcome, StopReason, TaskSpec, TaskState
+from raftd.scheduler.search import Search
 from raftd.scheduler.values import task_args
 from tests.scheduler.world import World, submission
 
@@ -105,6 +107,22 @@ def test_a_page_examines_a_limited_number_of_records() -> None:
         pages, after = pages + 1, page.next_after
     assert [task.id for task in page.tasks] == [rare]
     assert pages == -(-20_001 // queries.MAX_SCANNED)
+
+
+@pytest.mark.parametrize(
+    ("spec", "name_pattern", "text"),
+    [
+        (TaskSpec("noop", name="a" * 100), "*a" * 40 + "*b", ""),
+        (TaskSpec("noop", ("{}" * 1_000,)), "", "b"),
+    ],
+    ids=["many stars", "long arguments"],
+)
+def test_an_expensive_search_examines_fewer_records(spec: TaskSpec, name_pattern: str, text: str) -> None:
+    world = World(["n1"])
+    world.accept(submission(world.new_request_id(), spec, ArraySpec(0, 199)))
+    page = queries.task_page(world.state, search=Search(name_pattern, text, lambda task: task))
+    assert page.tasks == ()
+    assert page.next_after in range(1, 199)
 
 
 def test_one_page_finds_rare_ends_among_many_tasks() -> None:

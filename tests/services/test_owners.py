@@ -274,6 +274,8 @@ async def test_others_are_listed_without_their_data(cluster: Cluster, connect: C
         ("bob", "noop", False),
     ]
     assert [one.task_id for one in (await connect("bob").List(pb.ListRequest(owner="bob"))).tasks] == ["t5"]
+    for who, finds in (("vera", True), ("bob", False)):
+        assert bool((await connect(who).List(pb.ListRequest(search=SECRET[:4]))).tasks) == finds
 
 
 CHECKED_FIELDS: dict[Any, int] = {

@@ -414,6 +414,7 @@ def test_pages_stay_in_order_while_the_record_changes(tmp_path: Path) -> None:
         pb.ListRequest(page_token="?"),
         pb.ListRequest(page_token="t" + "9" * 19),
         pb.ListRequest(job_id="t1"),
+        pb.ListRequest(name_pattern="*" * 1001),
         pb.ListRequest(states=[99]),  # type: ignore[list-item]  # of a newer version
         pb.ListRequest(states=[0]),  # type: ignore[list-item]  # by its number
     ],

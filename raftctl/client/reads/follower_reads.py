@@ -41,7 +41,7 @@ class FollowerReads:
             NodeUnreachable: no node answers.
         """
         request = pb.StatusRequest(options=pb.ReadOptions(stale=True), recent_count=recent_count)
-        status = wire.status(await self._ask(lambda stubs: stubs.scheduler.Status, request))
+        status = wire.status(await self.ask(lambda stubs: stubs.scheduler.Status, request))
         self._router.nodes.learn_from(status)
         return status
 
@@ -52,7 +52,7 @@ class FollowerReads:
             NodeUnreachable: no node answers.
         """
         request = pb.ListJobsRequest(newest_first=True, page_size=count, options=pb.ReadOptions(stale=True))
-        answer = await self._ask(lambda stubs: stubs.scheduler.ListJobs, request)
+        answer = await self.ask(lambda stubs: stubs.scheduler.ListJobs, request)
         return tuple(wire.job(message, answer.read) for message in answer.jobs)
 
     async def watch(self, from_index: int) -> AsyncGenerator[WatchBatch, None]:
@@ -95,7 +95,8 @@ class FollowerReads:
                     await self._router.reach(address, limits.SILENCE_S, trusted_s=limits.SILENCE_S)
         raise errors.NodeUnreachable(f"{name} has ended the stream")
 
-    async def _ask(self, pick: Pick[Req, Res], request: Req) -> Res:
+    async def ask(self, pick: Pick[Req, Res], request: Req) -> Res:
+        """Send a request for a stale read. Raises NodeUnreachable if no node answers."""
         # The caller shows the error and asks again, so give up early.
         tries = Tries(self._router, 2 * limits.FIRST_TRY_S, rounds=3, prefer="follower", avoid=self._cut_off)
         try:

@@ -54,7 +54,15 @@ async def list_(
         ),
     ] = None,
     job: Annotated[str, typer.Option("--job", metavar="ID", help="Only the tasks of this job.")] = "",
-    name: Annotated[str, typer.Option("--name", metavar="NAME", help="Only tasks with this name.")] = "",
+    name: Annotated[
+        str, typer.Option("--name", metavar="NAME", help="Only tasks with this name. It may contain * and ?.")
+    ] = "",
+    search: Annotated[
+        str, typer.Option("--search", metavar="TEXT", help="Only tasks with this in their title or reason.")
+    ] = "",
+    since: Annotated[
+        str | None, typer.Option("--since", metavar="1d", help="Only tasks submitted within this time.")
+    ] = None,
     owner: Owner = "",
     mine: Mine = False,
     limit: Annotated[
@@ -69,12 +77,14 @@ async def list_(
 
     Examples:
       raftctl task list last --state failed
+      raftctl task list --since 1d --name 'exp*'
     """
-    states = _states(state)
+    states, max_age_ms = _states(state), None if since is None else parse_duration_ms(since)
     chosen = await named(client, ids or (), Want.ALL, stale=stale)
     if job:
         chosen += await named(client, [job], Want.JOBS, stale=stale)
-    selection = Selection(chosen, states, name, await chosen_owner(client, owner, mine=mine), stale)
+    owner = await chosen_owner(client, owner, mine=mine)
+    selection = Selection(chosen, states, name, owner, stale, search, max_age_ms)
     if asked.machine or asked.quiet:
         await print_for_programs(asked, selection.tasks(client, limit))
     else:

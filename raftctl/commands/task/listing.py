@@ -34,6 +34,7 @@ class Selection:
 
     Attributes:
         ids: tasks, and jobs that stand for their tasks.
+        name, search, max_age_ms: as `name_pattern`, `search` and `max_age_ms` of `AsyncClient.tasks`.
         stale: whether any node may answer.
     """
 
@@ -42,6 +43,8 @@ class Selection:
     name: str
     owner: str
     stale: bool
+    search: str = ""
+    max_age_ms: int | None = None
 
     async def tasks(self, client: AsyncClient, limit: int | None) -> AsyncIterator[Task]:
         """Yield the tasks, the latest at the end. With `limit`, yield only that many of the newest."""
@@ -59,16 +62,16 @@ class Selection:
 
     async def _of(self, client: AsyncClient, ident: str, limit: int | None) -> AsyncIterator[Task]:
         """Yield the selected tasks among one task, one job, or all tasks if `ident` is empty."""
-        if ident and not is_job(ident):
-            task = await client.task(ident, stale=self.stale)
-            is_named = self.name in ("", task.name) and self.owner in ("", task.owner)
-            if is_named and (not self.states or task.state in self.states):
-                yield task
-            return
+        is_task = bool(ident) and not is_job(ident)
+        if is_task:
+            await client.task(ident, stale=self.stale)  # a task that does not exist is an error
         async for task in client.tasks(
             states=self.states,
-            job_id=ident,
-            name=self.name,
+            job_id="" if is_task else ident,
+            task_ids=[ident] if is_task else None,
+            name_pattern=self.name,
+            search=self.search,
+            max_age_ms=self.max_age_ms,
             owner=self.owner,
             limit=limit,
             newest_first=limit is not None,
