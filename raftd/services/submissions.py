@@ -6,9 +6,11 @@ import asyncio
 import secrets
 from collections import Counter
 from collections.abc import Collection, Iterable, Mapping, Sequence, Sized
+from contextlib import nullcontext
 from functools import lru_cache
 from itertools import chain
 from typing import TypeAlias, cast
+from weakref import WeakValueDictionary
 
 from msgspec.structs import replace
 
@@ -78,6 +80,7 @@ class Submissions(MemberService):
         self._open_ids: Counter[str] = Counter()
         """The ids of the requests that are being proposed, and how many calls propose each."""
         self._large = asyncio.Lock()
+        self._programs: WeakValueDictionary[tuple[str, str], asyncio.Lock] = WeakValueDictionary()
 
     async def submit(
         self, request: pb.SubmitRequest, context: Context, call_count: int = 1
@@ -124,7 +127,8 @@ class Submissions(MemberService):
         for task in command.tasks:
             await self._check_one(task.spec)
         size = request.ByteSize() + 64 * len(graph.tasks)
-        (reply,) = await self._propose((command,), size, remaining_s(context))
+        refused = await self._check_state((command,))
+        (reply,) = await self._propose((command,), refused, size, remaining_s(context))
         reply = self._explained(reply, [task.spec.kind for task in command.tasks])
         return pb.SubmitGraphResponse(reply=encode_submit_reply(graph.request_id, reply))
 
@@ -144,7 +148,8 @@ class Submissions(MemberService):
         state = self._member.state
         jobs = filter(None, (state.jobs.get(one.job_id or 0) for one in wanted))
         _check_task_count(sum([min(job.total, state.settings.max_array) for job in jobs]))
-        replies = await self._propose(wanted, 128 * len(wanted), remaining_s(context))
+        refused = await self._check_state(wanted)
+        replies = await self._propose(wanted, refused, 128 * len(wanted), remaining_s(context))
         return pb.RetryResponse(
             replies=[
                 encode_submit_reply(command.request_id, reply)
@@ -184,18 +189,18 @@ class Submissions(MemberService):
 
         Large calls are handled one at a time. Each of them lets the event loop do other work regularly, but twenty of
         them at once would still delay Raft's messages.
+
+        The calls of one program are checked in the order of their arrival. Otherwise a small one would overtake a large
+        one, and its tasks would start earlier.
         """
-        if len(request.submissions) <= CHECKS_AT_ONCE:
-            size, submits, answers = await self._read(request)
-        else:
-            async with self._large:
+        large = self._large if len(request.submissions) > CHECKS_AT_ONCE else nullcontext()
+        program = proved_caller().owner, request.submissions[0].program
+        async with self._programs.setdefault(program, asyncio.Lock()):
+            async with large:
                 size, submits, answers = await self._read(request)
-        replies: Sequence[Reply] = ()
-        if submits:
-            replies = await self._propose(submits, size, remaining_s(context))
-        if len(answers) <= CHECKS_AT_ONCE:
-            return await self._answer(answers, submits, replies)
-        async with self._large:
+            refused = await self._check_state(submits)
+        replies = await self._propose(submits, refused, size, remaining_s(context))
+        async with large:
             return await self._answer(answers, submits, replies)
 
     async def _read(
@@ -244,16 +249,15 @@ class Submissions(MemberService):
     ) -> pb.SubmitResponse:
         following = iter(zip(submits, replies, strict=True))
         response = pb.SubmitResponse()
-        add = response.replies.append
         for answer in answers:
             await self._pause()
             if answer is not None:
-                add(answer)
+                response.replies.append(answer)
                 continue
             command, reply = next(following)
             if isinstance(reply, Refused):
                 reply = self._explained(reply, [command.spec.kind])
-            add(encode_submit_reply(command.request_id, reply))
+            response.replies.append(encode_submit_reply(command.request_id, reply))
         return response
 
     def _explained(self, reply: Reply, kinds: Iterable[str]) -> Reply:
@@ -268,23 +272,27 @@ class Submissions(MemberService):
         unknown = next((kind for kind in kinds if kind not in offered), None)
         return reply if unknown is None else refuse(self._member.registry.not_offered(unknown, offered))
 
-    async def _propose(self, wanted: Sequence[Request], size: int, timeout: float) -> list[Reply]:
+    async def _propose(
+        self, wanted: Sequence[Request], refused: Mapping[int, Refused], size: int, timeout: float
+    ) -> list[Reply]:
         """Propose the requests that can be accepted, in order. Return the replies to all requests.
 
         Those that would be refused anyway are not written to the log. Otherwise, a client that repeats a large request
         would fill the disks of all nodes.
+
+        Args:
+            refused: the result of ``_check_state``.
         """
-        refused = await self._refusals(wanted, await self._doubtful(wanted))
         if not refused:
             return await self._propose_in_parts(wanted, size, timeout)
         await self._member.node.catch_up(timeout=timeout)
         refused = await self._refusals(wanted, refused)
         proposed = [request for position, request in enumerate(wanted) if position not in refused]
-        replies = iter(await self._propose_in_parts(proposed, size, timeout) if proposed else ())
+        replies = iter(await self._propose_in_parts(proposed, size, timeout))
         return [refused.get(position) or next(replies) for position in range(len(wanted))]
 
-    async def _doubtful(self, wanted: Sequence[Request]) -> list[int]:
-        """Check similar submissions together. Return the positions of the requests that need a check of their own.
+    async def _check_state(self, wanted: Sequence[Request]) -> dict[int, Refused]:
+        """Return ``_refusals`` for all requests. Check similar submissions together, as long as all of them fit.
 
         Merged submissions name no files of other tasks, so ``_refuse_others`` has nothing to refuse in them.
         """
@@ -296,7 +304,7 @@ class Submissions(MemberService):
             if count == 1 or not accepts_all(self._member.state, cast("commands.Submit", command)):
                 doubtful += range(start, start + count)
             start += count
-        return doubtful
+        return await self._refusals(wanted, doubtful)
 
     async def _refusals(self, wanted: Sequence[Request], positions: Iterable[int]) -> dict[int, Refused]:
         """Return why the applied state refuses some of the requests at these positions, by position."""
@@ -314,6 +322,8 @@ class Submissions(MemberService):
 
     async def _propose_in_parts(self, wanted: Sequence[Request], size: int, timeout: float) -> list[Reply]:
         """Propose the requests in several parts, so that other proposals can come between them."""
+        if not wanted:
+            return []
         request_ids = [request.request_id for request in wanted]
         self._open_ids.update(request_ids)
         try:

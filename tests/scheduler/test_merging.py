@@ -48,6 +48,12 @@ def test_a_full_queue_refuses_exactly_the_submissions_that_do_not_fit() -> None:
     assert replies[4] == Accepted(1, 1, duplicate=True)
 
 
+def test_an_empty_queue_accepts_any_inputs_only_of_the_first_submission() -> None:
+    world = World(["n1"], settings=Settings(max_queue_memory_bytes=1_000))
+    replies = split_replies(world.apply(*merge(numbered(2, replace(NOOP, payload=bytes(2_000))))).replies)
+    assert [type(reply) for reply in replies] == [Accepted, Refused]
+
+
 def test_merged_tasks_start_in_their_own_entry_and_are_cancelled_one_by_one() -> None:
     world, wanted = World(["n1"], slots=4), numbered(3)
     world.accept(wanted[1])

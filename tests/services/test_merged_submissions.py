@@ -66,6 +66,27 @@ def test_each_merged_submission_has_its_own_answer(tmp_path: Path) -> None:
     run(scenario())
 
 
+def test_a_small_request_does_not_overtake_a_large_one(tmp_path: Path) -> None:
+    async def scenario() -> None:
+        async with served_cluster(tmp_path, 1) as served:
+            leader, executor = await ready(served)
+            wanted = [later(f"r{number}", str(number)) for number in range(502)]
+            stream = leader.stub.Run()
+            for number, part in enumerate((wanted[:500], wanted[500:501], wanted[501:]), 1):
+                await stream.write(pb.RunRequest(number=number, submit=pb.SubmitRequest(submissions=part)))
+            answers: dict[int, pb.SubmitResponse] = {}
+            while len(answers) < 3:
+                response = await stream.read()
+                assert isinstance(response, pb.RunResponse)
+                answers |= {answer.number: answer for answer in response.answers}
+            stream.cancel()
+            replies = [reply for number in (1, 2, 3) for reply in answers[number].replies]
+            assert outcomes(replies) == [f"t{number + 1}" for number in range(502)]
+            await executor.detach()
+
+    run(scenario())
+
+
 def test_the_digest_does_not_depend_on_the_submission_before() -> None:
     """Request ids that earlier versions have recorded must still be recognized."""
     common = {
@@ -78,4 +99,7 @@ def test_the_digest_does_not_depend_on_the_submission_before() -> None:
         found = decode_submission(message, 0)
         assert (found.spec.args, found.spec.payload, found.spec.program) == (args, payload, "p")
         assert found.digest == request_digest(TaskSpec("shell", args, payload, env=(("A", ""),)))
-    assert found.digest.hex() == "61d2675025f706a4d5e5fd38bd60c110"
+    assert (
+        request_digest(TaskSpec("shell", ("1", "2"), env=(("A", ""),))).hex()
+        == "61d2675025f706a4d5e5fd38bd60c110"
+    )

@@ -367,7 +367,6 @@ class CallCore:
         sent: list[Submitted] = []
         unstored: list[Call] = []
         room = Room()
-        add = message.submit.submissions.append
         while (queue := next(filter(None, queues), None)) is not None:
             one = queue[0]
             if one.stage is Stage.QUEUED:
@@ -378,7 +377,7 @@ class CallCore:
                     if not room.takes(submission):
                         break
                     sent.append(one)
-                    add(submission)
+                    message.submit.submissions.append(submission)
                     self._move(one, Stage.SENT)
                 else:
                     self._move(one, Stage.STORING)

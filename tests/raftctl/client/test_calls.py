@@ -24,7 +24,7 @@ from raftctl.client.calls import connection
 from raftctl.client.calls import core as call_core
 from raftctl.client.calls import driver as calls_module
 from raftctl.client.calls.futures import Future
-from raftctl.client.calls.requests import new_request_id
+from raftctl.client.calls.requests import message_of, new_request_id
 from raftctl.client.models import Submission
 from raftctl.client.program.surroundings import ProgramSurroundings
 from raftctl.client.sync_client import Client
@@ -671,6 +671,26 @@ def test_received_bytes_count_as_an_answer(cluster: Cluster, slots: Functions) -
     node.failures["BlobGet"] = [Failure("unavailable", after_applying=True)]
     with Client(cluster.endpoints, timeout_s=0.8, unreachable_timeout_s=1.5) as client:
         assert client.call(bytes, size).result(DEADLINE_S) == bytes(size)
+
+
+def test_each_submission_keeps_its_own_timeout(cluster: Cluster) -> None:
+    """All of them share one timer."""
+
+    async def use() -> None:
+        async with AsyncClient(cluster.endpoints) as client:
+            cluster.nodes["n1"].hangs.add("Submit")
+            message = message_of(Submission("noop"))
+            long, middle, short = (
+                asyncio.create_task(client.calls.submit([message], timeout_s))
+                for timeout_s in (3_600, 0.2, 0.05)
+            )
+            for task in (short, middle):
+                with pytest.raises(errors.Unavailable):
+                    await asyncio.wait_for(task, DEADLINE_S)
+            assert not long.done()
+        assert isinstance((await long)[0], errors.ClientClosed)
+
+    asyncio.run(use())
 
 
 def test_a_large_call_fails_when_the_disks_are_full(cluster: Cluster) -> None:
