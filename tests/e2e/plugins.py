@@ -61,6 +61,8 @@ def train(config):
         raise ValueError("the rate is negative")
     gpu = f"{os.environ['RAFTD_NODE']} {os.environ.get('CUDA_VISIBLE_DEVICES')}"
     pathlib.Path(HydraConfig.get().runtime.output_dir, "gpu").write_text(gpu)
+    if config.lr == 1:
+        raise SystemExit(0)
 
 train()
 """

@@ -5,6 +5,7 @@ from __future__ import annotations
 import logging
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
+from functools import wraps
 from typing import Any
 
 import msgspec
@@ -22,7 +23,7 @@ from raftd.errors import RaftdError
 
 log = logging.getLogger(__name__)
 
-_NO_OPTIONS = ("kind", "args", "payload", "array", "request_id", "client", "complete_output")
+_NO_OPTIONS = ("kind", "args", "payload", "array", "request_id", "client", "complete_output", "cron", "zone")
 OPTIONS = {name: None for name in Submission.__struct_fields__ if name not in _NO_OPTIONS}
 
 ConfigStore.instance().store(
@@ -106,7 +107,18 @@ def _run(context: HydraContext, function: TaskFunction, config: DictConfig, stat
     """Run one job. This is called on a node."""
     Singleton.set_state(state)
     setup_globals()
-    returned = run_job(function, config, "hydra.sweep.dir", "hydra.sweep.subdir", context)
+
+    @wraps(function)
+    def job(values: DictConfig) -> Any:
+        try:
+            return function(values)
+        except SystemExit as error:
+            # As an error, sys.exit(0) would end the sweep with code 0, even if later jobs have failed.
+            if error.code:
+                raise
+            return None
+
+    returned = run_job(job, config, "hydra.sweep.dir", "hydra.sweep.subdir", context)
     # Hydra has caught the exception of the job, and this raises it again. Otherwise the task would succeed.
     _ = returned.return_value
     return returned
