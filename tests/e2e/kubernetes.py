@@ -44,9 +44,8 @@ def installed(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Kubernetes]:
         probe = made.pods["raft-0"].spec["containers"][0]["startupProbe"]
         assert probe["failureThreshold"] * probe["periodSeconds"] > 365 * 86_400
         made.held.clear()
-        for line in (INSTALL[-1], *ADD_WORKERS):
-            printed = made.run(line)
-        assert printed.startswith("raft-workers-")
+        printed = [made.run(line) for line in (INSTALL[-1], *ADD_WORKERS)]
+        assert printed[-1].startswith("raft-workers-")
         yield made
 
 
@@ -67,13 +66,12 @@ def until_replaced(cluster: Kubernetes, name: str, line: str) -> None:
 
 def scale_workers(cluster: Kubernetes, count: int) -> None:
     cluster.run(f"helm upgrade raft contrib/chart --reuse-values --set workers.replicas={count}")
-    cluster.until(
-        lambda: (
-            [pod.phase for pod in cluster.pods.values()] == ["Running"] * (3 + count)
-            and nodes(cluster).keys() == cluster.pods.keys()
-        ),
-        f"the cluster has {count} workers",
-    )
+
+    def is_done() -> bool:
+        pods = {name: pod.phase for name, pod in cluster.pods.items() if name.startswith("raft-")}
+        return list(pods.values()) == ["Running"] * (3 + count) and nodes(cluster).keys() == pods.keys()
+
+    cluster.until(is_done, f"the cluster has {count} workers")
 
 
 def test_tasks_run_on_workers_and_not_as_root(installed: Kubernetes) -> None:
