@@ -143,7 +143,6 @@ def shell(ctx: TaskContext, args: Args) -> None:
 @task(
     "render-tile",
     check=frame.check,
-    result="blob",
     stall_timeout_ms=RENDER_STALL_TIMEOUT_MS,
     env=False,
     package=render.PACKAGE,
