@@ -67,8 +67,10 @@ _MIN_SILENCE_MS = 1_000
 _SENT_LATE_MS = 20  # regular heartbeats are sent up to this long after the moment at which they are due
 _SEND_AGAIN_MS = 5_000
 _REMEMBERED_COUNT = 64
-_COLLECT_S = 0.01
-"""If the report of an ended attempt can wait, collect reports for this long and send them together."""
+_COLLECT_S = 0.05
+"""If the report of an ended attempt can wait, collect reports for up to this long and send them together.
+
+It is half the time after which a slot asks for new reservations (``raftd.scheduler.reservations.MAX_WAIT_US``)."""
 
 
 class AttachLoop:
@@ -138,7 +140,7 @@ class AttachLoop:
         Args:
             ended: None if the attempt was discarded, so that there is nothing to report.
             can_wait: whether the slot has enough other work. If so, the ends of several attempts are collected for a
-                few milliseconds and sent together: a log entry for each of them would cost all nodes much more.
+                moment and sent together: a log entry for each of them would cost all nodes much more.
         """
         self._changed.set()
         self.ended_count += 1
@@ -148,7 +150,8 @@ class AttachLoop:
         if not can_wait:
             self._report()
         elif self._report_timer is None and not self._report_due:
-            self._report_timer = asyncio.get_running_loop().call_later(_COLLECT_S, self._report)
+            delay_s = until_next_multiple_s(_COLLECT_S)  # so the nodes of one machine share a log entry
+            self._report_timer = asyncio.get_running_loop().call_later(delay_s, self._report)
 
     def _report(self) -> None:
         if self._report_timer is not None:

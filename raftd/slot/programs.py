@@ -57,9 +57,9 @@ class Programs:
         request, context = launch.request, launch.context
         if shell := launch.env.pop(SHELL_VARIABLE.encode(), b""):
             argv = with_shell(argv, os.fsdecode(shell), search_path(launch.env))
-        workdir = self._link.make_workdir()
         if not request.files and not request.outputs:
-            return self.execute(argv, launch, launch.directory() or workdir)
+            return self.execute(argv, launch, launch.directory() or self._link.make_workdir())
+        workdir = self._link.make_workdir()
         if context.files or request.outputs:
             directory = None
             context.files.write_to(workdir)
