@@ -30,7 +30,7 @@ RAFTCTL = str(Path(sys.executable).parent / "raftctl")
 KILLS = 50
 ENTRIES = 200_000
 IDLE_S = 30.0
-FRAMES = 3
+TILES = 64
 FRAME = ("--width", "400", "--height", "225", "--tiles", "8x8", "--samples", "256")
 
 
@@ -126,24 +126,34 @@ def growth() -> None:
 def render() -> None:
     """How long a picture takes on five nodes, and without a cluster."""
     cores = os.cpu_count() or 1
-    on_cluster, alone = [], []
-    for _ in range(FRAMES):  # in turn, because other programs can slow the machine down for a while
-        with tempfile.TemporaryDirectory() as scratch:
-            with cluster(5):
-                raftctl("submit", "render-tile", "0", "--array", "0-4", "--wait")
-                on_cluster.append(seconds(lambda: raftctl("render", *FRAME, "-o", f"{scratch}/a.png")))
-            alone.append(seconds(lambda: render_alone(Path(scratch), cores)) / cores)
-    figure("a frame of 64 tiles on 5 nodes", spread(on_cluster, "s"), f"400x225, 256 samples, {cores} cores")
+    with tempfile.TemporaryDirectory() as scratch:
+        with cluster(5):
+            raftctl("submit", "--array", "0-4", "--wait", "render-tile", "--", "0", "--samples", "1")
+            pids = [node["pid"] for node in json.loads(raftctl("node", "list", "-o", "json"))]
+            nodes_ms, client_ms = -cpu_ms(pids), -children_cpu_ms()
+            on_cluster_s = seconds(lambda: raftctl("render", *FRAME, "-o", f"{scratch}/a.png"))
+            nodes_ms, client_ms = nodes_ms + cpu_ms(pids), client_ms + children_cpu_ms()
+        before_ms = children_cpu_ms()
+        alone_s = seconds(lambda: render_alone(Path(scratch), cores)) / cores
+        alone_ms = (children_cpu_ms() - before_ms) / cores
+    figure("a frame of 64 tiles on 5 nodes", f"{on_cluster_s:.1f} s", f"400x225, 256 samples, {cores} cores")
     figure(
         "the same without a cluster",
-        spread(alone, "s"),
+        f"{alone_s:.1f} s",
         f"{cores} frames at once, one process each, / {cores}",
     )
+    figure("speed of the cluster, relative to that", f"{alone_s / on_cluster_s:.2f}", "1 run of each")
     figure(
-        "speed of the cluster, relative to that",
-        f"{statistics.median(alone) / statistics.median(on_cluster):.2f}",
-        f"medians of {FRAMES} runs in turn",
+        "CPU time for a tile: rendering, nodes, client",
+        ", ".join(f"{used_ms / TILES:.0f}" for used_ms in (alone_ms, nodes_ms, client_ms)) + " ms",
+        "nodes: the 5 processes of raftd, without their slots",
     )
+
+
+def children_cpu_ms() -> float:
+    """Return the CPU time of the child processes that have ended."""
+    times = os.times()
+    return 1000 * (times.children_user + times.children_system)
 
 
 def render_alone(scratch: Path, frames: int) -> None:
