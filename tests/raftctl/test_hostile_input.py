@@ -18,7 +18,8 @@ from hypothesis import strategies as st
 
 from raftctl.cli.dispatch import run
 from raftctl.cluster.request import UpRequest
-from raftctl.commands.render.scenes import BundleError, frame_of, make_bundle
+from raftctl.commands.render.differences import differences
+from raftctl.commands.render.scenes import BundleError, frame_of, make_bundle, read_bundle
 from raftctl.dashboard import recording
 from raftctl.discovery import defaults
 from raftctl.discovery.cluster_files import ClusterDirectory
@@ -94,10 +95,11 @@ def sealed(data: bytes) -> bytes:
 
 def scene(path: Path) -> None:
     try:
-        make_bundle(path)
+        elements = read_bundle(make_bundle(path))
     except BundleError as error:
         raise CliError(str(error)) from None
-    frame_of(path)
+    frame_of(elements)
+    differences(elements)
 
 
 def command(*words: str) -> Callable[[Path], object]:
@@ -191,7 +193,9 @@ def readers(cluster: Cluster) -> dict[str, Reader]:
         "request of a page": Reader("body", b'["t1", "j2"]', request),
         "submissions": Reader("s.json", graph, command("submit", "--file")),
         "scene": Reader(
-            "s.xml", b'<scene><sensor><film><integer name="width" value="8"/></film></sensor></scene>', scene
+            "s.xml",
+            b'<scene><sensor type="thinlens"><film><integer name="width" value="8"/></film></sensor></scene>',
+            scene,
         ),
     }
 

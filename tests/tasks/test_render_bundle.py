@@ -15,7 +15,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from raftctl.commands.render.scenes import BundleError, frame_of, make_bundle
+from raftctl.commands.render.scenes import BundleError, frame_of, make_bundle, read_bundle
 from raftd.errors import InvalidRequest
 from raftd.tasks.render import bundle
 from tests.tasks.scenes import write_scene
@@ -83,7 +83,6 @@ def test_a_bundle_includes_files_outside_of_the_scenes_directory(tmp_path: Path)
         ("meshes/triangle.ply", "$mesh", "only a path without parameters is supported"),
         ("parts/camera.xml", "scene.xml", "nested more than 15 deep"),
         ("</scene>", "", "not well-formed XML"),
-        ('type="path"', 'type="aov"', "an integrator of type 'aov' cannot be rendered in tiles"),
         ('<scene version="3.0.0">', '<scene version="3.0.0"><path value="/"/>', "search paths (<path>)"),
     ],
 )
@@ -365,16 +364,18 @@ def test_the_name_of_a_material_cannot_be_a_path(tmp_path: Path) -> None:
 def test_the_size_of_a_frame_is_that_of_the_scene(tmp_path: Path) -> None:
     scene = tmp_path / "scene.xml"
     scene.write_text("""<scene version="3.0.0"><default name="spp" value="16"/><sensor type="perspective">
-        <film type="hdrfilm"><integer name="width" value="640"/><integer name="height" value="$unknown"/></film>
+        <film type="hdrfilm"><integer name="width" value="640"/></film>
         <sampler type="independent"><integer name="sample_count" value="$spp"/></sampler></sensor></scene>""")
-    assert frame_of(scene) == {"width": 640, "samples": 16}
+    assert frame_of(read_bundle(make_bundle(scene))) == {"width": 640, "samples": 16}
+    included = read_bundle(make_bundle(write_scene(tmp_path / "mine")))
+    assert frame_of(included) == {"width": 777, "height": 333, "samples": 1000}
 
 
 def test_parameters_replace_the_defaults_of_the_scene(tmp_path: Path) -> None:
     scene = tmp_path / "scene.xml"
     scene.write_text("""<scene version="3.0.0"><default name="spp" value="16"/><sensor type="perspective">
         <sampler type="independent"><integer name="sample_count" value="$spp"/></sampler></sensor></scene>""")
-    assert frame_of(scene, {"spp": "4"}) == {"samples": 4}
+    assert frame_of(read_bundle(make_bundle(scene, {"spp": "4"}))) == {"samples": 4}
     packed = ET.parse(unpacked(tmp_path, make_bundle(scene, {"spp": "4"})) / "scene.xml")
     assert [one.get("value") for one in packed.iter("default")] == ["4"]
     with pytest.raises(BundleError, match="has no parameter sp; it needs <default"):

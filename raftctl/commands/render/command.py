@@ -2,6 +2,7 @@
 
 import asyncio
 import hashlib
+import shlex
 import time
 from collections import Counter
 from collections.abc import Mapping, Sequence
@@ -23,8 +24,9 @@ from raftctl.client.calls.requests import new_request_id
 from raftctl.client.errors import TaskFailed, Unavailable
 from raftctl.client.models import Accepted, ArrayRange, AttemptOutcome, Submission, Task, TaskState
 from raftctl.commands.render import picture
+from raftctl.commands.render.differences import differences, other_way
 from raftctl.commands.render.picture import FrameOptions, Tile, TileError
-from raftctl.commands.render.scenes import BundleError, frame_of, make_bundle
+from raftctl.commands.render.scenes import BundleError, frame_of, make_bundle, read_bundle
 from raftctl.commands.submit.option_values import pair
 from raftctl.commands.submit.sending import send
 from raftctl.commands.waiting.messages import after_submission, say_continues
@@ -103,10 +105,13 @@ async def render(
     bundle = None if scene is None else _bundle(scene, parameters)
     try:
         picture.check_output(file)
-        size = _size({} if scene is None else frame_of(scene, parameters), width, height, samples)
-        frame = FrameOptions(*size, picture.parse_tiles(tiles), seed)
+        grid = picture.parse_tiles(tiles)
     except ValueError as error:
         raise UsageError(str(error)) from None
+    frame = FrameOptions(width, height, samples, grid, seed)
+    if_refused = ""
+    if scene is not None and bundle is not None:
+        frame, if_refused = _examine(asked, scene, parameters, bundle, frame)
     if assemble is not None:
         try:
             picture.assemble_file(assemble, file)
@@ -117,8 +122,29 @@ async def render(
     if bundle is not None:
         frame = replace(frame, scene=f"blob:{(await client.blob_put(bundle)).digest}")
     job = await _submit(asked, client, frame, priority, request_id or new_request_id())
-    summary = await _finish(asked, client, job, file, began_s)
+    try:
+        summary = await _finish(asked, client, job, file, began_s)
+    except TaskFailed as error:
+        # Mitsuba finds some faults only while it renders, for example a spectrum that RGB cannot express.
+        raise TaskFailed(error.message, if_refused or error.try_) from None
     output.emit(asked, summary, [str(file)], lambda: ending(summary))
+
+
+def _examine(
+    asked: Invocation, scene: Path, parameters: Mapping[str, str], bundle: bytes, frame: FrameOptions
+) -> tuple[FrameOptions, str]:
+    """Refuse a scene, or say what tiles change in it. Return the frame with its size, and `other_way`."""
+    try:
+        elements = read_bundle(bundle)
+    except BundleError as error:
+        raise UsageError(f"{scene}: {error}", other_way(scene, parameters)) from None
+    size = _size(frame_of(elements), frame.width, frame.height, frame.samples)
+    notes, unchanged = differences(elements), other_way(scene, parameters, elements)
+    if unset := [name for name, value in zip(("width", "height", "samples"), size, strict=True) if not value]:
+        notes.append(f"the defaults of this command, not those of Mitsuba, are used for: {', '.join(unset)}")
+    for note in notes and [*notes, unchanged]:
+        output.say(asked, f"note: {note}")
+    return FrameOptions(*size, frame.tiles, frame.seed), unchanged
 
 
 def _size(
@@ -143,10 +169,10 @@ def _bundle(scene: Path, parameters: Mapping[str, str]) -> bytes:
         return make_bundle(scene, parameters)
     except BundleError as error:
         if scene.suffix == ".xml":
-            raise UsageError(str(error)) from None
+            raise UsageError(str(error), other_way(scene, parameters)) from None
         raise UsageError(
             f"{scene} is not a Mitsuba scene, which is an XML file",
-            "export it as Mitsuba XML; for Blender there is the add-on mitsuba-blender",
+            f"run its renderer as a program, for example: raftctl run blender -b {shlex.quote(str(scene))} -f 1",
         ) from None
 
 

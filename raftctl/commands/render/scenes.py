@@ -10,21 +10,18 @@ from __future__ import annotations
 import hashlib
 import io
 import re
+import tempfile
 import xml.etree.ElementTree as ET
 import zipfile
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from pathlib import Path
 from types import MappingProxyType
 from typing import Final
 
 from raftctl.cli.input_files import read_file
-from raftd.tasks.render.bundle import (
-    DATA_SUFFIXES,
-    INTEGRATORS,
-    MAX_UNPACKED_BYTES,
-    MAX_XML_BYTES,
-    name_attribute,
-)
+from raftd.errors import InvalidRequest
+from raftd.tasks.render import bundle
+from raftd.tasks.render.bundle import DATA_SUFFIXES, MAX_UNPACKED_BYTES, MAX_XML_BYTES, name_attribute
 
 ROOT_NAME: Final = "scene.xml"
 MAX_INCLUDE_DEPTH: Final = 15
@@ -72,22 +69,28 @@ def _set_parameters(tree: ET.Element, parameters: Mapping[str, str], document: P
             element.set("value", value)
 
 
-def frame_of(scene: Path, parameters: Mapping[str, str] = _NO_PARAMETERS) -> dict[str, int]:
-    """Return the ``width``, ``height`` and ``samples`` that a scene sets for its first camera.
+def read_bundle(packed: bytes) -> list[ET.Element]:
+    """Check a bundle as a node does, and return the elements of its scene, with the values of their parameters.
 
-    A value is left out if the scene does not set it, sets it in an included file, or takes it from a parameter that has
-    no default.
+    Raises:
+        BundleError: a node would refuse it.
     """
-    tree = ET.fromstring(read_file(scene))
-    _set_parameters(tree, parameters, scene)
-    defaults = {f"${one.get('name')}": one.get("value", "") for one in tree.iter("default")}
+    with tempfile.TemporaryDirectory(prefix="raftctl-scene-") as scratch:
+        try:
+            return bundle.read_scene(bundle.unpack(io.BytesIO(packed), Path(scratch, "scene")))
+        except InvalidRequest as error:
+            raise BundleError(error.message + (error.try_ and f" ({error.try_})")) from None
+
+
+def frame_of(elements: Sequence[ET.Element]) -> dict[str, int]:
+    """Return the ``width``, ``height`` and ``samples`` of the first camera of a scene, as far as it sets them."""
+    sensor = next(element for element in elements if element.tag == "sensor")
     places = {"width": "film/*[@name='width']", "height": "film/*[@name='height']"}
     places["samples"] = "sampler/*[@name='sample_count']"
     found = {}
     for name, place in places.items():
-        element = tree.find(f".//sensor/{place}")
+        element = sensor.find(place)
         value = "" if element is None else element.get("value", "")
-        value = defaults.get(value, value)
         if value.isdecimal() and len(value) < 20 and int(value):
             found[name] = int(value)
     return found
@@ -124,12 +127,6 @@ def _rewrite(
         if element.tag == "path":
             raise BundleError(
                 f"{document}: search paths (<path>) are not supported; name files relative to the scene"
-            )
-        kind = element.get("type", "")
-        if element.tag == "integrator" and "$" not in kind and kind not in INTEGRATORS:
-            raise BundleError(
-                f"{document}: an integrator of type {kind!r} cannot be rendered in tiles "
-                f"(allowed: {' '.join(sorted(INTEGRATORS))})"
             )
         attribute = name_attribute(element)
         if attribute is None:

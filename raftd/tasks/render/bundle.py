@@ -4,7 +4,7 @@ A bundle is a zip file with ``scene.xml`` at its root, and all files that the XM
 but any client can submit anything, so everything is checked here. ``unpack`` refuses paths outside of the directory,
 links, zip bombs, and files that are not scene data. ``prepare`` refuses XML that refers to files outside of the bundle,
 or to plugins that Mitsuba does not ship. It also replaces the scene's film, sampler and block size by those of the
-frame: they determine how pixels are computed, not what the picture shows.
+frame. ``raftctl.commands.render.differences`` tells the user what this changes in the picture.
 
 A Mitsuba plugin is native code, and Mitsuba looks for ``plugins/NAME.so`` beside the scene before it looks in its own
 installation. Three rules keep a scene from running code on a node. Each of them is sufficient: a bundle cannot contain
@@ -22,7 +22,7 @@ import zipfile
 import zlib
 from importlib.machinery import PathFinder
 from pathlib import Path, PurePosixPath
-from typing import Final
+from typing import BinaryIO, Final
 
 from raftd.errors import InvalidRequest, RaftdError
 
@@ -84,7 +84,7 @@ _UNREPEATABLE: Final = frozenset({"block_size", "samples_per_pass", "timeout"})
 _CHUNK_BYTES: Final = 1 << 20
 
 
-def unpack(archive: Path, into: Path) -> Path:
+def unpack(archive: Path | BinaryIO, into: Path) -> Path:
     """Unpack a bundle into a new directory, and return that directory.
 
     Raises:
@@ -159,6 +159,11 @@ def _extract(bundle: zipfile.ZipFile, entry: zipfile.ZipInfo, into: Path, budget
     return size
 
 
+def read_scene(directory: Path) -> list[ET.Element]:
+    """Check the XML of an unpacked bundle, and return its elements as Mitsuba reads them. Raises like ``prepare``."""
+    return _checked(directory).elements
+
+
 def prepare(directory: Path, width: int, height: int, block_size: int) -> Path:
     """Check the XML of an unpacked bundle and adapt it to a frame.
 
@@ -174,28 +179,34 @@ def prepare(directory: Path, width: int, height: int, block_size: int) -> Path:
         InvalidRequest: the XML is malformed, refers to a file outside of the bundle or to a plugin that Mitsuba does
             not ship, or cannot be rendered in tiles.
     """
-    documents = _Documents(directory.resolve())
-    documents.read(ROOT_NAME)
-    sensors = integrators = 0
-    for tree in documents.trees.values():
-        for sensor in tree.iter("sensor"):
-            _fit_sensor(sensor, width, height)
-            sensors += 1
-        for integrator in tree.iter("integrator"):
-            _fit_integrator(integrator, block_size)
-            integrators += 1
-        _check_plugins(tree)
-    if sensors == 0:
-        raise InvalidRequest("the scene has no sensor (camera)")
-    if integrators > 1:
-        raise InvalidRequest(f"the scene has {integrators} integrators instead of one")
-    if integrators == 0:
-        root = documents.trees[documents.fitted / ROOT_NAME]
-        _fit_integrator(ET.SubElement(root, "integrator", type="path"), block_size)
+    documents = _checked(directory)
+    for sensor in documents.find("sensor"):
+        _fit_sensor(sensor, width, height)
+    root = documents.trees[documents.fitted / ROOT_NAME]
+    [integrator] = documents.find("integrator") or [ET.SubElement(root, "integrator", type="path")]
+    _fit_integrator(integrator, block_size)
     for path, tree in documents.trees.items():
         path.parent.mkdir(parents=True, exist_ok=True)
         ET.ElementTree(tree).write(path, encoding="utf-8", xml_declaration=True)
     return documents.fitted / ROOT_NAME
+
+
+def _checked(directory: Path) -> _Documents:
+    documents = _Documents(directory.resolve())
+    documents.read(ROOT_NAME)
+    for tag, what, kinds in (("sensor", "a sensor", SENSORS), ("integrator", "an integrator", INTEGRATORS)):
+        for element in documents.find(tag):
+            if (kind := element.get("type", "")) not in kinds:
+                raise InvalidRequest(
+                    f"{what} of type {kind!r} cannot be rendered in tiles", try_=_one_of(kinds)
+                )
+    for tree in documents.trees.values():
+        _check_plugins(tree)
+    if not documents.find("sensor"):
+        raise InvalidRequest("the scene has no sensor (camera)")
+    if (count := len(documents.find("integrator"))) > 1:
+        raise InvalidRequest(f"the scene has {count} integrators instead of one")
+    return documents
 
 
 class _Documents:
@@ -209,16 +220,22 @@ class _Documents:
     Attributes:
         fitted: the directory for the changed documents. Mitsuba loads these, and not those in ``root``.
         trees: the parsed documents, by their path in ``fitted``.
+        elements: the elements of all documents, in the order in which Mitsuba reads them.
     """
 
     def __init__(self, root: Path) -> None:
         self.fitted = root.with_name(f"{root.name}-fitted")
         self.trees: dict[Path, ET.Element] = {}
+        self.elements: list[ET.Element] = []
         self._root = root
         self._parameters: dict[str, str] = {}
         # How much longer the XML may become when parameters are replaced. Without a limit, nested parameters could make
         # it grow exponentially.
         self._room_chars = MAX_XML_BYTES
+
+    def find(self, tag: str) -> list[ET.Element]:
+        """Return the elements with this tag."""
+        return [element for element in self.elements if element.tag == tag]
 
     def read(self, name: str, depth: int = 0) -> Path:
         """Read and check a document of the bundle, and the documents that it includes.
@@ -236,6 +253,7 @@ class _Documents:
         # Visit the elements in document order, like Mitsuba. A <default> element defines a parameter for all elements
         # that follow, and for the files that these elements include.
         for element in tree.iter():
+            self.elements.append(element)
             for attribute, value in element.attrib.items():
                 if "$" in value:
                     element.set(attribute, self._replace_parameters(source, value))
@@ -334,9 +352,6 @@ def _shipped_plugins() -> frozenset[str]:
 
 
 def _fit_sensor(sensor: ET.Element, width: int, height: int) -> None:
-    kind = sensor.get("type", "")
-    if kind not in SENSORS:
-        raise InvalidRequest(f"a sensor of type {kind!r} cannot be rendered in tiles", try_=_one_of(SENSORS))
     for child in list(sensor):
         if child.tag in ("film", "sampler"):
             sensor.remove(child)
@@ -350,11 +365,6 @@ def _fit_sensor(sensor: ET.Element, width: int, height: int) -> None:
 
 
 def _fit_integrator(integrator: ET.Element, block_size: int) -> None:
-    kind = integrator.get("type", "")
-    if kind not in INTEGRATORS:
-        raise InvalidRequest(
-            f"an integrator of type {kind!r} cannot be rendered in tiles", try_=_one_of(INTEGRATORS)
-        )
     for child in list(integrator):
         if child.get("name") in _UNREPEATABLE:
             integrator.remove(child)

@@ -1,0 +1,74 @@
+"""How the picture of ``raftctl render`` differs from the one that a scene describes.
+
+Tiles are rendered with Mitsuba's variant ``scalar_rgb``, and ``raftd.tasks.render.bundle`` replaces the film and the
+sampler. So every setting of these two is reported, unless it is known to make no difference.
+"""
+
+import shlex
+from collections.abc import Iterator, Mapping, Sequence
+from pathlib import Path
+from xml.etree.ElementTree import Element
+
+_POLARIZING = frozenset({"circular", "measured_polarized", "polarizer", "pplastic", "retarder"})
+_SPECTRA = frozenset({"blackbody", "irregular", "regular"})
+_UNCHANGED = frozenset({"width", "height", "sample_count", "file_format", "component_format"})
+"""The settings that become options of the frame, and those that the suffix of the output file replaces."""
+
+
+def differences(elements: Sequence[Element]) -> list[str]:
+    """Return a line for each thing in a scene that tiles change or ignore."""
+    found = []
+    if polarizing := _types(elements, _POLARIZING):
+        found.append(f"tiles have no polarization, so these materials look wrong: {', '.join(polarizing)}")
+    if _has_spectra(elements):
+        found.append("tiles are rendered in RGB, so the spectra of the scene are reduced to three colours")
+    first, *others = (element for element in elements if element.tag == "sensor")
+    if others:
+        found.append(f"only the first of the {1 + len(others)} sensors is rendered")
+    found += _replaced(first)
+    if any(one.tag == "integrator" and one.find("*[@name='timeout']") is not None for one in elements):
+        found.append("the timeout of the integrator is ignored")
+    return found
+
+
+def _replaced(sensor: Element) -> Iterator[str]:
+    """Yield the differences of the film and the sampler. A scene that names none gets Mitsuba's defaults."""
+    for place, what, default, used in (
+        ("film", "film", "hdrfilm", "hdrfilm"),
+        ("film/rfilter", "pixel filter", "gaussian", "box"),
+        ("sampler", "sampler", "independent", "independent"),
+    ):
+        element = sensor.find(place)
+        if (kind := default if element is None else element.get("type")) != used:
+            yield f"the {what} is {used} instead of {kind}"
+    for tag in ("film", "sampler"):
+        for setting in sensor.findall(f"{tag}/*"):
+            name, value = setting.get("name", setting.tag), setting.get("value", "")
+            if (
+                setting.tag != "rfilter"
+                and name not in _UNCHANGED
+                and (name, value) != ("pixel_format", "rgb")
+            ):
+                yield f"the {tag}'s {name}{value and '='}{value} is ignored"
+
+
+def other_way(scene: Path, parameters: Mapping[str, str], elements: Sequence[Element] = ()) -> str:
+    """Return the advice on how to render a scene without changes, in the variant that its elements need."""
+    words = ["raftctl", "run", "mitsuba"]
+    if _types(elements, _POLARIZING):
+        words += ["-m", "scalar_spectral_polarized"]
+    elif _has_spectra(elements):
+        words += ["-m", "scalar_spectral"]
+    words += [*(f"-D{name}={value}" for name, value in parameters.items()), str(scene)]
+    return f"to render the scene as it is, run Mitsuba as a program: {shlex.join(words)}"
+
+
+def _types(elements: Sequence[Element], wanted: frozenset[str]) -> list[str]:
+    return sorted(wanted.intersection(element.get("type") for element in elements))
+
+
+def _has_spectra(elements: Sequence[Element]) -> bool:
+    # A <spectrum> with one number is grey. Others have a file, or pairs such as 400:0.1.
+    spectra = (element for element in elements if element.tag == "spectrum")
+    is_listed = any("filename" in one.attrib or ":" in one.get("value", "") for one in spectra)
+    return is_listed or bool(_types(elements, _SPECTRA))
