@@ -4,6 +4,7 @@ This is the only file of the tests that may sleep. All other tests wait for a co
 """
 
 import asyncio
+import cProfile
 import functools
 import itertools
 import os
@@ -138,3 +139,10 @@ def put_back(saved: Path, data: Path) -> None:
     fs = RealFileSystem()
     store_id = read_identity(fs, str(data)).store_id
     write_incarnation(fs, str(data), store_id, read_incarnation(fs, str(data), store_id))
+
+
+def calls_of(work: Callable[[], object]) -> int:
+    """Return how many calls of functions the work makes. Unlike its time, this is the same on a busy machine."""
+    with cProfile.Profile() as profile:
+        work()
+    return sum(entry.callcount for entry in profile.getstats())

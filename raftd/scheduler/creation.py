@@ -9,6 +9,7 @@ changes only the records that exist, and counts the other tasks.
 from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
+from itertools import groupby
 from typing import TypeAlias
 
 from msgspec.structs import replace
@@ -89,9 +90,13 @@ def add_copies(ctx: ApplyContext, task: Task, copies: Iterable[tuple[TaskSpec, s
         replace(task, id=task_id, spec=spec, request_id=request_id)
         for task_id, (spec, request_id) in enumerate(copies, task.id + 1)
     ]
+    _add_similar(ctx, tasks)
+
+
+def _add_similar(ctx: ApplyContext, tasks: Sequence[Task]) -> None:
     ctx.state.add_similar(tasks)
     ctx.created_count += len(tasks)
-    ctx.effects += [TaskChanged(ctx.index, ctx.now_ms, TaskChange.SUBMITTED, one) for one in tasks]
+    ctx.effects += [TaskChanged(ctx.index, ctx.now_ms, TaskChange.SUBMITTED, one, by=ctx.by) for one in tasks]
 
 
 def add_job(
@@ -157,7 +162,7 @@ def add_array(
     added = add_tasks(
         ctx,
         request_id,
-        [(spec, index, array.values_at(index)) for index in indexes],
+        [(spec, index, array.values_at(index) if array.parameters else ()) for index in indexes],
         job_id,
         max_running,
         after,
@@ -182,20 +187,20 @@ def add_tasks(
     after: tuple[Dependency, ...] = (),
 ) -> list[Task]:
     """Create the first tasks of an array. All of them depend on ``after``."""
-    first_task_id, later = ctx.state.next_task_id, (*after, turn_in_job(job_id))
-    return [
-        add_task(
-            ctx,
-            spec,
-            request_id,
-            first_task_id + offset,
-            job_id,
-            index,
-            later if 0 < max_running <= offset else after,
-            values,
-        )
-        for offset, (spec, index, values) in enumerate(tasks)
-    ]
+    added: list[Task] = []
+    at_once = max_running or len(tasks)
+    for part, needed in ((tasks[:at_once], after), (tasks[at_once:], (*after, turn_in_job(job_id)))):
+        for _, ((spec, index, values), *others) in groupby(part, lambda one: id(one[0])):
+            task_id = ctx.state.next_task_id + len(added)
+            first = add_task(ctx, spec, request_id, task_id, job_id, index, needed, values)
+            copies = [
+                replace(first, id=copy_id, array_index=index, values=values)
+                for copy_id, (_, index, values) in enumerate(others, task_id + 1)
+            ]
+            if copies:
+                _add_similar(ctx, copies)
+            added += (first, *copies)
+    return added
 
 
 def create_next(ctx: ApplyContext, job: Job) -> Job:

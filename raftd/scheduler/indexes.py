@@ -143,12 +143,18 @@ class InputSizes:
         self.memory_bytes += by * memory_bytes
         self.blob_bytes += by * blob_bytes
 
-    def add_similar(self, specs: Sequence[TaskSpec]) -> None:
+    def add_similar(self, tasks: Sequence[Task]) -> None:
         """Add the inputs of the tasks of ``State.add_similar``."""
-        self._count_digests(specs[0], len(specs))
-        memory_bytes, blob_bytes = input_sizes(*specs)
-        self.memory_bytes += memory_bytes
-        self.blob_bytes += blob_bytes
+        first, others = tasks[0], tasks[1:]
+        self.count(first, +1)
+        self.memory_bytes += sum([_own_bytes(task) for task in others if task.values or task.spec.received])
+        self._count_digests(first.spec, len(others))
+        if first.job_id is not None and first.array_index is not None:
+            self._arrays[first.job_id] += len(others)
+        elif others:
+            memory_bytes, blob_bytes = input_sizes(*[task.spec for task in others])
+            self.memory_bytes += memory_bytes
+            self.blob_bytes += blob_bytes
 
     def _count_digests(self, spec: TaskSpec, by: int) -> None:
         if spec.files or spec.received or spec.payload_ref:

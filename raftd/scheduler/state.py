@@ -11,6 +11,7 @@ from __future__ import annotations
 
 from collections.abc import Collection, Hashable, Iterable, Iterator, Sequence
 from dataclasses import dataclass
+from itertools import chain
 from operator import add
 from typing import Any, TypeVar
 
@@ -47,7 +48,7 @@ from raftd.scheduler.replies import (
     TaskChange,
     TaskChanged,
 )
-from raftd.scheduler.tables import PackedTask, RequestTable, Table, TaskTable, as_task
+from raftd.scheduler.tables import PackedTask, RequestTable, Table, TaskTable, similar_runs
 
 BLOB_BUCKETS = 251
 """The number of chunks in the table of blobs. It is a prime number, which spreads the keys evenly."""
@@ -232,17 +233,20 @@ class State:
         if not task.state.terminal:
             self.indexes.inputs.count(task, +1)
 
-    def add_similar(self, tasks: Sequence[Task]) -> None:
-        """Add new pending tasks without a job, and update each index only once.
+    def add_similar(self, tasks: Sequence[Task], packed: Sequence[PackedTask] = ()) -> None:
+        """Add pending tasks, and update each index only once.
 
-        Their ids must be consecutive. They may differ only in their request ids, arguments and inline payloads.
+        Their ids must be consecutive, and higher than all others. They may differ only in their request ids, arguments
+        and inline payloads, and in their indexes and values in an array.
+
+        Args:
+            packed: the same tasks as ``tables.pack`` encodes them, if the caller has that.
         """
-        for task in tasks:
-            self.tasks.put(task.id, task)
+        self.tasks.add_pending(tasks, packed, self.indexes.count(TaskState.PENDING))
         self.indexes.add_task(tasks[0], len(tasks))
         for key in blobs_of(tasks[0]):
             self.indexes.use_blob(key, len(tasks))
-        self.indexes.inputs.add_similar([task.spec for task in tasks])
+        self.indexes.inputs.add_similar(tasks)
 
     def replace_task(self, old: Task, new: Task) -> None:
         """Replace the record of a task."""
@@ -441,9 +445,11 @@ class State:
                 state.put_job(job)
                 for file in job.returned:
                     state.indexes.use_blob(blob_key(file.digest))
-        for tasks in frozen.tasks:
-            for task in tasks.values():
-                state.add_task(as_task(task))
+        for tasks, packed in similar_runs(chain.from_iterable(chunk.values() for chunk in frozen.tasks)):
+            if len(tasks) > 1:
+                state.add_similar(tasks, packed)
+            else:
+                state.add_task(tasks[0])
         state.requests = RequestTable.thaw(
             frozen.requests, head.counters.oldest_request, head.counters.next_request
         )

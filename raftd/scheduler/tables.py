@@ -12,8 +12,9 @@ from __future__ import annotations
 
 import re
 from collections import deque
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from functools import lru_cache
+from operator import attrgetter
 from typing import Generic, TypeVar
 
 from msgspec import Raw, Struct
@@ -82,6 +83,17 @@ class Table(Generic[R]):
             ordered = sorted(chunk.items())
             chunk.clear()
             chunk.update(ordered)
+
+    def extend(self, first: int, records: Sequence[R]) -> None:
+        """Add records with consecutive keys that are higher than all others, to a table without ``buckets``."""
+        key, stop = first, first + len(records)
+        while key < stop:
+            self.put(key, records[key - first])  # this creates or copies the chunk
+            number = self._number(key)
+            end = min((number + 1) << _NEIGHBOURS_BITS, stop)
+            self._chunks[number].update(zip(range(key, end), records[key - first : end - first], strict=True))
+            self._count += end - key - 1
+            key = end
 
     def remove(self, key: int) -> None:
         """Remove a record.
@@ -208,6 +220,47 @@ def as_task(record: Task | PackedTask) -> Task:
     return record if isinstance(record, Task) else unpack(record)
 
 
+_common_of_task = attrgetter(
+    *[
+        name
+        for name in Task.__struct_fields__
+        if name not in ("id", "spec", "request_id", "array_index", "values")
+    ]
+)
+
+
+def similar_runs(records: Iterable[Task | PackedTask]) -> Iterator[tuple[list[Task], list[PackedTask]]]:
+    """Decode tasks, and yield them in groups for ``State.add_similar``. A task that is not pending is alone.
+
+    Yields:
+        The tasks, and their encodings. These are left out if this version would encode the tasks in another way,
+        because nodes compare the bytes of their states.
+    """
+    tasks: list[Task] = []
+    packed: list[PackedTask] = []
+    common: object = None
+    for record in records:
+        task = as_task(record)
+        if tasks and (
+            _common_of_task(task) != common
+            or task.id != tasks[-1].id + 1
+            or (task.spec is not tasks[0].spec and not _is_similar(task.spec, tasks[0].spec))
+        ):
+            yield tasks, packed if len(tasks) == len(packed) > 1 and packed[0] == pack(tasks[0]) else []
+            tasks, packed = [], []
+        if not tasks:
+            common = _common_of_task(task) if task.state is TaskState.PENDING else None
+        tasks.append(task)
+        if not isinstance(record, Task):
+            packed.append(record)
+    if tasks:
+        yield tasks, []
+
+
+def _is_similar(spec: TaskSpec, other: TaskSpec) -> bool:
+    return replace(spec, args=other.args, payload=other.payload) == other
+
+
 _PLAIN_PENDING = 4_000
 """This many pending tasks are not encoded, because most of them will soon change again."""
 
@@ -246,6 +299,18 @@ class TaskTable:
             self._pending.append(task_id)
             if len(self._pending) > _PLAIN_PENDING:
                 self._pack(self._pending.popleft())
+
+    def add_pending(self, tasks: Sequence[Task], packed: Sequence[PackedTask], pending_count: int) -> None:
+        """Add new pending tasks with consecutive ids, like ``put``. If many wait before them, encode them at once.
+
+        Args:
+            packed: their encodings; empty if they are not known.
+        """
+        if pending_count > _PLAIN_PENDING:
+            self._table.extend(tasks[0].id, packed or list(map(pack, tasks)))
+            return
+        for task in tasks:
+            self.put(task.id, task)
 
     def _pack(self, task_id: int) -> None:
         record = self._table.get(task_id)

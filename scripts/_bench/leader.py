@@ -210,5 +210,5 @@ def restart(arrays: int = 99) -> None:
     with members(1):
         asyncio.run(fill())
         kill_and_start(f"1 member, killed just after it has accepted {arrays} arrays")
-        raftctl("node", "snapshot", "n1", "--timeout", "5m")
+        raftctl("raft", "snapshot", "n1", "--timeout", "5m")
         kill_and_start("the same, just after a snapshot")

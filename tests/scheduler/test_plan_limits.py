@@ -2,10 +2,7 @@
 
 from __future__ import annotations
 
-import cProfile
-import pstats
 from collections import Counter
-from collections.abc import Callable
 
 import pytest
 
@@ -16,13 +13,7 @@ from raftd.scheduler.planner import MAX_COMMANDS, MAX_PLACEMENTS, Observations, 
 from raftd.scheduler.reservations import OVERDUE_MS
 from tests.scheduler.test_reserving import Leader, leading
 from tests.scheduler.world import World, registration, submission
-
-
-def calls_of(work: Callable[[], object]) -> int:
-    """Return how many calls of functions the work makes."""
-    with cProfile.Profile() as profile:
-        work()
-    return sum(calls for calls, *_ in pstats.Stats(profile).stats.values())  # type: ignore[attr-defined]  # no stub
+from tests.support import calls_of
 
 
 def farm(nodes: int, slots: int = 8) -> tuple[World, Leader]:
