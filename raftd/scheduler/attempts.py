@@ -42,6 +42,7 @@ from raftd.scheduler.model import (
     TaskState,
     Usage,
 )
+from raftd.scheduler.node_slots import NodeSlots
 from raftd.scheduler.replies import (
     CHANGE_TO,
     Accepted,
@@ -56,7 +57,7 @@ from raftd.scheduler.replies import (
     no_task,
 )
 from raftd.scheduler.room import room_of
-from raftd.scheduler.state import ApplyContext, NodeSlots, State
+from raftd.scheduler.state import ApplyContext, State
 
 # --- state changes, and what the end of an attempt costs its task ----------------------------------------------------
 

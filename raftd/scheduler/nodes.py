@@ -36,6 +36,7 @@ from raftd.scheduler.model import (
     Node,
     TaskState,
 )
+from raftd.scheduler.node_slots import NodeSlots
 from raftd.scheduler.replies import (
     Lost,
     NodeChange,
@@ -47,7 +48,7 @@ from raftd.scheduler.replies import (
     WaitingChanged,
 )
 from raftd.scheduler.resources import check_labels
-from raftd.scheduler.state import ApplyContext, NodeSlots, State
+from raftd.scheduler.state import ApplyContext, State
 
 OUT_OF_MEMORY_WINDOW_MS = 60_000
 """If a node is lost within this time after its machine ran out of memory, this is assumed to be the cause. The time
