@@ -418,7 +418,7 @@ def test_pages_stay_in_order_while_the_record_changes(tmp_path: Path) -> None:
         pb.ListRequest(states=[99]),  # type: ignore[list-item]  # of a newer version
         pb.ListRequest(states=[0]),  # type: ignore[list-item]  # by its number
     ],
-    ids=["token", "huge token", "job", "newer state", "no state"],
+    ids=["token", "huge token", "job", "long pattern", "newer state", "no state"],
 )
 def test_an_invalid_page_request_is_refused(tmp_path: Path, request_: pb.ListRequest) -> None:
     async def scenario() -> None:
