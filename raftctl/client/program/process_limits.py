@@ -3,10 +3,8 @@
 from __future__ import annotations
 
 import os
-import re
 import resource
-from pathlib import Path
-from tempfile import TemporaryDirectory
+from itertools import islice
 from typing import NamedTuple
 
 _LIMITS = {
@@ -15,9 +13,6 @@ _LIMITS = {
     # Slots use RLIMIT_RTTIME themselves.
     if name.startswith("RLIMIT_") and name != "RLIMIT_RTTIME"
 }
-
-_STATUS = "/proc/self/status"  # only Linux has it
-_UMASK = re.compile(rb"^Umask:\s*(\d+)", re.MULTILINE)
 
 
 class ProcessLimits(NamedTuple):
@@ -37,27 +32,20 @@ def process_limits() -> ProcessLimits:
     return ProcessLimits(_umask(), {name: resource.getrlimit(number) for name, number in _LIMITS.items()})
 
 
-def _umask() -> int:
-    """Return the umask without changing it.
+class _Latest:
+    """The umask that was found last."""
 
-    ``os.umask`` returns it, too, but sets a new one. Until the old one is set again, other threads would create files
-    with wrong permissions.
+    umask = 0o077
+
+
+def _umask() -> int:
+    """Return the umask. ``os.umask`` returns it only if it sets another one, so set the latest, and then the found one.
+
+    Usually they are equal, and nothing changes. Reading ``/proc/self/status`` instead would release the interpreter's
+    lock three times for each call of a function, and a loop of ``submit`` would need half as much CPU time again.
     """
-    # This runs for each call of a function. `open` would take twice as long.
-    try:
-        status = os.open(_STATUS, os.O_RDONLY)
-    except FileNotFoundError:
-        pass
-    else:
-        try:
-            found = _UMASK.search(os.read(status, 4096))
-        finally:
-            os.close(status)
-        if found is not None:
-            return int(found[1], 8)
-    with TemporaryDirectory(prefix="raftctl-") as directory:
-        new = os.open(Path(directory, "file"), os.O_CREAT | os.O_WRONLY, 0o777)
-        try:
-            return 0o777 & ~os.fstat(new).st_mode
-        finally:
-            os.close(new)
+    masks = [_Latest.umask]
+    # The second step gets the result of the first. No Python code runs between them, and so no other Python thread.
+    masks.extend(map(os.umask, islice(masks, 2)))
+    _Latest.umask = masks[1]
+    return masks[1]

@@ -8,7 +8,6 @@ from collections.abc import Iterator
 
 import pytest
 
-from raftctl.client.program import process_limits as module
 from raftctl.client.program.process_limits import process_limits
 
 
@@ -34,7 +33,8 @@ def test_changes_are_noticed() -> None:
         resource.setrlimit(resource.RLIMIT_CORE, (soft, hard))
 
 
-def test_the_umask_is_found_without_the_files_of_linux(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(module, "_STATUS", "/nowhere")
+def test_finding_the_umask_does_not_change_it() -> None:
+    process_limits()
     os.umask(0o026)
     assert process_limits().umask == 0o026
+    assert os.umask(0o022) == 0o026
