@@ -153,7 +153,7 @@ class Chunks:
         elif error is None:
             ends, took_s = task.result()
             ran_count, rest = len(ends), members[len(ends) :]
-            self._complete(task.task_id, members, ends)
+            self._complete(task.task_id or "", members, ends)
         elif len(members) == 1 or isinstance(error, errors.TaskCancelled):
             for member in members:
                 _set(member.set_exception, error)
@@ -162,7 +162,7 @@ class Chunks:
         self._core.on_ended(ran_count, took_s, rest)
         self._wake()
 
-    def _complete(self, task_id: str | None, members: list[Member], ends: list[tuple[bool, bytes]]) -> None:
+    def _complete(self, task_id: str, members: list[Member], ends: list[tuple[bool, bytes]]) -> None:
         succeeded = pb.TaskEnd(task_id=task_id, state=pb.TASK_STATE_SUCCEEDED)
         failed = pb.TaskEnd(task_id=task_id, state=pb.TASK_STATE_FAILED)
         for member, (has_succeeded, data) in zip(members, ends, strict=False):

@@ -327,7 +327,8 @@ async def map_in_chunks(shared: Shared) -> None:
             results = await asyncio.to_thread(lambda: list(executor.map(hex, numbers)))
             assert results == list(map(hex, numbers)), "map has returned wrong results"
             shared.history.note("mapper", MAP, "", invoked_ns, answer={})
-            await asyncio.sleep(MAP_PAUSE_S)
+            with contextlib.suppress(TimeoutError):
+                await asyncio.wait_for(shared.stopping.wait(), MAP_PAUSE_S)
 
 
 async def applied_index(shared: Shared) -> int:

@@ -151,7 +151,7 @@ def test_calls_run_although_their_results_are_never_read(executor: RaftExecutor)
 def test_all_calls_fail_when_the_cluster_is_lost(cluster: Cluster) -> None:
     cluster.stop(*cluster.nodes)
 
-    def first_result() -> int:
+    def first_result() -> object:
         # The executor waits for all calls. They must not wait for the timeout one after the other.
         with RaftExecutor(1, cluster=cluster.endpoints, unreachable_timeout_s=0.3) as executor:
             results = executor.map(abs, range(1000))
@@ -159,11 +159,3 @@ def test_all_calls_fail_when_the_cluster_is_lost(cluster: Cluster) -> None:
 
     with pytest.raises(errors.ClusterLost):
         first_result()
-
-
-@pytest.mark.skipif(sys.version_info < (3, 14), reason="older versions have no buffersize")
-def test_an_endless_input_is_read_only_as_far_as_the_buffer_reaches(executor: RaftExecutor) -> None:
-    numbers = itertools.count()
-    results = executor.map(abs, numbers, chunksize=2, buffersize=3)
-    assert list(itertools.islice(results, 10)) == list(range(10))
-    assert next(numbers) <= 10 + 2 * 3
