@@ -26,15 +26,16 @@ class IdleInterpreters:
     def make_room(self, attempt: Attempt, owner: Owner) -> tuple[ProcessId, ...]:
         """Return the interpreters that must have ended before an attempt with GPUs or memory begins.
 
-        If it needs a new process, these are all idle ones with one of its GPUs, and as many others as needed to free
-        its memory. If it has an interpreter, it gets nothing that this did not have before. So interpreters that share
-        a GPU do not end each other between their calls.
+        If it needs a new process or whole GPUs, these are all other idle ones with one of its GPUs, and as many as
+        needed to free its memory. Otherwise it gets nothing that its interpreter did not have before. So interpreters
+        that share a GPU do not end each other between their calls.
 
         Earlier choices are repeated until they have ended: their slot must not use them again, and the attempt for
         which they were chosen may never begin.
         """
         place = self._running[attempt] = attempt.assignment.slot, owner
-        if place not in self._kept or not is_running(self._kept[place]):
+        has_whole_gpus = owner.gpus and not attempt.assignment.shares_gpu
+        if has_whole_gpus or place not in self._kept or not is_running(self._kept[place]):
             self._kept = {other: process for other, process in self._kept.items() if is_running(process)}
             busy = set(self._running.values())
             booked_bytes = sum(its_owner.memory_bytes for _, its_owner in busy | self._kept.keys())

@@ -3745,6 +3745,7 @@ class Assignment(_message.Message):
     GRACE_MS_FIELD_NUMBER: _builtins.int
     NODE_MEMORY_BYTES_FIELD_NUMBER: _builtins.int
     CRASHES_FIELD_NUMBER: _builtins.int
+    SHARES_GPU_FIELD_NUMBER: _builtins.int
     task_id: _builtins.str
     attempt: _builtins.int
     slot: _builtins.int
@@ -3770,6 +3771,8 @@ class Assignment(_message.Message):
     """the memory that the node offers, if memory_bytes is set"""
     crashes: _builtins.int
     """as in Task"""
+    shares_gpu: _builtins.bool
+    """it has only a part of its GPU"""
     @_builtins.property
     def token(self) -> Global___FencingToken: ...
     @_builtins.property
@@ -3818,10 +3821,11 @@ class Assignment(_message.Message):
         grace_ms: _builtins.int = ...,
         node_memory_bytes: _builtins.int = ...,
         crashes: _builtins.int = ...,
+        shares_gpu: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_array_index", b"_array_index", "array_index", b"array_index", "token", b"token"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_array_index", b"_array_index", "access_token", b"access_token", "args", b"args", "array_index", b"array_index", "attempt", b"attempt", "complete_output", b"complete_output", "crashes", b"crashes", "env", b"env", "extra_slots", b"extra_slots", "files", b"files", "gpus", b"gpus", "grace_ms", b"grace_ms", "is_last", b"is_last", "job_id", b"job_id", "kind", b"kind", "memory_bytes", b"memory_bytes", "node_memory_bytes", b"node_memory_bytes", "outputs", b"outputs", "payload", b"payload", "priority", b"priority", "program", b"program", "run_timeout_ms", b"run_timeout_ms", "slot", b"slot", "stop", b"stop", "task_id", b"task_id", "token", b"token"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_array_index", b"_array_index", "access_token", b"access_token", "args", b"args", "array_index", b"array_index", "attempt", b"attempt", "complete_output", b"complete_output", "crashes", b"crashes", "env", b"env", "extra_slots", b"extra_slots", "files", b"files", "gpus", b"gpus", "grace_ms", b"grace_ms", "is_last", b"is_last", "job_id", b"job_id", "kind", b"kind", "memory_bytes", b"memory_bytes", "node_memory_bytes", b"node_memory_bytes", "outputs", b"outputs", "payload", b"payload", "priority", b"priority", "program", b"program", "run_timeout_ms", b"run_timeout_ms", "shares_gpu", b"shares_gpu", "slot", b"slot", "stop", b"stop", "task_id", b"task_id", "token", b"token"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__array_index: _TypeAlias = _typing.Literal["array_index"]  # noqa: Y015
     _WhichOneofArgType__array_index: _TypeAlias = _typing.Literal["_array_index", b"_array_index"]  # noqa: Y015

@@ -167,6 +167,7 @@ class Assignment(Message):
         grace_ms: the time between SIGTERM and SIGKILL; 0 means that of the node.
         node_memory_bytes: the memory that the node offers, if the task has asked for memory. Operators can change it.
         crashes: as in ``Task``.
+        shares_gpu: whether it has only a part of its GPU.
     """
 
     task_id: TaskId
@@ -195,6 +196,7 @@ class Assignment(Message):
     grace_ms: int = 0
     node_memory_bytes: int = 0
     crashes: int = 0
+    shares_gpu: bool = False
 
 
 class Welcome(Message):

@@ -17,6 +17,7 @@ from raftd.scheduler.dates import utc_text
 from raftd.scheduler.indexes import TaskClass, blob_key, class_of, task_of
 from raftd.scheduler.job_progress import spec_of
 from raftd.scheduler.model import (
+    WHOLE_GPU,
     Attempt,
     BlobRecord,
     Condition,
@@ -315,6 +316,7 @@ def assignment(task: Task, access_token: str = "") -> Assignment:
         memory_bytes=spec.needs.memory_mib * MIB if spec.needs else 0,
         grace_ms=spec.grace_ms,
         crashes=task.crashes,
+        shares_gpu=spec.needs is not None and 0 < spec.needs.milli_gpus < WHOLE_GPU,
     )
 
 

@@ -13,7 +13,7 @@ from raftd.base.capacity import AMD, NVIDIA
 from raftd.scheduler.attach import Assignment
 from raftd.scheduler.model import AttemptOutcome
 from raftd.scheduler.resources import MIB
-from raftd.slot.kernel import process_table
+from raftd.slot.kernel import is_running, process_id, process_table
 from tests.executor.fakes import WAIT_S, Rig, assignment, token
 from tests.executor.test_slot_pool import shell
 from tests.slot.test_python import call
@@ -88,14 +88,17 @@ for pid in {pids}:
         assert await node.result(PID, gpus=("1",), slot=1) == other
 
 
-async def test_interpreters_that_share_a_gpu_both_stay(tmp_path: Path) -> None:
+async def test_interpreters_that_share_a_gpu_stay_until_one_gets_all_of_it(tmp_path: Path) -> None:
+    half: dict[str, Any] = {"gpus": ("0",), "shares_gpu": True}
     os.mkfifo(fifo := tmp_path / "fifo")
     async with Node(tmp_path) as node:
-        node.leader.start(node.next(call(0, fifo.read_text), gpus=("0",)))
-        await node.result(call(0, fifo.write_text, ""), gpus=("0",), slot=1)
+        node.leader.start(node.next(call(0, fifo.read_text), **half))
+        await node.result(call(0, fifo.write_text, ""), **half, slot=1)
         assert (await node.leader.end_of(token(1))).outcome is AttemptOutcome.SUCCEEDED
-        pids = [await node.result(PID, gpus=("0",), slot=slot) for slot in (0, 1, 0, 1)]
+        pids = [await node.result(PID, **half, slot=slot) for slot in (0, 1, 0, 1)]
         assert pids[:2] == pids[2:]
+        assert await node.result(PID, gpus=("0",)) == pids[0]
+        assert not is_running(process_id(pids[1]))
 
 
 async def test_idle_interpreters_end_if_their_memory_is_needed(tmp_path: Path) -> None:
