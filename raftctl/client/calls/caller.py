@@ -37,8 +37,8 @@ _LARGE_CALL = (
     "function, or do more in each call"
 )
 
-_NO_OPTIONS = frozenset({"kind", "args", "payload", "array", "request_id"})
-"""The fields of `Submission` that `Caller` sets for each call. So users cannot choose them."""
+_NO_OPTIONS = frozenset({"kind", "args", "payload", "array", "request_id", "cron", "zone"})
+"""The fields of `Submission` that `Caller` sets for each call, and those of schedules, which have no result."""
 
 _SHARED_OPTIONS = ("priority", "require", "owner", "files", "client", "backoff", "grace_ms")
 """The options that mean the same for a task with one call and for a task with many."""

@@ -63,6 +63,11 @@ def test_its_name_means_the_schedule_but_for_logs_its_last_run(shell: Shell, clu
     assert (ran.out, "raftctl cancel t5" in ran.err) == ("t1 cancelled\n", True)
 
 
+def test_a_call_cannot_be_a_schedule_because_its_future_would_never_end(cluster: Cluster) -> None:
+    with Client(cluster.endpoints) as client, pytest.raises(TypeError, match="cron"):
+        client.with_options(cron=RARE)
+
+
 def test_bad_input_is_refused_with_what_to_type(shell: Shell, cluster: Cluster, tmp_path: Path) -> None:
     file = tmp_path / "schedules.json"
     file.write_text(json.dumps([{"kind": "noop", "cron": RARE, "zone": "Europe/Berlin"}, {"kind": "noop"}]))
