@@ -87,8 +87,10 @@ def show_affected(
 def _cancelled_line(reply: Affected) -> str:
     if is_job(reply.id):
         return f"{reply.id}: {count_of(reply.count, 'task')} cancelled"
+    if reply.state == "running":
+        return f"{reply.id} is being stopped"
     if reply.count:
-        return f"{reply.id} {'is being stopped' if reply.state == 'running' else 'cancelled'}"
+        return f"{reply.id} cancelled"
     return (
         f"{reply.id} has already {reply.state}"
         if reply.state != "cancelled"
