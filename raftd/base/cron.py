@@ -13,6 +13,14 @@ from raftd.errors import InvalidRequest
 
 MAX_CHARS = 200
 
+_SHORT_FORMS = {
+    "@hourly": "0 * * * *",
+    "@daily": "0 0 * * *",
+    "@weekly": "0 0 * * 0",
+    "@monthly": "0 0 1 * *",
+    "@yearly": "0 0 1 1 *",
+}
+
 _EXAMPLE = "minute, hour, day, month and weekday, in quotes: --cron '30 2 * * *'"
 
 
@@ -28,7 +36,7 @@ def dates_after(cron: str, zone: str, after_ms: int) -> Iterator[int]:
         raise InvalidRequest(f"a cron expression can have {MAX_CHARS} characters, not {len(cron)}", _EXAMPLE)
     found = _zone(zone)
     try:
-        for date in CronSim(cron, datetime.fromtimestamp(after_ms // 1000, found)):
+        for date in CronSim(_SHORT_FORMS.get(cron, cron), datetime.fromtimestamp(after_ms // 1000, found)):
             # In the hour that is repeated in autumn, cronsim can return a past date.
             if (date_ms := int(date.timestamp()) * 1000) > after_ms:
                 yield (after_ms := date_ms)

@@ -55,6 +55,14 @@ def test_bad_input_is_refused_with_an_example(cron: str, zone: str) -> None:
     assert ("--cron" if zone == "UTC" else "--zone") in caught.value.try_
 
 
+def test_the_short_forms_of_crontab_work() -> None:
+    now_ms = ms("2027-02-02T10:10Z")
+    dates_ms = [
+        next(dates_after(f"@{word}", "UTC", now_ms)) for word in ("hourly", "daily", "weekly", "monthly")
+    ]
+    assert dates_ms == [ms(f"2027-{date}:00Z") for date in ("02-02T11", "02-03T00", "02-07T00", "03-01T00")]
+
+
 def test_a_date_is_shown_in_its_zone_if_this_machine_knows_it() -> None:
     assert date_text(ms("2027-07-01T00:30Z"), BERLIN) == "2027-07-01 02:30 CEST"
     assert date_text(ms("2027-07-01T00:30:02Z"), "Mars/Olympus") == "2027-07-01 00:30:02 UTC"
