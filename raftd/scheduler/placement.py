@@ -15,6 +15,7 @@ from collections import Counter
 from collections.abc import Iterable, Iterator, Mapping
 from collections.abc import Set as AbstractSet
 from dataclasses import dataclass
+from functools import cached_property
 from heapq import heappop, heappush, merge
 
 from msgspec.structs import replace
@@ -28,6 +29,7 @@ Place = tuple[str, int, int, tuple[int, ...]]
 """Node name, incarnation, slot and extra slots, in the order of the fields of Occupy."""
 
 _NO_NEEDS = Needs()
+_MEMORY = ""  # no limit has this name
 
 
 @dataclass(frozen=True, slots=True)
@@ -166,10 +168,12 @@ class Ranking:
         self._kept_slots: dict[str, int] = {}
         self._rooms: dict[str, Room] = {}
         self._more_limited: Counter[str] = Counter()
+        self._new_shares: set[tuple[str, str]] = set()
         self._without_room, self._without_hold = _Failures(), _Failures()
         for task, name in placing:
             if task.spec.needs is not None and name in state.nodes:
                 self._use(name, task.spec.needs)
+                self._new_shares.update(_shares(task.spec.owner, task.spec.needs))
 
     def take(
         self, wanted: TaskClass, avoided: AbstractSet[str] = frozenset(), most_nodes: float = math.inf
@@ -191,6 +195,7 @@ class Ranking:
         self.touched.append(name)
         if wanted.needs is not None:
             self._use(name, wanted.needs)
+            self._new_shares.update(_shares(wanted.owner, wanted.needs))
         return name, self._state.nodes[name].incarnation, slots[0], tuple(slots[1:])
 
     def hold(self, wanted: TaskClass, task_id: int) -> Held | None:
@@ -235,10 +240,34 @@ class Ranking:
 
     def is_at_limit(self, wanted: TaskClass) -> bool:
         """Return whether a named limit forbids another task of this class."""
-        limits = self._state.indexes.limits
-        return wanted.needs is not None and any(
-            len(limits[name].running) + self._more_limited[name] >= most for name, most in wanted.needs.limits
-        )
+        return wanted.needs is not None and bool(self._reached_limits(wanted.needs))
+
+    def _reached_limits(self, needs: Needs) -> list[str]:
+        limits, more = self._state.indexes.limits, self._more_limited
+        return [name for name, most in needs.limits if len(limits[name].running) + more[name] >= most]
+
+    def is_shut_out(self, wanted: TaskClass) -> bool:
+        """Return whether a task without room lacks a limit or memory of which its owner has nothing.
+
+        Turns go by slots. So if its owner occupies many, other owners could take this limit or memory for ever.
+        """
+        if wanted.needs is None or wanted in self._without_hold:
+            return False
+        lacking = self._reached_limits(wanted.needs)
+        without_memory = replace(wanted, needs=Needs(milli_gpus=wanted.needs.milli_gpus))
+        if not lacking and self._best(without_memory, math.inf):
+            lacking = [_MEMORY]
+        shares = {(wanted.owner, name) for name in lacking}
+        if not shares or shares & self._new_shares or shares & self._running_shares:
+            return False
+        if not (fits := any(self._fits(node, wanted) for node in self._known(wanted))):
+            self._without_hold.add(wanted)
+        return fits
+
+    @cached_property
+    def _running_shares(self) -> set[tuple[str, str]]:
+        specs = [self._state.tasks[one].spec for node in self._state.nodes.values() for one in node.occupants]
+        return {share for spec in specs if spec.needs for share in _shares(spec.owner, spec.needs)}
 
     def spare_slots(self, name: str) -> int:
         """Return how many free slots of a node are not kept for a task. It is negative if such a task lacks slots."""
@@ -344,6 +373,11 @@ class Ranking:
         # While a task waits for others, another task can run in its place, on an added slot. When the first task
         # continues, the added slot must stay empty, because the node would otherwise run too many tasks.
         return free[: max(0, node.slots_free - len({*taken, *mine}))] if node.added_slots else free
+
+
+def _shares(owner: str, needs: Needs) -> list[tuple[str, str]]:
+    """Return the owner of a task together with each of its limits, and with ``_MEMORY`` if it needs some."""
+    return [(owner, name) for name, amount in (*needs.limits, (_MEMORY, needs.memory_mib)) if amount]
 
 
 def _sort(wanted: TaskClass) -> str:

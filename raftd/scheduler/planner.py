@@ -380,6 +380,8 @@ def _placements(
             if reservation := reservable.take(wanted):
                 command = Occupy(task.id, *reservation, reserve=True)
         elif command is None:
+            if turns.largest_owners and ranking.is_shut_out(wanted):
+                turns.put_first(task)
             _make_way(ranking, reservable, task, wanted, has_most=wanted.owner in turns.largest_owners)
         if command is not None:
             commands.append(command)
@@ -389,8 +391,8 @@ def _placements(
     last.slot_turns, last.gpu_turns = turns.slots.last_turns, turns.gpus.last_turns
     last.number += 1
     last.wasted_looks = len(queues) + ranking.looks - _LOOKS_FOR_A_PLACEMENT * len(commands)
-    held = ranking.held.values()
-    last.holders = tuple([one.task_id for one in held if one.is_partial or one.task_id in last.holders])
+    holders = [one.task_id for one in ranking.held.values() if one.is_partial or one.task_id in last.holders]
+    last.holders = (*holders, *[task.id for task in turns.first.values()])
     return commands
 
 

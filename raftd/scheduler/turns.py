@@ -11,7 +11,7 @@ from collections.abc import Iterable, Iterator, Mapping
 from collections.abc import Set as AbstractSet
 from dataclasses import dataclass, field
 from heapq import heapify, heappop, heapreplace
-from itertools import islice
+from itertools import chain, islice
 
 from raftd.scheduler.indexes import TaskClass, class_of, task_of
 from raftd.scheduler.model import Task, TaskSpec, TaskState
@@ -27,7 +27,8 @@ class LastPlan:
 
     Attributes:
         holders: ids of the tasks for which a part of what they need is kept free. They come before all other tasks.
-            Otherwise each task that ends there would make its owner the next one, who would take that part.
+            Otherwise each task that ends there would make its owner the next one, who would take that part. Then
+            follow the tasks of ``Turns.put_first``.
         slot_turns, gpu_turns: for the owners who wait, the number of their last turn. Without this, the owner with
             the oldest tasks would always get the only GPU of a cluster.
         number: how many plans have looked at the queue.
@@ -127,6 +128,7 @@ class Turns:
 
     Attributes:
         largest_owners: if several owners wait, those of them who occupy the most slots when the plan begins.
+        first: the tasks of ``put_first``.
     """
 
     def __init__(
@@ -145,34 +147,33 @@ class Turns:
         heads = self._heads
         self.slots = _Owners(heads, heads, last.slot_turns)
         self.gpus = _Owners(filter(_milli_gpus, heads), heads, last.gpu_turns)
-        self._holders: dict[int, TaskClass] = {}
+        self._holders: dict[TaskClass, None] = {}  # the task that is first in such a class now gets the turn
+        self.first: dict[object, Task] = {}
         self.largest_owners: set[str] = set()
         if len(self.slots.used) > 1:
             for task in filter(None, map(state.tasks.get, last.holders)):
                 wanted = class_of(task.spec)
                 if wanted in heads and task.id not in skipped and task.state is TaskState.PENDING:
-                    self._holders[task.id] = wanted
+                    self._holders[wanted] = None
             self._count_used(placing)
             most = max(self.slots.used.values())
             self.largest_owners = {owner for owner, used in self.slots.used.items() if used == most}
 
     def __iter__(self) -> Iterator[tuple[Task, TaskClass]]:
-        tasks = self._state.tasks
-        yield from [(tasks[task_id], wanted) for task_id, wanted in self._holders.items()]
-        while (wanted := self._next_class()) is not None:
-            task_id = task_of(self._heads.pop(wanted))
-            if task_id in self._holders:
-                self._advance(wanted)
-            else:
-                yield tasks[task_id], wanted
+        for wanted in chain(self._holders, iter(self._next_class, None)):
+            yield self._state.tasks[task_of(self._heads.pop(wanted))], wanted
 
     def placed(self, wanted: TaskClass) -> None:
         """Count a task of this class for its owner, and go on with the next task of the class."""
         self.slots.give(wanted.owner, wanted.slots)
         if milli_gpus := _milli_gpus(wanted):
             self.gpus.give(wanted.owner, milli_gpus)
-        if wanted not in self._heads:
-            self._advance(wanted)
+        self._advance(wanted)
+
+    def put_first(self, task: Task) -> None:
+        """Let a task come first in the next plan, unless an earlier one of its owner has the same limits."""
+        key = task.spec.owner, task.spec.needs and task.spec.needs.limits
+        self.first[key] = min(self.first.get(key, task), task, key=self._state.indexes.queue_key)
 
     def _next_class(self) -> TaskClass | None:
         if len(self._heads) == 1:  # the usual case, which needs no heaps

@@ -84,6 +84,27 @@ def test_owners_alternate_if_only_one_task_can_run(slots: int, wanted: Needs | N
     assert "".join(owners) == "abcabc"
 
 
+@pytest.mark.parametrize(("mine", "others"), [(needs(db=1), needs(db=1)), (needs(mem=8), needs(mem=4))])
+def test_an_owner_with_many_slots_still_gets_a_limit_or_memory(mine: Needs, others: Needs) -> None:
+    leader = Leader(world := cluster(slots=8))
+    submit(world, "ben", 9, needs=others)
+    leader.place()
+    submit(world, "anna", 3)
+    world.submit(owner="anna", needs=Needs(mine.memory_mib, 3_000, mine.limits))  # no node can run it
+    leader.place()
+    world.submit(owner="anna", needs=mine)
+    leader.place()
+    urgent = world.submit(owner="anna", needs=mine, priority=1)
+    leader.place()
+    for task_id in [one for one in running(world) if world.task(one).spec.owner == "ben"]:
+        leader.end(task_id, 0)
+        leader.place()
+    assert urgent in running(world)
+    leader.end(urgent, 0)
+    leader.place()
+    assert "ben" in slots_of(world)
+
+
 def test_what_is_kept_for_a_large_task_stays_so_whoever_is_next() -> None:
     leader = Leader(world := cluster(slots=6))
     submit(world, "anna", 3)
