@@ -50,6 +50,7 @@ class ChunkCore(Generic[C]):
         self._window = max_open if self._is_fixed else self._width
         # The time of a call in the last tasks. The shortest counts, because a busy machine interrupts some of them.
         self._call_s: deque[float] = deque(maxlen=6)
+        self._is_measuring = True  # until the first calls have ended, or `HOLD_S` has passed
         self._open = 0  # tasks that have not ended
         self._suspects: list[C] = []  # the calls of chunks that have crashed or failed
 
@@ -59,15 +60,16 @@ class ChunkCore(Generic[C]):
         needed = 1 if self.is_complete or self._size == 1 else self._size * self._width
         return self._open < self._window and len(self.waiting) >= needed
 
-    def take(self, now_s: float, *, are_accepted: bool) -> list[list[C]]:
+    def take(self, now_s: float, *, is_reached: bool) -> list[list[C]]:
         """Return the chunks to send now. Call `on_ended` for each of them.
 
         Args:
-            are_accepted: whether the cluster has the tasks that were sent. If not, more would only wait here.
+            is_reached: whether the cluster has accepted a task. Until then, more tasks would only wait here.
         """
         is_due = now_s >= self.due_s and not self._is_fixed
-        if is_due and are_accepted:
-            self._window = min(2 * self._window, self._max_open)
+        if is_due and is_reached:
+            self._is_measuring = False
+            self._window = min(2 * max(self._window, self._width), self._max_open)
         if now_s >= self.due_s or self.due_s == math.inf:
             self.due_s = now_s + HOLD_S
         chunks, self._suspects = [[call] for call in self._suspects], []
@@ -76,7 +78,9 @@ class ChunkCore(Generic[C]):
         while self.is_ready or (is_due and self.waiting and self._open < self._window):
             calls = [self.waiting.popleft() for _ in range(min(self._size * self._width, len(self.waiting)))]
             count = min(self._width, len(calls))
-            chunks += [calls[first::count] for first in range(count)]
+            # Calls often get slower towards the end. So the chunks with the last ones go first, and get the free slots.
+            order = range(count) if count == len(calls) else reversed(range(len(calls) - count, len(calls)))
+            chunks += [calls[position % count :: count] for position in order]
             self._open += count
         return chunks
 
@@ -97,4 +101,6 @@ class ChunkCore(Generic[C]):
             self._call_s.append(max(took_s / ran_count, CHUNK_S / MAX_SIZE))
             self._size = max(1, int(CHUNK_S / min(self._call_s)))
             if self._size > 1:
-                self._window = min(WINDOW, self._max_open)
+                # Let the first calls end. Otherwise, some slots would get two chunks while others soon have none.
+                self._window = 1 if self._is_measuring and self._open else min(WINDOW, self._max_open)
+        self._is_measuring &= self._open > 0

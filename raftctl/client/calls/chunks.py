@@ -75,7 +75,8 @@ class Chunks:
         self._core = ChunkCore[Member](size, max_open)
         self._is_woken = False  # whether the event loop is going to run `_send`
         self._timer: asyncio.TimerHandle | None = None
-        self._latest: Future[Any] | None = None  # the task that was sent last, until it ends
+        self._is_reached = False  # whether the cluster has accepted a task
+        self._latest: Future[Any] | None = None  # the task that was sent last, until a task ends
         self._lost: BaseException | None = None  # why no further task can be sent
 
     def member(self, args: tuple[Any, ...]) -> Member | None:
@@ -107,9 +108,8 @@ class Chunks:
     def _send(self) -> None:
         self._is_woken = False
         loop = asyncio.get_running_loop()
-        for members in self._core.take(
-            loop.time(), are_accepted=self._latest is None or bool(self._latest.task_id)
-        ):
+        self._is_reached |= self._latest is not None and self._latest.task_id is not None
+        for members in self._core.take(loop.time(), is_reached=self._is_reached):
             self._start(members)
         if self._timer is not None:
             self._timer.cancel()
@@ -136,8 +136,7 @@ class Chunks:
 
     def _ended(self, task: concurrent.futures.Future[Any], members: list[Member]) -> None:
         assert isinstance(task, Future)
-        if task is self._latest:
-            self._latest = None
+        self._is_reached, self._latest = True, None
         error = task.error
         if isinstance(error, _LOST) and not isinstance(error.__cause__, pickling.RemoteTraceback):
             self._lost = error

@@ -33,7 +33,7 @@ def play(calls_s: Sequence[float], slots: int, max_open: int = 10_000) -> tuple[
     tasks: list[list[int]] = []
     now_s = 0.0
     while True:
-        queue += core.take(now_s, are_accepted=True)
+        queue += core.take(now_s, is_reached=True)
         while queue and len(running) < min(slots, max_open):
             rest, ran, took_s = queue.popleft(), [], 0.0
             while rest and took_s <= LIMIT_S:
@@ -79,40 +79,48 @@ def test_each_call_runs_once(stretches: list[tuple[float, int]], max_open: int) 
 
 def test_if_the_first_calls_do_not_end_the_rest_goes_out_singly() -> None:
     core = core_with(1000)
-    sent = core.take(0.0, are_accepted=True)
+    sent = core.take(0.0, is_reached=True)
     assert len(sent) == WIDTH
-    assert not core.take(0.99 * HOLD_S, are_accepted=True)
-    assert not core.take(HOLD_S, are_accepted=False), "they would wait in the client anyway"
+    assert not core.take(0.99 * HOLD_S, is_reached=True)
+    assert not core.take(HOLD_S, is_reached=False), "they would wait in the client anyway"
     for _ in range(5):
-        sent += core.take(core.due_s, are_accepted=True)
+        sent += core.take(core.due_s, is_reached=True)
     assert sent == [[call] for call in range(1000)]
+
+
+def test_the_first_chunks_find_all_slots_free_and_have_the_last_calls() -> None:
+    core = core_with(218)
+    for _ in core.take(0.0, is_reached=True):
+        assert not core.take(0.0, is_reached=True)
+        core.on_ended(1, QUICK_S)
+    assert {chunk[-1] for chunk in core.take(0.0, is_reached=True)[:18]} == set(range(200, 218))
 
 
 def test_quick_calls_stay_in_chunks_while_the_cluster_is_silent() -> None:
     core = core_with(100_000)
-    core.take(0.0, are_accepted=True)
+    core.take(0.0, is_reached=True)
     core.on_ended(1, QUICK_S)
     core.on_ended(1, 1.0)  # the machine was busy
-    sent = [chunk for _ in range(10) for chunk in core.take(core.due_s, are_accepted=True)]
+    sent = [chunk for _ in range(10) for chunk in core.take(core.due_s, is_reached=True)]
     assert min(map(len, sent)) > 1
 
 
 def test_calls_do_not_wait_long_for_an_input_that_comes_slowly() -> None:
     core = ChunkCore[int](None, 10_000)
     core.waiting.append(0)
-    assert core.take(0.0, are_accepted=True) == [[0]]
+    assert core.take(0.0, is_reached=True) == [[0]]
     core.on_ended(1, QUICK_S)
     core.waiting.append(1)
-    assert not core.take(0.01, are_accepted=True)
-    assert core.take(HOLD_S, are_accepted=True) == [[1]]
+    assert not core.take(0.01, is_reached=True)
+    assert core.take(HOLD_S, is_reached=True) == [[1]]
 
 
 @pytest.mark.parametrize("size", [None, 50])
 def test_the_calls_of_a_chunk_that_has_crashed_go_out_singly(size: int | None) -> None:
     core = core_with(1000, size)
-    sent = core.take(0.0, are_accepted=True)
+    sent = core.take(0.0, is_reached=True)
     core.on_ended(1, QUICK_S)
-    chunk = (sent + core.take(0.0, are_accepted=True))[-1]
+    chunk = (sent + core.take(HOLD_S, is_reached=True))[-1]
     assert len(chunk) > 1
     core.on_ended(0, 0.0, chunk)
-    assert core.take(0.0, are_accepted=True) == [[call] for call in chunk]
+    assert core.take(HOLD_S, is_reached=True) == [[call] for call in chunk]

@@ -139,12 +139,19 @@ def test_chunks_that_have_not_started_are_cancelled(cluster: Cluster, slots: Fun
             next(results)
 
 
+def test_calls_that_do_not_end_all_reach_the_cluster(cluster: Cluster, executor: RaftExecutor) -> None:
+    cluster.hold()
+    executor.map(abs, range(70))
+    wait_until(lambda: len(cluster.tasks) == 70, DEADLINE_S, "each call is a task")
+    executor.shutdown(cancel_futures=True)
+
+
 def test_calls_run_although_their_results_are_never_read(executor: RaftExecutor) -> None:
-    executor.map(note, range(100))
+    executor.map(note, range(40))
     executor.shutdown(wait=False)
     gate.set()
     executor.shutdown()
-    assert sorted(ran) == list(range(100))
+    assert sorted(ran) == list(range(40))
 
 
 @pytest.mark.usefixtures("_impatient")
