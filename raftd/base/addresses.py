@@ -1,4 +1,4 @@
-"""The addresses and ports of nodes."""
+"""The addresses and ports of nodes, and the names of their GPUs."""
 
 from __future__ import annotations
 
@@ -12,6 +12,9 @@ MAX_PORT = 65_535
 MAX_TEXT_CHARS = 256
 """The limit for addresses and labels in ``raftd.scheduler.nodes``. It is checked here too, because otherwise the node
 would start and every leader would refuse it."""
+
+GPU_NAME = re.compile(r"0|[1-9][0-9]{0,3}|(GPU|MIG)-[\w/-]+", re.ASCII)
+"""The number or the UUID of a GPU, in ``CUDA_VISIBLE_DEVICES`` and in the label ``gpus``."""
 
 _ADDRESS = r"(\[(?P<v6>[0-9A-Fa-f:.%]+)\]|(?P<host>[^\s\x00-\x1f:\[\]]+)):(?P<port>[0-9]{1,5})"
 

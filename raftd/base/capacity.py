@@ -13,7 +13,7 @@ from collections.abc import Iterator, Mapping
 from itertools import takewhile
 from pathlib import Path
 
-from raftd.base.addresses import MAX_TEXT_CHARS
+from raftd.base.addresses import GPU_NAME, MAX_TEXT_CHARS
 
 NVIDIA, AMD = "CUDA_VISIBLE_DEVICES", "ROCR_VISIBLE_DEVICES"
 
@@ -26,7 +26,6 @@ _DRIVERS = {
 """The commands that print a line for each GPU. It begins with ``0`` or ``card0``."""
 
 _JOB_IDS = ("SLURM_JOB_ID", "PBS_JOBID", "LSB_JOBID")
-_GPU_NAME = re.compile(r"0|[1-9][0-9]{0,3}|(GPU|MIG)-[\w/-]+", re.ASCII)
 
 
 def cores(root: Path = Path("/")) -> int:
@@ -65,7 +64,7 @@ def gpus() -> tuple[str, ...]:
     variable = gpu_variable()
     if variable in os.environ:
         # Like the drivers, ignore the list from its first invalid name on, such as -1 or Slurm's NoDevFiles.
-        names = takewhile(_GPU_NAME.fullmatch, map(str.strip, os.environ[variable].split(",")))
+        names = takewhile(GPU_NAME.fullmatch, map(str.strip, os.environ[variable].split(",")))
         return tuple(dict.fromkeys(names))
     if any(name in os.environ for name in _JOB_IDS):
         return ()  # an allocation with GPUs has the variable; the driver would list those of other jobs

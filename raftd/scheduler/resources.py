@@ -9,6 +9,7 @@ import re
 from collections.abc import Iterable, Mapping
 from math import ceil
 
+from raftd.base.addresses import GPU_NAME
 from raftd.errors import InvalidRequest
 from raftd.scheduler.model import WHOLE_GPU, Needs
 
@@ -109,8 +110,7 @@ def parse_gpus(text: str) -> tuple[str, ...]:
         InvalidRequest: a name is invalid, or is there twice.
     """
     names = tuple(text.split(",")) if text else ()
-    are_valid = all(re.fullmatch(r"0|[1-9][0-9]{0,3}|(GPU|MIG)-[\w/-]+", name, re.ASCII) for name in names)
-    if not are_valid or len(set(names)) < len(names):
+    if not all(map(GPU_NAME.fullmatch, names)) or len(set(names)) < len(names):
         raise InvalidRequest(f"{text!r} is not a list of different GPUs, by their numbers or UUIDs", "0,1")
     return names
 
@@ -125,4 +125,7 @@ def check_labels(labels: Iterable[tuple[str, str]]) -> None:
                 parse_gpus(value)
         except InvalidRequest as error:
             example = "mem=64G" if name == MEMORY_LABEL else "gpus=0,1 for two GPUs, or gpus= for none"
-            raise InvalidRequest(f"the label {name} is invalid: {error.message}", example) from None
+            raise InvalidRequest(
+                f"the label {name} is invalid: {error.message}",
+                f"{example}; give a label of your own another name",
+            ) from None
