@@ -12,6 +12,7 @@ from raftctl.discovery.cluster_record import ClusterRecord
 from raftd.base import capacity
 from raftd.base.config import labels_in
 from raftd.base.reading import decode, read_small
+from raftd.errors import InvalidRequest
 from raftd.scheduler import resources
 from raftd.scheduler.resources import GPUS_LABEL, MEMORY_LABEL
 
@@ -48,7 +49,7 @@ def node_labels(
     given = labels_in(directory.config_file) if record.options.config is not None else {}
     down = {name for name in record.names if directory.running(name) is None}
     before = None if down == set(record.names) else _read(directory)
-    shares = divide(before or Shares(_whole(given), {}), record, down, starting)
+    shares = divide(before or Shares(_whole(given, directory), {}), record, down, starting)
     if shares != before:
         write_json(directory.shares_file, shares)
     return {
@@ -92,8 +93,13 @@ def _read(directory: ClusterDirectory) -> Shares | None:
         raise BrokenState(problem, f"raftctl cluster restart {directory.name}") from None
 
 
-def _whole(given: Mapping[str, str]) -> Share:
+def _whole(given: Mapping[str, str], directory: ClusterDirectory) -> Share:
     labels = capacity.with_offers(given)
-    resources.check_labels(labels.items())
+    try:
+        resources.check_labels(labels.items())
+    except InvalidRequest as error:  # earlier versions accepted any value
+        raise InvalidRequest(
+            f"{error.message} (in {directory.config_file}, the copy of --config)", error.try_
+        ) from None
     memory_mib = resources.parse_memory_mib(labels[MEMORY_LABEL])
     return Share(memory_mib, resources.parse_gpus(labels.get(GPUS_LABEL, "")))

@@ -12,6 +12,7 @@ from raftctl.discovery.cluster_files import BrokenState, ClusterDirectory
 from raftctl.discovery.cluster_record import ClusterOptions, ClusterRecord, NodeRecord
 from raftctl.discovery.process import identify
 from raftd.base import capacity
+from raftd.errors import InvalidRequest
 
 WHOLE = Share(9000, ("0", "1", "2", "3"))
 NAMES = ("n1", "n2", "n3")
@@ -91,3 +92,6 @@ def test_the_labels_of_the_settings_file_are_kept_or_divided(
     directory.config_file.write_text('labels = { zone = "a", mem = "8G", gpus = "5,6" }')
     record = replace(stopped, options=ClusterOptions(config="digest"))
     assert node_labels(directory, record, record.names)["n2"] == {"zone": "a", "mem": "2048M", "gpus": "6"}
+    directory.config_file.write_text('labels = { mem = "high" }')
+    with pytest.raises(InvalidRequest, match=directory.config_file.name):
+        node_labels(directory, record, record.names)
