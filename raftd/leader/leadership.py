@@ -52,7 +52,7 @@ rest, each log entry would be followed by a plan that looks at all of them, and 
 """
 
 MIN_REST_MS = 4
-"""A shorter rest is left out."""
+"""A shorter rest is left out. While plans need a rest, tasks do not start in the entry that creates them."""
 
 CALENDAR_CHECK_MS = 100
 """Look at the schedules at most this often. There is a plan after each log entry."""
@@ -173,7 +173,7 @@ class Leadership:
 
     def extra_commands(self, batch: Sequence[Command]) -> Sequence[Command]:
         """Return commands that start tasks in the same entry that creates them (``planner.place_new_tasks``)."""
-        if not self.leases.active or self._is_resting:
+        if not self.leases.active or self.last_plan.wasted_looks >= MIN_REST_MS * LOOKS_PER_REST_MS:
             return ()
         view = PlanningView(self._member.state, self._in_flight, last=self.last_plan)
         observations, now_ms = Observations(silent=self._silent()), self._member.cluster_clock.now_ms()

@@ -46,7 +46,7 @@ from raftd.scheduler.model import (
 from raftd.scheduler.placement import Held, Ranking
 from raftd.scheduler.reservations import ReservableSlots
 from raftd.scheduler.state import State
-from raftd.scheduler.turns import LastPlan, Turns, queues_to_plan
+from raftd.scheduler.turns import MAX_LOOKS, LastPlan, Turns, queues_to_plan
 
 MAX_COMMANDS = 512
 """The maximum number of commands of one plan. The next plan continues with the rest."""
@@ -57,7 +57,8 @@ MAX_PLACEMENTS = 128
 MIN_NODES = 4
 """A plan spreads short tasks over at least this many nodes (``_most_nodes``)."""
 
-_LOOKS_FOR_A_PLACEMENT = 8
+_LOOKS_FOR_A_PLACEMENT = 8  # about this many are needed, and so are not wasted
+_LOOKS_FOR_A_CLASS = 2  # a class in a plan takes about as long as this many looks at a node
 
 RUN_TIMEOUT_GRACE_MS = 10_000
 """The executor enforces run timeouts. If an attempt still runs this long after its timeout, the leader stops it."""
@@ -373,7 +374,11 @@ def _placements(
     skipped = in_flight.tasks | in_flight.expiring | expiring
     turns = Turns(state, queues, skipped, _pending(state, in_flight.nodes), last)
     reserving: set[TaskClass] = set()
+    without_room: list[TaskClass] = []
+    wasted, looks = dict.fromkeys(turns.slots.used, 0), 0
     for task, wanted in turns:
+        if wasted[wanted.owner] > MAX_LOOKS:
+            continue
         command = None if wanted in reserving else _place(view, ranking, task, wanted)
         if command is None and reservable is not None and reservable.accepts(task):
             reserving.add(wanted)
@@ -383,14 +388,21 @@ def _placements(
             if turns.largest_owners and ranking.is_shut_out(wanted):
                 turns.put_first(task)
             _make_way(ranking, reservable, task, wanted, has_most=wanted.owner in turns.largest_owners)
-        if command is not None:
+        before, looks = looks, ranking.looks + (0 if reservable is None else reservable.looks)
+        wasted[wanted.owner] += looks - before - (0 if command is None else _LOOKS_FOR_A_PLACEMENT)
+        if command is None:
+            without_room.append(wanted)
+        else:
             commands.append(command)
             turns.placed(wanted)
             if len(commands) == limit:
                 break
     last.slot_turns, last.gpu_turns = turns.slots.last_turns, turns.gpus.last_turns
-    last.number += 1
-    last.wasted_looks = len(queues) + ranking.looks - _LOOKS_FOR_A_PLACEMENT * len(commands)
+    last.passed = frozenset(
+        [one for one in (*last.passed, *without_room) if wasted.get(one.owner, 0) > MAX_LOOKS]
+    )
+    last.number += not last.passed
+    last.wasted_looks = _LOOKS_FOR_A_CLASS * len(queues) + sum(wasted.values())
     holders = [one.task_id for one in ranking.held.values() if one.is_partial or one.task_id in last.holders]
     last.holders = (*holders, *[task.id for task in turns.first.values()])
     return commands
@@ -500,7 +512,7 @@ def place_new_tasks(
         if array is not None:
             count = min(array.size, array.max_running or array.size, state.settings.max_array)
         for offset in range(min(count, MAX_COMMANDS - len(commands))):
-            place = ranking.take(wanted)
+            place = ranking.take(wanted) if ranking.looks <= MAX_LOOKS else None
             if place is None:
                 break
             commands.append(OccupyNew(position, offset, *place))

@@ -95,6 +95,7 @@ class ReservableSlots:
 
     Attributes:
         run_times: recent run times by task kind.
+        looks: how often the current plan has looked at a slot.
     """
 
     def __init__(self, names: Iterable[str] = ()) -> None:
@@ -104,6 +105,7 @@ class ReservableSlots:
         self._places: dict[str, tuple[Kinds, list[Place]]] = {}
         self._ranked: dict[Kinds, OrderedKeys[Place]] = {}
         # These collections are valid for the current plan only.
+        self.looks = 0
         self._excluded: AbstractSet[str] = frozenset()
         self._closed: set[str] = set()
         self._closed_owners: set[str] = set()
@@ -142,7 +144,7 @@ class ReservableSlots:
             excluded: names of nodes on which nothing may be placed.
         """
         self._state, self._now_ms = state, now_ms
-        self._excluded = excluded
+        self._excluded, self.looks = excluded, 0
         self._closed.clear()
         self._closed_owners.clear()
         touched, self._touched = self._touched, {}
@@ -262,6 +264,7 @@ class ReservableSlots:
         for place in self._ranked[kinds]:
             _, name, slot = place
             node = state.nodes[name]
+            self.looks += 1
             if _overdue(state, node, slot, self._now_ms):
                 overdue.append(place)
             elif (

@@ -20,6 +20,9 @@ from raftd.scheduler.state import State
 MAX_CLASSES = 1_000
 """One plan looks at this many classes of each owner at most."""
 
+MAX_LOOKS = 5_000
+"""After this many looks at nodes and slots for one owner, a plan leaves that owner's other classes to the next plan."""
+
 
 @dataclass(slots=True)
 class LastPlan:
@@ -31,7 +34,8 @@ class LastPlan:
             follow the tasks of ``Turns.put_first``.
         slot_turns, gpu_turns: for the owners who wait, the number of their last turn. Without this, the owner with
             the oldest tasks would always get the only GPU of a cluster.
-        number: how many plans have looked at the queue.
+        number: how many plans have looked at all of their classes.
+        passed: the classes without room that the next plan leaves out, so that it gets further (``MAX_LOOKS``).
         wasted_looks: about how many classes and nodes the last plan has looked at without placing a task.
     """
 
@@ -39,6 +43,7 @@ class LastPlan:
     slot_turns: dict[str, int] = field(default_factory=dict)
     gpu_turns: dict[str, int] = field(default_factory=dict)
     number: int = 0
+    passed: frozenset[TaskClass] = frozenset()
     wasted_looks: int = 0
 
 
@@ -49,12 +54,14 @@ def queues_to_plan(state: State, last: LastPlan) -> dict[TaskClass, Iterable[int
     start in another order, but those of the other owners are in every plan.
     """
     queue = state.indexes.queue
-    if len(queue) <= MAX_CLASSES:
+    if len(queue) <= MAX_CLASSES and not last.passed:
         return {**queue}
     chosen = [class_of(task.spec) for task in map(state.tasks.get, last.holders) if task]
     for classes in state.indexes.classes.values():
         start = last.number % -(-len(classes) // MAX_CLASSES) * MAX_CLASSES
-        chosen += islice(classes, start, start + MAX_CLASSES)
+        chosen += [
+            wanted for wanted in islice(classes, start, start + MAX_CLASSES) if wanted not in last.passed
+        ]
     return {wanted: queue[wanted] for wanted in chosen if wanted in queue}
 
 

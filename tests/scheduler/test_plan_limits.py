@@ -6,7 +6,7 @@ from collections import Counter
 
 import pytest
 
-from raftd.scheduler import turns
+from raftd.scheduler import planner, turns
 from raftd.scheduler.commands import Command, Expire, Occupy
 from raftd.scheduler.model import ArraySpec, TaskSpec
 from raftd.scheduler.planner import MAX_COMMANDS, MAX_PLACEMENTS, Observations, PlanningView, place_new_tasks
@@ -107,5 +107,33 @@ def test_one_owner_with_very_many_classes_delays_no_other_owner(monkeypatch: pyt
         leader.applied(*commands)
         placed += [command.task_id for command in commands if isinstance(command, Occupy)]
         assert other in placed
-        assert world.last_plan.wasted_looks < 20
+        assert world.last_plan.wasted_looks < 30
+    assert own in placed, "each class gets its turn"
+
+
+@pytest.mark.parametrize(
+    "specs",
+    [
+        [TaskSpec("noop", slots=2 + number, owner="eve") for number in range(30)],
+        [TaskSpec("noop", require=(("rack", str(number)),), owner="eve") for number in range(30)],
+    ],
+    ids=["nodes", "reservable slots"],
+)
+def test_a_plan_does_not_look_everywhere_for_each_class(
+    specs: list[TaskSpec], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(planner, "MAX_LOOKS", 100)
+    world, leader = farm(30, slots=1)
+    submit_short(world, 30)
+    leader.place()
+    world.apply(*[submission(f"many{number}", spec) for number, spec in enumerate(specs)])
+    own = world.submit(owner="eve")
+    placed: list[int] = []
+    for _ in range(20):
+        other = world.submit(owner="anna")
+        commands = leader.plan()
+        leader.applied(*commands)
+        placed += [command.task_id for command in commands if isinstance(command, Occupy)]
+        assert other in placed
+        assert world.last_plan.wasted_looks < 300
     assert own in placed, "each class gets its turn"
