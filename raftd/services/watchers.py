@@ -64,6 +64,8 @@ class Watchers:
             await asyncio.sleep(min(self._pausing * PAUSE_S, MAX_PAUSE_S))
         finally:
             self._pausing -= 1
+            if not self._pausing:  # usually all watches have sent these changes
+                self._encoded, self._kept_bytes = {}, 0
 
     def _encode(self, change: Changed, is_hidden: bool, dates: Dates) -> tuple[Changed, bytes]:
         if self._kept_bytes > _KEPT_BYTES:

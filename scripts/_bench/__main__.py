@@ -7,16 +7,18 @@ import os
 import sys
 import tempfile
 
-from scripts._bench import clusters, overload, peers, pool, release, state
+from scripts._bench import clusters, leader, overload, peers, pool, release, state, steady
 
 MEASUREMENTS = {
     one.__name__: one
     for one in (
         *(clusters.start, clusters.failover, clusters.idle, clusters.growth, clusters.render),
         *(state.placement, state.classes, state.snapshot, state.memory),
+        *(leader.workers, leader.thousand, leader.watchers, leader.labels, leader.restart),
         overload.overload,
         pool.pool,
         release.release,
+        steady.steady,
     )
 }
 
@@ -28,7 +30,7 @@ def main() -> None:
         prog="scripts/bench",
         formatter_class=argparse.RawDescriptionHelpFormatter,
         description="Measure how fast the project is on this machine. No running cluster is used or changed.\n"
-        f"Without a NAME, all of these run:\n{names}\n\n"
+        f"Without a NAME, all of these run, except the last:\n{names}\n\n"
         "`scripts/bench peers` compares the project with other systems, and writes docs/performance.md.\n"
         "`raftctl bench` measures a cluster that is already running.",
     )
@@ -44,7 +46,7 @@ def main() -> None:
         os.environ["XDG_STATE_HOME"] = home
         for name in [name for name in os.environ if name.startswith("RAFTCTL_")]:
             del os.environ[name]
-        for name in asked.names or MEASUREMENTS:
+        for name in asked.names or list(MEASUREMENTS)[:-1]:
             MEASUREMENTS[name]()
 
 

@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import asyncio
 import json
-import os
 import subprocess
 import sys
 import tempfile
@@ -197,12 +196,11 @@ def restart(arrays: int = 99) -> None:
                 await client.submit(Submission("noop", array=ArrayRange(1, 10_000)))
 
     def start() -> None:
-        raftctl("cluster", "up", "--no-wait", "-q")
+        raftctl("node", "start", "n1", "--timeout", "5m", "-q")
         raftctl("submit", "noop", "--timeout", "5m")
 
     def kill_and_start(how: str) -> None:
-        os.kill(json.loads(raftctl("node", "list", "-o", "json"))[0]["pid"], 9)
-        raftctl("cluster", "down", "-q")
+        raftctl("kill", "n1", "-q")
         took_s = seconds(start)
         used_s = cpu_ms([json.loads(raftctl("node", "list", "-o", "json"))[0]["pid"]]) / 1000
         figure(f"restart with {arrays * 10_000:,} pending tasks", f"{took_s:.1f} s, CPU {used_s:.1f} s", how)

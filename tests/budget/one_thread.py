@@ -78,21 +78,27 @@ def _replace_clocks(selector: _Selector) -> None:
 
 
 def _replace_storage_threads(loop: asyncio.AbstractEventLoop) -> None:
-    submit = StorageThread.submit
-
     def write(storage: StorageThread) -> None:
         while storage.has_queued and (group := storage._next_group()) is not None:
             storage._write_or_put_back(group)
 
-    def submit_and_write(storage: StorageThread, *args: Any, **kwargs: Any) -> None:
-        if not storage.has_queued:
-            loop.call_later(FSYNC_S, write, storage)
-        submit(storage, *args, **kwargs)
+    def and_write(queue: Callable[..., None]) -> Callable[..., None]:
+        def queue_and_write(storage: StorageThread, *args: Any, **kwargs: Any) -> None:
+            if not storage.has_queued:
+                loop.call_later(FSYNC_S, write, storage)
+            queue(storage, *args, **kwargs)
+
+        return queue_and_write
 
     def start(storage: StorageThread) -> None:
         storage._clock = time.perf_counter
 
-    replace(StorageThread, start=start, submit=submit_and_write)
+    replace(
+        StorageThread,
+        start=start,
+        submit=and_write(StorageThread.submit),
+        compact=and_write(StorageThread.compact),
+    )
 
 
 def _replace_client_threads(loop: asyncio.AbstractEventLoop) -> None:

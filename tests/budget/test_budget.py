@@ -2,12 +2,31 @@
 
 from __future__ import annotations
 
+import os
+import subprocess
+import sys
+from pathlib import Path
+
 import pytest
 
-from tests.budget import figures
+from tests.budget import figures, growth
 
 
 @pytest.mark.timeout(600)  # a failure, or another version of Python, needs a second count
 def test_no_work_exceeds_its_budget() -> None:
     if report := figures.excess(figures.count(), figures.read_budget()):
         pytest.fail(report, pytrace=False)
+
+
+@pytest.mark.nightly
+@pytest.mark.timeout(900)
+def test_nodes_keep_nothing_for_each_task_once_their_limits_are_reached(tmp_path: Path) -> None:
+    rounds = 8
+    command, env = (
+        (sys.executable, "-m", growth.__name__, str(rounds)),
+        {**os.environ, "PYTHONPATH": str(figures.ROOT)},
+    )
+    printed = subprocess.run(command, env=env, cwd=tmp_path, stdout=subprocess.PIPE, check=True).stdout
+    objects = [int(line) for line in printed.split()]
+    # The number varies by some hundreds. One object for each task, on only one of the nodes, would add 1,000.
+    assert objects[-1] - objects[2] < (rounds - 3) * growth.TASKS_IN_A_ROUND / 2, objects

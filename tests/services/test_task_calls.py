@@ -606,11 +606,10 @@ def test_a_change_is_encoded_once_for_all_who_watch(tmp_path: Path, monkeypatch:
         async with served_cluster(tmp_path, 1) as served:
             leader, executor = await ready(served)
             await executor.detach()
-            watches = [leader.stub.Watch(pb.WatchRequest()) for _ in range(10)]
-            for watch in watches:
-                await watch.read()
             for number in range(5):
                 await submit(leader, a_task(f"r{number}"))
+            request = pb.WatchRequest(from_index=1, to_index=leader.member.state.applied_index)
+            watches = [leader.stub.Watch(request) for _ in range(10)]
             for watch in watches:
                 changes = [one for response in await changes_of(watch, 5) for one in response.changes]
                 assert [one.task.task_id for one in changes if one.HasField("task")] == [

@@ -1,0 +1,47 @@
+"""A simulated cluster under a steady load. As a program, this prints its number of Python objects after each round.
+
+Everything that a node keeps for a while has a small limit here, so that the first rounds reach all limits.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import gc
+import os
+import sys
+from functools import partial
+
+from raftd.app import member_server
+from raftd.base.config import Config
+from raftd.node.history import History
+from raftd.output import batches, streams
+from raftd.scheduler import tables
+from tests.budget import one_thread, works
+
+TASKS_IN_A_ROUND = 200
+ROUND_S = 70
+
+
+class SteadyLoad(works.Works):
+    def run(self, rounds: int) -> None:
+        self._client.admin.set_settings({"tasks_kept": 20, "request_retention_ms": 60_000})
+        for _ in range(rounds):
+            for _ in range(TASKS_IN_A_ROUND // 2):
+                self.program(1)
+                self.call(1)
+                self._loop.run_until_complete(asyncio.sleep(2 * ROUND_S / TASKS_IN_A_ROUND))
+            gc.collect()
+            print(sys.getallocatedblocks(), flush=True)
+
+
+if __name__ == "__main__":
+    one_thread.replace(one_thread, LIMIT_S=86_400)
+    one_thread.replace(tables, _PLAIN_PENDING=20)
+    one_thread.replace(works, Config=partial(Config, snapshot_entries=20, kept_entries=5))
+    one_thread.replace(member_server, History=partial(History, 20))
+    for store in (streams.OutputStore, batches.CopyStore):
+        defaults = store.__init__.__defaults__ or ()
+        store.__init__.__defaults__ = tuple(20 if one == streams.KEPT_COUNT else one for one in defaults)
+    load = SteadyLoad()
+    load.run(int(sys.argv[1]))
+    os._exit(0)  # the replaced parts cannot stop
