@@ -11,7 +11,7 @@ from collections.abc import Iterable, Iterator, Mapping
 from collections.abc import Set as AbstractSet
 from dataclasses import dataclass, field
 from heapq import heapify, heappop, heapreplace
-from itertools import islice
+from itertools import chain, islice
 
 from raftd.scheduler.indexes import TaskClass, class_of, task_of
 from raftd.scheduler.model import Task, TaskSpec, TaskState
@@ -20,6 +20,9 @@ from raftd.scheduler.state import State
 MAX_CLASSES = 1_000
 """One plan looks at this many classes of each owner at most."""
 
+MAX_LOOKS = 5_000
+"""After this many looks at nodes and slots for one owner, a plan leaves that owner's other classes to the next plan."""
+
 
 @dataclass(slots=True)
 class LastPlan:
@@ -27,10 +30,12 @@ class LastPlan:
 
     Attributes:
         holders: ids of the tasks for which a part of what they need is kept free. They come before all other tasks.
-            Otherwise each task that ends there would make its owner the next one, who would take that part.
+            Otherwise each task that ends there would make its owner the next one, who would take that part. Then
+            follow the tasks of ``Turns.put_first``.
         slot_turns, gpu_turns: for the owners who wait, the number of their last turn. Without this, the owner with
             the oldest tasks would always get the only GPU of a cluster.
-        number: how many plans have looked at the queue.
+        number: how many plans have looked at all of their classes.
+        passed: the classes without room that the next plan leaves out, so that it gets further (``MAX_LOOKS``).
         wasted_looks: about how many classes and nodes the last plan has looked at without placing a task.
     """
 
@@ -38,6 +43,7 @@ class LastPlan:
     slot_turns: dict[str, int] = field(default_factory=dict)
     gpu_turns: dict[str, int] = field(default_factory=dict)
     number: int = 0
+    passed: frozenset[TaskClass] = frozenset()
     wasted_looks: int = 0
 
 
@@ -48,12 +54,14 @@ def queues_to_plan(state: State, last: LastPlan) -> dict[TaskClass, Iterable[int
     start in another order, but those of the other owners are in every plan.
     """
     queue = state.indexes.queue
-    if len(queue) <= MAX_CLASSES:
+    if len(queue) <= MAX_CLASSES and not last.passed:
         return {**queue}
     chosen = [class_of(task.spec) for task in map(state.tasks.get, last.holders) if task]
     for classes in state.indexes.classes.values():
         start = last.number % -(-len(classes) // MAX_CLASSES) * MAX_CLASSES
-        chosen += islice(classes, start, start + MAX_CLASSES)
+        chosen += [
+            wanted for wanted in islice(classes, start, start + MAX_CLASSES) if wanted not in last.passed
+        ]
     return {wanted: queue[wanted] for wanted in chosen if wanted in queue}
 
 
@@ -127,6 +135,7 @@ class Turns:
 
     Attributes:
         largest_owners: if several owners wait, those of them who occupy the most slots when the plan begins.
+        first: the tasks of ``put_first``.
     """
 
     def __init__(
@@ -145,34 +154,33 @@ class Turns:
         heads = self._heads
         self.slots = _Owners(heads, heads, last.slot_turns)
         self.gpus = _Owners(filter(_milli_gpus, heads), heads, last.gpu_turns)
-        self._holders: dict[int, TaskClass] = {}
+        self._holders: dict[TaskClass, None] = {}  # the task that is first in such a class now gets the turn
+        self.first: dict[object, Task] = {}
         self.largest_owners: set[str] = set()
         if len(self.slots.used) > 1:
             for task in filter(None, map(state.tasks.get, last.holders)):
                 wanted = class_of(task.spec)
                 if wanted in heads and task.id not in skipped and task.state is TaskState.PENDING:
-                    self._holders[task.id] = wanted
+                    self._holders[wanted] = None
             self._count_used(placing)
             most = max(self.slots.used.values())
             self.largest_owners = {owner for owner, used in self.slots.used.items() if used == most}
 
     def __iter__(self) -> Iterator[tuple[Task, TaskClass]]:
-        tasks = self._state.tasks
-        yield from [(tasks[task_id], wanted) for task_id, wanted in self._holders.items()]
-        while (wanted := self._next_class()) is not None:
-            task_id = task_of(self._heads.pop(wanted))
-            if task_id in self._holders:
-                self._advance(wanted)
-            else:
-                yield tasks[task_id], wanted
+        for wanted in chain(self._holders, iter(self._next_class, None)):
+            yield self._state.tasks[task_of(self._heads.pop(wanted))], wanted
 
     def placed(self, wanted: TaskClass) -> None:
         """Count a task of this class for its owner, and go on with the next task of the class."""
         self.slots.give(wanted.owner, wanted.slots)
         if milli_gpus := _milli_gpus(wanted):
             self.gpus.give(wanted.owner, milli_gpus)
-        if wanted not in self._heads:
-            self._advance(wanted)
+        self._advance(wanted)
+
+    def put_first(self, task: Task) -> None:
+        """Let a task come first in the next plan, unless an earlier one of its owner has the same limits."""
+        key = task.spec.owner, task.spec.needs and task.spec.needs.limits
+        self.first[key] = min(self.first.get(key, task), task, key=self._state.indexes.queue_key)
 
     def _next_class(self) -> TaskClass | None:
         if len(self._heads) == 1:  # the usual case, which needs no heaps

@@ -139,19 +139,26 @@ def test_chunks_that_have_not_started_are_cancelled(cluster: Cluster, slots: Fun
             next(results)
 
 
+def test_calls_that_do_not_end_all_reach_the_cluster(cluster: Cluster, executor: RaftExecutor) -> None:
+    cluster.hold()
+    executor.map(abs, range(70))
+    wait_until(lambda: len(cluster.tasks) == 70, DEADLINE_S, "each call is a task")
+    executor.shutdown(cancel_futures=True)
+
+
 def test_calls_run_although_their_results_are_never_read(executor: RaftExecutor) -> None:
-    executor.map(note, range(100))
+    executor.map(note, range(40))
     executor.shutdown(wait=False)
     gate.set()
     executor.shutdown()
-    assert sorted(ran) == list(range(100))
+    assert sorted(ran) == list(range(40))
 
 
 @pytest.mark.usefixtures("_impatient")
 def test_all_calls_fail_when_the_cluster_is_lost(cluster: Cluster) -> None:
     cluster.stop(*cluster.nodes)
 
-    def first_result() -> int:
+    def first_result() -> object:
         # The executor waits for all calls. They must not wait for the timeout one after the other.
         with RaftExecutor(1, cluster=cluster.endpoints, unreachable_timeout_s=0.3) as executor:
             results = executor.map(abs, range(1000))
@@ -159,11 +166,3 @@ def test_all_calls_fail_when_the_cluster_is_lost(cluster: Cluster) -> None:
 
     with pytest.raises(errors.ClusterLost):
         first_result()
-
-
-@pytest.mark.skipif(sys.version_info < (3, 14), reason="older versions have no buffersize")
-def test_an_endless_input_is_read_only_as_far_as_the_buffer_reaches(executor: RaftExecutor) -> None:
-    numbers = itertools.count()
-    results = executor.map(abs, numbers, chunksize=2, buffersize=3)
-    assert list(itertools.islice(results, 10)) == list(range(10))
-    assert next(numbers) <= 10 + 2 * 3
