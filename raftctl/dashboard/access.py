@@ -6,12 +6,16 @@ be this server, too. Everything except the files of the page needs the token, in
 
 The token stands after the ``#`` of the address that ``raftctl dashboard`` prints. Browsers do not send this part, so
 it does not appear in any log.
+
+With ``--url``, the host and the origin of that one address count as this server, too. Headers such as
+``X-Forwarded-Host`` never count, because every sender can write them.
 """
 
 from __future__ import annotations
 
 import asyncio
 import secrets
+from urllib.parse import unquote, urlsplit
 
 from starlette.datastructures import Headers, MutableHeaders
 from starlette.responses import PlainTextResponse
@@ -25,6 +29,7 @@ SAFETY = {
     "img-src blob: data:; base-uri 'none'; form-action 'none'; frame-ancestors 'none'",
     "cross-origin-resource-policy": "same-origin",
     "referrer-policy": "no-referrer",
+    "x-accel-buffering": "no",  # otherwise nginx holds back the messages
     "x-content-type-options": "nosniff",
 }
 """The page runs only the scripts of this server, and talks only to it. A response can have its own policy instead.
@@ -40,14 +45,22 @@ class Access:
         app: handles the other requests.
         port: the port of the server.
         token: the secret that pages must send, except for the files below ``/page``.
+        url: another address of this server, as browsers write it, or empty. A proxy may keep its path or remove it.
 
     Attributes:
         is_used: set when a browser has asked for the page.
     """
 
-    def __init__(self, app: ASGIApp, port: int, token: str) -> None:
+    def __init__(self, app: ASGIApp, port: int, token: str, url: str = "") -> None:
         self._app = app
-        self._hosts = {f"127.0.0.1:{port}", f"localhost:{port}"}
+        self._origins = {host: {f"http://{host}"} for host in (f"127.0.0.1:{port}", f"localhost:{port}")}
+        """The origins that are accepted with each host."""
+        public = urlsplit(url)
+        self._prefix = unquote(public.path).rstrip("/")
+        if url:
+            self._origins.setdefault(public.netloc, set())
+            for origins in self._origins.values():  # a proxy may replace the host with our own
+                origins.add(f"{public.scheme}://{public.netloc}")
         self._token = token
         self.is_used = asyncio.Event()
 
@@ -64,6 +77,8 @@ class Access:
                     headers.setdefault(name, value)
             await send(message)
 
+        if scope["path"].startswith(f"{self._prefix}/"):
+            scope = {**scope, "path": scope["path"].removeprefix(self._prefix)}
         refusal = self._refusal(scope["path"], Headers(scope=scope))
         if refusal is None:
             self.is_used.set()
@@ -73,9 +88,9 @@ class Access:
     def _refusal(self, path: str, headers: Headers) -> str | None:
         """Return why a request is refused; None if it is allowed."""
         host, origin = headers.get("host", ""), headers.get("origin")
-        if host not in self._hosts:
-            return "This server answers only to its own address, which `raftctl dashboard` prints."
-        if origin is not None and origin != f"http://{host}":
+        if host not in self._origins:
+            return "This server answers only to the address that `raftctl dashboard` prints. To choose it, use --url."
+        if origin is not None and origin not in self._origins[host]:
             return "Other web sites cannot use this server."
         is_public = path == "/" or path.startswith("/page/")
         if not is_public and not secrets.compare_digest(

@@ -27,6 +27,7 @@ from raftctl.dashboard.attempts import COLUMNS, OUTCOME_NAMES, AttemptTable, Row
 from raftctl.dashboard.elections import Election, elections
 from raftctl.dashboard.logs import LogEnd, read_logs
 from raftctl.dashboard.state import cluster_state
+from raftctl.views.reasons import values_of
 
 POLL_S = 0.7
 COLLECT_S = 0.2
@@ -41,7 +42,6 @@ ATTEMPTS_KEPT = 100_000
 Otherwise a feed would keep the attempts of all tasks that the cluster has deleted.
 """
 FAILED_TASKS_KEPT = 1_000
-"""A page can retry this many failed tasks at once."""
 WAITING_TASKS_SHOWN = 20
 JOBS_SHOWN = 20
 MESSAGES_WAITING = 500
@@ -57,12 +57,18 @@ class Feed:
         client: the connection to the cluster.
         cluster: the name of the cluster on the pages.
         node_actions: what pages can do to the processes of nodes, such as ``kill``.
+        is_slow: whether the cluster was started with ``--slow``, to watch Raft.
+
+    Attributes:
+        reads: asks a follower.
     """
 
-    def __init__(self, client: AsyncClient, cluster: str, node_actions: Sequence[str] = ()) -> None:
+    def __init__(
+        self, client: AsyncClient, cluster: str, node_actions: Sequence[str] = (), *, is_slow: bool = False
+    ) -> None:
         self._client = client
-        self._reads = client.from_follower()
-        self._about = {"cluster": cluster, "node_actions": node_actions}
+        self.reads = client.from_follower()
+        self._about = {"cluster": cluster, "node_actions": node_actions, "slow": is_slow}
         self._pages: set[asyncio.Queue[bytes]] = set()
         self._work: list[asyncio.Task[None]] = []
         self._poll_soon = asyncio.Event()
@@ -74,6 +80,8 @@ class Feed:
         """The rows that have changed since the last message, by task and attempt."""
         self._titles: dict[int, str] = {}
         """The titles of the latest tasks. A history has only names: ``shell``, and not ``python train.py 7``."""
+        self._labels: dict[int, str] = {}
+        """The values of the latest tasks that have any, for their bars."""
         self._reasons: dict[int, str] = {}
         """Why the latest failed tasks have failed."""
         self._raft: dict[tuple[str, int, int], RaftEvent] = {}
@@ -149,7 +157,7 @@ class Feed:
         self._report("tasks")
         for page in self._pages:
             self._start_again(page)
-        async with aclosing(self._reads.watch(history.next_index)) as batches:
+        async with aclosing(self.reads.watch(history.next_index)) as batches:
             async for batch in batches:
                 if batch.gap:
                     return
@@ -182,7 +190,7 @@ class Feed:
         while True:
             nodes = self._state["nodes"] if self._state is not None else ()
             members = [node["name"] for node in nodes if node["role"] != "worker"]
-            logs = await read_logs(self._client, members, self._reads.absent(), self._logs)
+            logs = await read_logs(self._client, members, self.reads.absent(), self._logs)
             self._report("logs")
             if logs != self._logs:
                 self._logs = logs
@@ -192,10 +200,10 @@ class Feed:
     async def _poll(self) -> None:
         me = await self._client.whoami()
         while True:
-            status = await self._reads.status(recent_count=WAITING_TASKS_SHOWN)
-            jobs = await self._reads.newest_jobs(JOBS_SHOWN)
+            status = await self.reads.status(recent_count=WAITING_TASKS_SHOWN)
+            jobs = await self.reads.newest_jobs(JOBS_SHOWN)
             self._report("state")
-            state = cluster_state(status, jobs, self._reads.absent(), me)
+            state = cluster_state(status, jobs, self.reads.absent(), me)
             if state != self._state:
                 self._state = state
                 self._send({"type": "state", "state": state})
@@ -220,6 +228,8 @@ class Feed:
     def _note_texts(self, task: Task) -> None:
         number = number_of(task.task_id)
         _keep(self._titles, number, task.title, TITLES_KEPT)
+        if task.values:
+            _keep(self._labels, number, values_of(task), TITLES_KEPT)
         if task.state is TaskState.FAILED:
             _keep(self._reasons, number, task.reason, FAILED_TASKS_KEPT)
 
@@ -234,6 +244,7 @@ class Feed:
                 "texts": self._attempts.take_new_texts(),
                 "rows": rows,
                 "titles": {number: self._titles[number] for number in tasks & self._titles.keys()},
+                "labels": {number: self._labels[number] for number in tasks & self._labels.keys()},
                 "reasons": {number: self._reasons[number] for number in tasks & self._reasons.keys()},
             }
         )
@@ -249,6 +260,7 @@ class Feed:
                 "texts": self._attempts.texts,
                 "attempts": self._attempts.columns(),
                 "titles": self._titles,
+                "labels": self._labels,
                 "reasons": self._reasons,
                 "raft": self._sorted_raft(),
                 "elections": self._elections,

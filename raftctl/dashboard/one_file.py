@@ -44,8 +44,8 @@ def recorded_page(messages: Iterable[bytes]) -> str:
             '<meta charset="utf-8">',
             f'<meta charset="utf-8">\n<meta http-equiv="content-security-policy" content="{policy}">',
         ),
-        ('<link rel="stylesheet" href="/page/style.css">', f"<style>{style}</style>"),
-        ('<script type="module" src="/page/main.js"></script>', f'<script type="module">{script}</script>'),
+        ('<link rel="stylesheet" href="page/style.css">', f"<style>{style}</style>"),
+        ('<script type="module" src="page/main.js"></script>', f'<script type="module">{script}</script>'),
         ("</html>", f'<script type="text/plain" id="recording">{recording}</script>\n</html>'),
     ):
         assert page.count(before) == 1, f"index.html must contain this once: {before}"

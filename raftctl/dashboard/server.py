@@ -2,10 +2,14 @@
 
 from __future__ import annotations
 
+import asyncio
 import logging
+import shlex
 import socket
-from collections.abc import AsyncGenerator, Awaitable, Callable, Mapping
+from collections.abc import AsyncGenerator, Awaitable, Callable, Coroutine, Mapping
 from contextlib import aclosing
+from functools import partial
+from typing import Any
 
 import uvicorn
 from starlette.applications import Starlette
@@ -22,7 +26,10 @@ from raftctl.client.models import TaskState
 from raftctl.dashboard.access import Access
 from raftctl.dashboard.feed import Feed
 from raftctl.dashboard.one_file import PAGE
-from raftctl.views import data
+from raftctl.dashboard.pickle_text import describe
+from raftctl.dashboard.state import job_row
+from raftctl.dashboard.task_lists import Data, Filter, TaskLists, read_filter
+from raftctl.views import data, resources
 from raftd.base.reading import decode
 
 ELIGIBILITIES = ("ready", "cordoned", "draining")
@@ -40,19 +47,32 @@ class Dashboard:
         client: the connection to the cluster.
         cluster: the name of the cluster on the pages.
         node_actions: what pages can do to the nodes if this machine runs them, such as ``kill`` and ``start``.
+        is_slow: whether the cluster was started with ``--slow``.
     """
 
-    def __init__(self, client: AsyncClient, cluster: str, node_actions: Mapping[str, NodeAction]) -> None:
+    def __init__(
+        self,
+        client: AsyncClient,
+        cluster: str,
+        node_actions: Mapping[str, NodeAction],
+        *,
+        is_slow: bool = False,
+    ) -> None:
         self._client = client
         self._node_actions = node_actions
-        self.feed = Feed(client, cluster, tuple(node_actions))
+        self.feed = Feed(client, cluster, tuple(node_actions), is_slow=is_slow)
+        self._lists = TaskLists(client, self.feed.reads)
 
-    def app(self, port: int, token: str) -> Access:
-        """Return the application for a server with this port. Its pages must send the token."""
+    def app(self, port: int, token: str, url: str = "") -> Access:
+        """Return the application for a server. `Access` explains the arguments."""
         routes = [
             Route("/", lambda _: FileResponse(PAGE / "index.html")),
             Mount("/page", StaticFiles(directory=PAGE)),
             Route("/messages", self._messages),
+            Route("/tasks", partial(_search, self._lists.rows)),
+            Route("/failures", partial(_search, self._lists.failures)),
+            Route("/selection", partial(_search, self._lists.selection)),
+            Route("/jobs/{id}", self._job),
             Route("/tasks/{id}", self._task),
             Route("/tasks/{id}/output", self._output),
             Route("/tasks/{id}/result", self._result),
@@ -61,7 +81,7 @@ class Dashboard:
             Route("/retry", self._retry, methods=["POST"]),
             Route("/nodes/{name}/{action}", self._change_node, methods=["POST"]),
         ]
-        return Access(Starlette(routes=routes, exception_handlers={RaftdError: _refused}), port, token)
+        return Access(Starlette(routes=routes, exception_handlers={RaftdError: _refused}), port, token, url)
 
     async def _messages(self, _: Request) -> Response:
         return StreamingResponse(self.feed.messages(), media_type="application/x-ndjson")
@@ -70,7 +90,20 @@ class Dashboard:
         """Return one task, and why it waits if it has not ended."""
         task = await self._client.task(request.path_params["id"])
         waits = None if task.state.terminal else await self._client.explain(task.task_id)
-        return JSONResponse({**data.task(task), "waits": waits and waits.summary})
+        words = task.args if task.kind == "shell" and task.args else (task.kind, *task.args)
+        return JSONResponse(
+            {
+                **data.task(task),
+                "waits": waits and waits.summary,
+                "command": shlex.join(words),
+                "resources": task.needs and resources.needs(task.needs),
+                "retried": self._lists.retry_of(task),
+            }
+        )
+
+    async def _job(self, request: Request) -> Response:
+        job = await self._client.job(request.path_params["id"])
+        return JSONResponse({**job_row(job), "retried": self._lists.retried.get(job.job_id)})
 
     async def _output(self, request: Request) -> Response:
         """Return what a task has written, and continue until it ends."""
@@ -94,7 +127,10 @@ class Dashboard:
                 f"the result has {blob.size_bytes:,} bytes, which is too much for this page",
                 f"raftctl result {task.task_id} -o FILE",
             )
-        return Response(await self._client.result(task), media_type="application/octet-stream")
+        result = await self._client.result(task)
+        if task.kind == "python":
+            result = (await asyncio.to_thread(describe, result)).encode()
+        return Response(result, media_type="application/octet-stream")
 
     async def _node(self, request: Request) -> Response:
         return JSONResponse(data.plain(await self._client.admin.node_info(request.path_params["name"])))
@@ -108,22 +144,28 @@ class Dashboard:
         return JSONResponse({"count": sum(reply.count for reply in replies)})
 
     async def _retry(self, request: Request) -> Response:
-        """Submit the tasks and the failed tasks of the jobs in the body again, a list of ids.
+        """Submit the tasks and the failed tasks of the jobs in the body again, a list of ids. Return the new ids.
 
         If the cluster refuses some of them, continue with the others, and then report the first refusal. Otherwise the
         user would repeat the request, and the tasks before the refused one would run twice.
         """
         refusals: list[RaftdError] = []
+        new: list[str] = []
         for one in await _ids(request):
             try:
-                await self._client.retry(one, failed_only=is_job(one))
-            except Unavailable:
-                raise  # the next ones would fail too, each after a timeout
+                accepted = await self._client.retry(one, failed_only=is_job(one))
             except RaftdError as error:
                 refusals.append(error)
+                if isinstance(error, Unavailable):
+                    break  # the next ones would fail too, each after a timeout
+            else:
+                new.append(accepted.job_id or accepted.task_id)
+                self._lists.retried[one] = new[-1]
+        if refusals and new:
+            raise InvalidRequest(f"only {len(new):,} were submitted again: {refusals[0].message}")
         if refusals:
             raise refusals[0]
-        return JSONResponse({})
+        return JSONResponse({"ids": new})
 
     async def _change_node(self, request: Request) -> Response:
         name, action = request.path_params["name"], request.path_params["action"]
@@ -134,6 +176,23 @@ class Dashboard:
         else:
             raise InvalidRequest(f"this page cannot {action} a node of this cluster")
         return JSONResponse({})
+
+
+async def _search(find: Callable[[Filter], Coroutine[Any, Any, Data]], request: Request) -> Response:
+    """Answer a question about many tasks. Stop if the page has given up: it asks again when the user types."""
+
+    async def until_closed() -> None:
+        while (await request.receive())["type"] != "http.disconnect":
+            continue
+
+    finding = asyncio.create_task(find(read_filter(request.query_params)))
+    closed = asyncio.create_task(until_closed())
+    try:
+        await asyncio.wait((finding, closed), return_when=asyncio.FIRST_COMPLETED)
+        return JSONResponse(finding.result()) if finding.done() else Response()
+    finally:
+        finding.cancel()
+        closed.cancel()
 
 
 async def _ids(request: Request) -> list[str]:
@@ -179,5 +238,7 @@ async def serve(app: ASGIApp, listening: socket.socket) -> None:
     Args:
         listening: a socket that is bound to a port of 127.0.0.1.
     """
-    config = uvicorn.Config(app, log_config=None, lifespan="off", timeout_graceful_shutdown=0)
+    config = uvicorn.Config(
+        app, log_config=None, lifespan="off", timeout_graceful_shutdown=0, proxy_headers=False
+    )
     await _Server(config).serve([listening])

@@ -31,9 +31,10 @@ def cluster_state(status: Status, jobs: Iterable[Job], absent: Mapping[str, str]
         "running": status.running,
         "succeeded": status.succeeded,
         "failed": status.failed,
+        "cancelled": status.cancelled,
         "free": _free(status, [row for row in status.nodes if _takes_tasks(row, absent)]),
         "nodes": [_node(status, row, absent) for row in status.nodes if not row.is_removed],
-        "jobs": [_job(job) for job in jobs],
+        "jobs": [job_row(job) for job in jobs],
         "waiting": [{"task": number_of(task.task_id), "title": task.title} for task in status.next_pending],
     }
 
@@ -60,10 +61,11 @@ def _node(status: Status, row: NodeRow, absent: Mapping[str, str]) -> Data:
     }
 
 
-def _job(job: Job) -> Data:
+def job_row(job: Job) -> Data:
+    """Return a job, as the list of jobs shows it."""
     return {
         "id": number_of(job.job_id),
-        "title": job.name or job.kind or "graph",
+        "title": job.title,
         "kind": job.kind,
         "owner": job.owner,
         "total": job.total,

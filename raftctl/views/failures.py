@@ -9,7 +9,7 @@ from rich.text import Text
 
 from raftctl.base.text import printable
 from raftctl.client.models import Task
-from raftctl.views.reasons import Failures, brief
+from raftctl.views.reasons import Failures, brief, values_of
 
 MAX_GROUPS = 10
 """How many groups are shown at most."""
@@ -68,6 +68,5 @@ def _names(found: Failures) -> str:
 def _value(task: Task) -> str:
     """Return what distinguishes a task from the others of its job: its values, its index or its id."""
     if task.values:
-        values = (f"{value.name}={value.text}" if value.name else value.text for value in task.values)
-        return printable(" ".join(values))
+        return printable(values_of(task))
     return task.task_id if task.array_index is None else str(task.array_index)

@@ -39,6 +39,11 @@ def brief(reason: str) -> str:
     return reason.strip().partition("\n")[0].removeprefix("exit status 1: ")
 
 
+def values_of(task: Task) -> str:
+    """Return the values that distinguish a task from the others of its job: ``lr=0.1 depth=3``."""
+    return " ".join(f"{value.name}={value.text}" if value.name else value.text for value in task.values)
+
+
 def group(tasks: Iterable[Task]) -> list[Failures]:
     """Group tasks whose reasons are alike. The largest group comes first."""
     words: dict[tuple[str, ...], list[str]] = {}

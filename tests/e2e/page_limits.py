@@ -77,8 +77,8 @@ def check(what: str, value: float, most: float, unit: str) -> None:
 
 def test_first_load(opened: Opened) -> None:
     sizes = loaded_files(opened.page)
-    check("first load", sum(sizes) / 1000, 100, "kB")
-    check("first load", len(sizes), 20, "requests")
+    check("first load", sum(sizes) / 1000, 130, "kB")
+    check("first load", len(sizes), 24, "requests")
 
 
 HISTORY = """(async () => {
@@ -101,7 +101,7 @@ HISTORY = """(async () => {
     },
     state: { nodes: texts.slice(0, 5).map(name => ({ name, slots, role: 'voter', eligibility: 'ready' })) },
   })
-  window.large = new Timeline(cluster, () => {}, () => {})
+  window.large = new Timeline(cluster, () => {})
   window.large.showAll()
 })()"""
 

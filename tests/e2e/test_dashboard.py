@@ -98,6 +98,25 @@ def page_of(cluster: Cluster) -> Iterator[Page]:
         assert (server.returncode, "Traceback" in errors) == (ExitCode.INTERRUPTED, False), errors
 
 
+def wait_for_text(page: Page, selector: str, text: str) -> None:
+    """Wait until an element is visible, and contains a text."""
+    check = f"(one => one?.checkVisibility() && one.innerText.includes({json.dumps(text)}))"
+    page.wait(f"{check}(document.querySelector({json.dumps(selector)}))", TIMEOUT_S)
+
+
+def fill_in(page: Page, selector: str, text: str) -> None:
+    """Change a filter, and wait until the list of tasks has its answer."""
+    change = f"(one => {{ one.value = {json.dumps(text)}; one.dispatchEvent(new Event('input')) }})"
+    page.run(f"{change}(document.querySelector('{selector}'))")
+    page.wait("document.querySelector('#tasks').ariaBusy === 'false'", TIMEOUT_S)
+
+
+def confirm(page: Page) -> str:
+    """Wait for a question, and agree. Return the text of the button."""
+    page.wait("document.querySelector('#question').open", TIMEOUT_S)
+    return page.press("#yes")
+
+
 def test_work_goes_on_while_the_leader_is_killed(three: Cluster, page: Page, tmp_path: Path) -> None:
     # The tasks wait for a file, so that none ends before the page has shown the job.
     go = tmp_path / "go"
@@ -106,17 +125,19 @@ def test_work_goes_on_while_the_leader_is_killed(three: Cluster, page: Page, tmp
     )
     page.wait("document.querySelector('#job-rows').textContent.includes('of 60')", TIMEOUT_S)
     leader = page.press("#faults button").removeprefix("Kill ")
+    wait_for_text(page, "#logs", "down")  # Raft unfolds by itself
     page.wait(
         f"/{leader} is down. n. leads/.test(document.querySelector('#sentence').textContent)", TIMEOUT_S
     )
     go.touch()
-    page.wait("document.querySelector('#job-rows').textContent.includes('60 in ')", TIMEOUT_S)
+    page.wait("document.querySelector('#job-rows').textContent.includes('60 succeeded in ')", TIMEOUT_S)
     page.wait(f"{NUMBERS} === '0 waiting, 0 running, 60 succeeded, 0 failed'", TIMEOUT_S)
 
     three.run("submit", "--array", "0-9", "sleep", "100")
     page.wait("document.querySelector('#job-rows tr:nth-child(2)') !== null", TIMEOUT_S)
     page.press("#job-rows tr:first-child button")
-    page.wait("document.querySelector('#job-rows tr:first-child').textContent.includes('10 in ')", TIMEOUT_S)
+    assert confirm(page) == "Cancel 10 tasks"
+    wait_for_text(page, "#job-rows tr:first-child", "10 cancelled")
     assert {job["cancelled"] for job in three.json("job", "list")} == {0, 10}
 
 
@@ -163,7 +184,7 @@ def test_entries_of_a_leader_that_is_cut_off_are_replaced() -> None:
 
 SHOWN_WORK = (
     f"[{NUMBERS},"
-    "...[...document.querySelectorAll('#job-rows tr')].map(row => row.cells[0].innerText + row.cells[1].innerText),"
+    "...[...document.querySelectorAll('#job-rows tr')].map(row => row.cells[1].innerText + row.cells[2].innerText),"
     "...[...document.querySelectorAll('#task-rows tr')].map(row => row.innerText).filter(text => /script/.test(text))"
     "].join()"
 )
@@ -218,15 +239,53 @@ def test_only_tasks_that_have_ended_are_listed_for_a_retry(three: Cluster, page:
     three.run(
         "submit", "--name", "tries-again", "--retries", "1", "--backoff", "exp:1h..1h", "shell", "--", "false"
     )
-    page.wait("/tries-again✕/.test(document.querySelector('#task-rows').textContent)", TIMEOUT_S)
+    wait_for_text(page, "#task-rows", "waiting: exit status 1")
     three.run("submit", "--name", "has-ended", "shell", "--", "false")
-    page.run(
-        "(select => { select.value = 'failed'; select.dispatchEvent(new Event('input')) })"
-        "(document.querySelector('#state'))"
-    )
-    page.wait("document.querySelector('#task-rows').textContent.includes('has-ended')", TIMEOUT_S)
-    assert page.press("#act-on-all") == "Retry this one"
-    page.wait("document.querySelector('#act-on-all').textContent === 'Retry these 2'", TIMEOUT_S)
+    fill_in(page, "#state", "failed")
+    wait_for_text(page, "#task-rows", "has-ended")
+    page.press("#act-on-all")
+    assert confirm(page) == "Retry 1 task"
+    wait_for_text(page, "#task-rows", "retried as t")
+    fill_in(page, "#state", "")
+
+
+@pytest.mark.nightly  # 20,000 tasks take seconds
+def test_one_failure_among_20_000_tasks_is_found_opened_and_retried(tmp_path: Path) -> None:
+    repaired = tmp_path / "repaired"
+    with new_home() as home:
+        cluster = Cluster("test", home)
+        cluster.run("cluster", "up", "-n", "1", "--slots", "4")
+        cluster.run("submit", "--array", "1-7000", "noop")
+        for number, reason in enumerate(
+            ("bad header in sample 7", "the checksum is wrong", "bad header in sample 9")
+        ):
+            (tmp_path / str(number)).write_text(
+                reason
+            )  # not in the command, where a search would find it, too
+            cluster.submit("shell", "--", "sh", "-c", f"[ -e {repaired} ] || ! cat {tmp_path}/{number} >&2")
+        cluster.run("submit", "--array", "1-12997", "noop")
+        with page_of(cluster) as page:
+            page.wait(f"{NUMBERS} === '0 waiting, 0 running, 19,997 succeeded, 3 failed'", 5 * TIMEOUT_S)
+            assert not page.run("document.querySelector('#logs').checkVisibility()"), "Raft is folded"
+            wait_for_text(page, "#reason-rows", "2 \N{MULTIPLICATION SIGN}\tbad header in sample …")
+            fill_in(page, "#words", "Checksum")
+            assert page.run("document.querySelectorAll('#task-rows tr').length") == 1
+            page.press("#task-rows tr")
+            address = page.run("location.href")
+            assert address.endswith("/#t7002")
+
+            # An address with a wrong token does not replace the right one either.
+            for visited in (address.replace("t7002", "x" * 22), address):
+                page.open("about:blank")
+                page.wait("location.href === 'about:blank'", TIMEOUT_S)
+                page.open(visited)
+                wait_for_text(page, "#sentence", "leads")
+            page.errors[:] = [error for error in page.errors if "403" not in error]
+            wait_for_text(page, "#chosen", "the checksum is wrong")
+            repaired.touch()
+            assert page.press("#chosen button") == "Retry"
+            wait_for_text(page, "#chosen", "succeeded")
+            assert page.run("location.hash") == "#t20001"
 
 
 @pytest.mark.nightly  # it starts another browser and server
@@ -264,10 +323,10 @@ def loaded_files(page: Page) -> list[int]:
 
 
 def test_the_page_is_small_and_asks_no_other_server(page: Page) -> None:
-    """The first load needs at most 20 requests and 100 kB."""
+    """The first load needs at most 24 requests and 130 kB."""
     sizes = loaded_files(page)
-    assert 10 < len(sizes) <= 20
-    assert sum(sizes) < 100_000
+    assert 10 < len(sizes) <= 24
+    assert sum(sizes) < 130_000
     own = page.run("location.origin")
     assert page.run(f"performance.getEntriesByType('resource').every(one => one.name.startsWith('{own}/'))")
 

@@ -2,10 +2,13 @@
 
 from __future__ import annotations
 
+import re
 import signal
 from collections.abc import Mapping
 from functools import partial
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Annotated
+
+import typer
 
 from raftctl.cli.commands import Commands
 from raftctl.cli.options import Invocation
@@ -15,6 +18,7 @@ from raftctl.cluster.launcher import Launcher
 from raftctl.cluster.start_errors import NotStarted
 from raftctl.commands.dashboard.page_server import OpenOption, PortOption, check_packages, serve_page
 from raftctl.discovery.cluster_files import ClusterDirectory
+from raftctl.errors import UsageError
 
 if TYPE_CHECKING:
     from raftctl.dashboard.server import NodeAction
@@ -23,10 +27,21 @@ app = Commands()
 
 START_TIMEOUT_S = 30.0
 
+_URL = re.compile(
+    r"(https?)://([a-z0-9._-]+|\[[0-9a-f:]+\])(?::([0-9]{1,5}))?(/[\w.~@%+/-]*)?", re.ASCII | re.IGNORECASE
+)
+
 
 @app.command()
 async def dashboard(
-    asked: Invocation, client: AsyncClient, port: PortOption = None, open_: OpenOption = False
+    asked: Invocation,
+    client: AsyncClient,
+    port: PortOption = None,
+    open_: OpenOption = False,
+    url: Annotated[
+        str,
+        typer.Option("--url", metavar="URL", help="The address in the browser, behind a tunnel or a proxy."),
+    ] = "",
 ) -> None:
     """Show the cluster on a web page: who leads, what runs where, and what has failed.
 
@@ -36,20 +51,35 @@ async def dashboard(
     Examples:
       raftctl dashboard --open
       raftctl dashboard --port 9000
+      raftctl dashboard --url http://localhost:9000
     """
+    url = url and _as_browsers_write(url)
     check_packages()
     from raftctl.dashboard.server import Dashboard  # needs the packages that were just checked
 
     await client.admin.members()  # a wrong cluster or token is an error of this command, not of the page
-    pages = Dashboard(client, client.heading or client.title, _node_actions(asked))
-    await serve_page(asked, port, pages.app, before_token="/#", opens=open_)
-
-
-def _node_actions(asked: Invocation) -> Mapping[str, NodeAction]:
-    """Return what the page can do to nodes and their connections: nothing if this machine does not run them."""
     record = ClusterDirectory(asked.cluster_name()).read() if asked.address is None else None
-    if record is None:
-        return {}
+    actions = {} if record is None else _node_actions(asked, can_cut=record.options.fault_injection)
+    is_slow = record is not None and record.options.slow
+    pages = Dashboard(client, client.heading or client.title, actions, is_slow=is_slow)
+    await serve_page(asked, port, partial(pages.app, url=url), before_token="/#", opens=open_, url=url)
+
+
+def _as_browsers_write(url: str) -> str:
+    """Return the value of ``--url`` with a host in lower case, without a default port and a slash at its end."""
+    found = _URL.fullmatch(url)
+    if found is None:
+        raise UsageError(
+            f"--url {url!r} is not an address with only a host, a port and a path",
+            "--url http://localhost:9000, or --url https://hub.example.org/user/anna/proxy/8420",
+        )
+    scheme, host, port, path = found[1].lower(), found[2].lower(), found[3], found[4] or ""
+    is_default = port is None or int(port) == {"http": 80, "https": 443}[scheme]
+    return f"{scheme}://{host}{'' if is_default else f':{int(port)}'}{path.rstrip('/')}"
+
+
+def _node_actions(asked: Invocation, *, can_cut: bool) -> Mapping[str, NodeAction]:
+    """Return what the page can do to the nodes that this machine runs, and with `can_cut` to their connections."""
     launcher = Launcher(ClusterDirectory(asked.cluster_name()), START_TIMEOUT_S)
     directory = launcher.directory
 
@@ -73,4 +103,4 @@ def _node_actions(asked: Invocation) -> Mapping[str, NodeAction]:
     signals = {"kill": signal.SIGKILL, "pause": signal.SIGSTOP, "resume": signal.SIGCONT}
     actions: dict[str, NodeAction] = {word: partial(send, number) for word, number in signals.items()}
     actions["start"] = start
-    return actions | {"isolate": isolate, "heal": heal} if record.options.fault_injection else actions
+    return actions | {"isolate": isolate, "heal": heal} if can_cut else actions

@@ -54,6 +54,7 @@ async def serve_page(
     *,
     before_token: str,
     opens: bool,
+    url: str = "",
 ) -> None:
     """Print the address of a page, and serve it until the program is interrupted.
 
@@ -61,14 +62,18 @@ async def serve_page(
         make_app: returns the application for a port and a token.
         before_token: what stands in the address between the port and the token.
         opens: also open the page in the browser of this user.
+        url: the address under which browsers reach the port, without a slash at its end; empty if they do so directly.
     """
     from raftctl.dashboard.server import serve
 
-    with _listen(port) as listening:
+    # A tunnel or a proxy leads to one port. If another program has that port, it would get the token.
+    with _listen(DEFAULT_PORT if url and port is None else port) as listening:
         actual_port, token = listening.getsockname()[1], secrets.token_urlsafe(16)
-        address = f"http://127.0.0.1:{actual_port}{before_token}{token}"
+        own = f"http://127.0.0.1:{actual_port}"
+        address = f"{url or own}{before_token}{token}"
         output.emit(asked, {"address": address}, [address], lambda: address)
-        output.say(asked, "Open this address in a browser on this machine. Ctrl-C ends the page.")
+        where = f". It must lead to {own}" if url else " on this machine"
+        output.say(asked, f"Open this address in a browser{where}. Ctrl-C ends the page.")
         app = make_app(actual_port, token)
         async with alongside(_open(address, app.is_used)) if opens else nullcontext():
             await serve(app, listening)

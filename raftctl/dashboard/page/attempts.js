@@ -33,6 +33,7 @@ export class Attempts {
     this.lanes = new Map()
     this.failures = []
     this.titles = new Map() // of the latest tasks, by their numbers
+    this.labels = new Map() // the values of those that have any
     this.latest = new Map() // the row of the latest attempt of each task
     this.first = Infinity // when the first attempt started
     this.columns = columns
@@ -133,5 +134,8 @@ export class Attempts {
     return found
   }
 }
+
+/** Return which of the four colours the succeeded tasks of a job have. */
+export const jobColour = job => Math.max(0, job - 1) % 4
 
 export const laneKey = (node, slot) => `${node} ${slot}`

@@ -1,65 +1,82 @@
 /** One task, one node or one picture, in the place of the list of tasks. */
 
-import { act, isLive, request, texts } from './connection.js'
-import { create, find, write } from './elements.js'
+import { attempt, cancel, retry } from './actions.js'
+import { act, get, isLive, request, texts } from './connection.js'
+import { create, find, go, link, write } from './elements.js'
 import { drawTile, emptyPicture, isTile } from './picture.js'
-import { duration } from './words.js'
+import { Refresher } from './refresher.js'
+import { count, date, duration } from './words.js'
 
 const PICTURES = { '\x89PNG': 'image/png', '\xff\xd8\xff': 'image/jpeg', GIF8: 'image/gif' }
 const LONGEST_OUTPUT = 100_000 // characters
 const LONGEST_RESULT = 10_000
+const LOWEST_PICTURE = 280 // pixels
 const TILES_AT_ONCE = 4 // browsers open six connections to a server, and the messages need one
 
 export class Chosen {
-  /** @param attempt carries out a request, and shows its error */
-  constructor(cluster, attempt) {
-    Object.assign(this, { cluster, attempt })
+  /** @param leave called when the user closes the box */
+  constructor(cluster, leave) {
+    Object.assign(this, { cluster, leave })
     this.box = find('chosen')
-    document.addEventListener('keydown', event => { if (event.key === 'Escape') this.close() })
+    document.addEventListener('keydown', event => {
+      if (event.key === 'Escape' && !this.box.hidden && !find('question').open) leave()
+    })
   }
 
+  /** Close the box. Return whether it was open. */
   close() {
-    if (this.box.hidden) return
+    if (this.box.hidden) return false
     this.stop?.abort()
     this.box.hidden = true
     find('tasks').hidden = false
     this.returnTo?.focus()
+    return true
   }
 
-  async openTask(number) {
+  /** Note that the cluster has changed. See `Refresher.expire`. */
+  expire(isUrgent) { if (!this.stop?.signal.aborted) this.refresher?.expire(isUrgent) }
+
+  /** Show a task, and keep it up to date. */
+  openTask(number) {
     const id = `t${number}`
-    const task = isLive ? await (await request(`/tasks/${id}`)).json() : this.cluster.task(number)
-    const cancels = !task.finished_at
-    const button = create('button', { textContent: cancels ? 'Cancel' : 'Retry', hidden: !this.cluster.mayChange(task.owner) })
-    button.onclick = () => this.attempt(button, () => act(cancels ? '/cancel' : '/retry', [id]))
-    const signal = this.#open(`${task.title} ${id}`, button)
-    const why = task.reason ?? task.waits
-    if (why) this.box.append(create('p', { textContent: why, className: task.state === 'failed' ? 'bad' : '' }))
-    if (task.attempts.length) this.box.append(table(task.attempts.map(describeAttempt)))
-    if (!isLive || task.hidden) {
-      const text = isLive ? `It belongs to ${task.owner || 'another owner'}, so you cannot read its output and its result.` : 'A recording has no output and no results.'
-      this.box.append(create('p', { textContent: text, className: 'soft' }))
-      return
-    }
-    if (task.state === 'succeeded') {
-      await this.#showResult(id, signal).catch(error => {
-        if (signal.aborted) throw error
-        this.box.append(create('p', { textContent: error.message }))
-      })
-    }
-    if (task.attempts.length) await this.#showOutput(id, signal)
+    const button = create('button', { hidden: true })
+    const signal = this.#open(id, button)
+    const [facts, result, output] = [create('div'), create('div'), create('div')]
+    this.box.append(facts, result, output)
+    const showIn = part => error => { if (!signal.aborted) part.replaceChildren(create('p', { textContent: error.message })) }
+    let before = null
+    this.refresher = new Refresher(async replaced => {
+      const task = isLive ? await get(`/tasks/${id}`, {}, signal) : this.cluster.task(number)
+      if (signal.aborted || replaced.aborted || JSON.stringify(task) === JSON.stringify(before)) return
+      write(this.box.querySelector('h2'), `${id}: ${task.title}`)
+      facts.replaceChildren(...describeTask(task))
+      write(button, task.finished_at ? 'Retry' : 'Cancel')
+      button.hidden = !this.cluster.mayChange(task.owner) || Boolean(task.cron && task.finished_at)
+      button.onclick = () => attempt(button, () => (task.finished_at ? retry([id], go) : cancel([id])))
+      if (isLive && !task.hidden) {
+        if (task.state === 'succeeded' && before?.state !== task.state) this.#showResult(result, task, signal).catch(showIn(result))
+        if (task.attempts.length && !before?.attempts.length) this.#showOutput(output, id, signal).catch(showIn(output))
+      }
+      if (!before) this.box.scrollIntoView({ block: 'nearest' })
+      before = task
+    }, error => {
+      before = null
+      showIn(facts)(error)
+    })
+    this.refresher.restart()
   }
 
   async openNode(name) {
     const node = this.cluster.nodes.find(one => one.name === name)
     if (!node) throw new Error(`${name} does not belong to the cluster any more`)
-    const info = isLive && node.health === 'up' ? await (await request(`/nodes/${name}`)).json() : null
+    const info = isLive && node.health === 'up' ? await get(`/nodes/${name}`) : null
     const actions = node.eligibility === 'ready' ? { cordoned: 'Cordon', draining: 'Drain' } : { ready: 'Give it tasks again' }
     const buttons = Object.entries(actions).map(([action, text]) => {
       const button = create('button', { textContent: text, hidden: !this.cluster.isOperator })
-      button.onclick = () => this.attempt(button, async () => {
+      button.onclick = () => attempt(button, async () => {
         await act(`/nodes/${name}/${action}`)
-        this.close()
+        this.leave()
+        return [`${name} is ${action}.`]
       })
       return button
     })
@@ -79,9 +96,12 @@ export class Chosen {
 
   /** Show the picture of a job that renders. `update` adds the tiles that are ready. */
   openPicture(job) {
-    const signal = this.#open(`${job.title} j${job.id}`)
+    const signal = this.#open(`j${job.id}: ${job.title}`)
     const canvas = emptyPicture()
     this.box.append(canvas)
+    const room = Math.max(LOWEST_PICTURE, innerHeight - canvas.getBoundingClientRect().top - 16)
+    canvas.style.height = `${Math.min(room, canvas.parentNode.clientWidth)}px`
+    this.box.scrollIntoView({ block: 'nearest' })
     this.picture = { job: job.id, canvas, signal, drawn: new Set() }
     return this.update()
   }
@@ -110,8 +130,9 @@ export class Chosen {
   #open(title, ...buttons) {
     this.stop?.abort()
     this.stop = new AbortController()
+    this.refresher = null
     if (this.box.hidden) this.returnTo = document.activeElement
-    const close = create('button', { textContent: 'All tasks', onclick: () => this.close() })
+    const close = create('button', { textContent: 'All tasks', onclick: this.leave })
     this.box.replaceChildren(create('div', { className: 'bar' }, create('h2', { textContent: title }), ...buttons, close))
     this.box.hidden = false
     find('tasks').hidden = true
@@ -119,27 +140,28 @@ export class Chosen {
     return this.stop.signal
   }
 
-  async #showResult(id, signal) {
+  async #showResult(place, { task_id: id, kind }, signal) {
     const data = await readResult(id, signal)
     const start = String.fromCharCode(...new Uint8Array(data.slice(0, 4)))
     const type = Object.entries(PICTURES).find(([mark]) => start.startsWith(mark))?.[1]
     if (isTile(data)) {
       const canvas = emptyPicture()
       drawTile(canvas, data)
-      this.box.append(canvas)
+      place.replaceChildren(canvas)
     } else if (type) {
       const source = URL.createObjectURL(new Blob([data], { type }))
-      this.box.append(create('img', { src: source, alt: `Result of ${id}`, onload: () => URL.revokeObjectURL(source) }))
-    } else if (data.byteLength) {
+      place.replaceChildren(create('img', { src: source, alt: `Result of ${id}`, onload: () => URL.revokeObjectURL(source) }))
+    } else if (data.byteLength && kind !== 'shell') { // the result of a program is the end of its output
       const text = new TextDecoder().decode(data.slice(0, LONGEST_RESULT))
-      this.box.append(create('p', { textContent: 'Result', className: 'soft' }), create('pre', { textContent: text, tabIndex: 0 }))
+      const shown = text.includes('\0') ? `${count(data.byteLength)} bytes. To save them: raftctl result ${id} -o FILE` : text
+      place.replaceChildren(create('p', { textContent: 'Result', className: 'soft' }), create('pre', { textContent: shown, tabIndex: 0 }))
     }
   }
 
   /** Show what the task has written, and continue while it runs. */
-  async #showOutput(id, signal) {
+  async #showOutput(place, id, signal) {
     const output = create('pre', { textContent: 'no output', tabIndex: 0, ariaLabel: 'Output' })
-    this.box.append(output)
+    place.replaceChildren(output)
     let text = ''
     for await (const more of texts(`/tasks/${id}/output`, signal)) {
       text = (text + more).slice(-LONGEST_OUTPUT)
@@ -151,9 +173,39 @@ export class Chosen {
 
 const readResult = async (id, signal) => (await request(`/tasks/${id}/result`, { signal })).arrayBuffer()
 
-function describeAttempt({ number, outcome, node, slot, started_at: start, ended_at: end }) {
+/** Return the elements that say why a task waits or has failed, what it is, and how its attempts went. */
+function describeTask(task) {
+  const why = task.reason ?? task.waits
+  const usage = task.attempts.findLast(one => one.usage)?.usage
+  const started = task.attempts.at(-1)?.started_at ?? task.attempts.at(-1)?.occupied_at
+  const times = [['Submitted', task.submitted_at], ['Started', started], ['Ended', task.finished_at], ['Next run', !task.finished_at && task.schedule?.next_at]]
+  const required = Object.entries(task.require ?? {}).map(([name, value]) => `--require ${name}=${value}`)
+  const facts = [
+    ['State', task.state === 'pending' ? 'waiting' : task.state],
+    ['Retried as', task.retried && link(task.retried)],
+    ['Command', task.kind === 'python' ? `a function in Python ${task.args}` : task.command],
+    ['Values', Object.entries(task.values ?? {}).map(([name, value]) => `${name}=${value}`).join(' ')],
+    ['Job', task.job_id && link(task.job_id)],
+    ['Schedule', task.cron ? `${task.cron} (${task.zone ?? 'UTC'})` : task.schedule_id && link(task.schedule_id)],
+    ['Owner', task.owner],
+    ...times.map(([name, time]) => [name, time && date(time)]),
+    ['Asks for', task.slots && [`${task.slots} slot${task.slots > 1 ? 's' : ''}`, task.resources, ...required].filter(Boolean).join(', ')],
+    ['Used', usage && `${duration(usage.cpu_ms)} of CPU time${usage.peak_memory_bytes ? `, ${count(Math.ceil(usage.peak_memory_bytes / 2 ** 20))} MiB of memory` : ''}`],
+  ].filter(([, value]) => value).map(([name, value]) =>
+    create('div', { className: ['Command', 'Values'].includes(name) ? 'long' : '' }, create('dt', { textContent: name }), create('dd', {}, value)))
+  const missing = !isLive ? 'A recording has no output and no results.'
+    : task.hidden && `It belongs to ${task.owner || 'another owner'}, so you cannot read its arguments, reasons, output and result.`
+  return [
+    why && create('p', { textContent: why, className: task.state === 'failed' ? 'bad' : '' }),
+    create('dl', {}, ...facts),
+    table(task.attempts.map(describeAttempt)),
+    missing && create('p', { textContent: missing, className: 'soft' }),
+  ].filter(Boolean)
+}
+
+function describeAttempt({ number, outcome, node, slot, gpus, started_at: start, ended_at: end }) {
   const time = start && end ? duration(new Date(end) - new Date(start)) : ''
-  return [`Attempt ${number}`, outcome.replaceAll('_', ' '), `${node}, slot ${slot}`, time]
+  return [`Attempt ${number}`, outcome.replaceAll('_', ' '), `${node}, slot ${slot}${gpus?.length ? `, GPU ${gpus}` : ''}`, time]
 }
 
 function table(rows) {

@@ -27,6 +27,7 @@ export class Cluster {
       for (const row of order) this.attempts.put(columns.map(name => attempts[name][row]))
       this.name = message.cluster
       this.nodeActions = message.node_actions
+      this.isSlow = message.slow
       this.problem = message.problem
       this.reasons.clear()
       this.events = []
@@ -42,6 +43,7 @@ export class Cluster {
       if (String(voters) !== String(this.#voters())) this.#understand(this.events)
     }
     for (const [task, title] of Object.entries(message.titles ?? {})) this.attempts.titles.set(Number(task), title)
+    for (const [task, label] of Object.entries(message.labels ?? {})) this.attempts.labels.set(Number(task), label)
     for (const [task, reason] of Object.entries(message.reasons ?? {})) this.reasons.set(Number(task), reason)
     this.logs = message.logs ?? this.logs
     this.elections = message.elections ?? this.elections
@@ -62,6 +64,9 @@ export class Cluster {
 
   /** Whether the user may change the nodes and all tasks. In a recording, nothing can be changed. */
   get isOperator() { return isLive && this.state?.me.role === 'operator' }
+
+  /** Whether the user may cancel and retry any tasks. */
+  get maySubmit() { return isLive && this.state?.me.role !== 'viewer' }
 
   /** Return whether the user may cancel and retry the tasks of an owner. */
   mayChange(owner) { return this.isOperator || (this.mayRead(owner) && this.state.me.role !== 'viewer') }

@@ -5,14 +5,19 @@
 
 import { lines, texts as textsOf } from './streams.js'
 
-const TOKEN = 'token'
+// Behind a proxy, the pages of several servers have one origin.
+const TOKEN = `token ${location.pathname}`
 let clockOffset = 0
+let offered = null // a token from the address. It replaces the stored one only if the server accepts it
 
-// The address contains the token only once. Afterwards it is kept for this address and port.
-if (location.hash.length > 1) {
-  localStorage.setItem(TOKEN, location.hash.slice(1))
+/** Take a token out of the address. The addresses of tasks and jobs, such as #t17, are shorter. */
+function takeToken() {
+  if (!/^#[\w-]{22}$/.test(location.hash)) return
+  offered = location.hash.slice(1)
   history.replaceState(null, '', location.pathname)
 }
+takeToken()
+addEventListener('hashchange', takeToken)
 
 /** Whether the page shows the present, so that it can change the cluster, and ask for details. */
 export const isLive = true
@@ -25,8 +30,13 @@ export const speed = () => 1
 
 /** Send a request, and return the response. If it is refused, throw an error with the reason. */
 export async function request(path, options = {}) {
-  const headers = { 'x-raftctl-token': localStorage.getItem(TOKEN) ?? '' }
-  const response = await fetch(path, { ...options, headers })
+  const token = offered ?? localStorage.getItem(TOKEN) ?? ''
+  const response = await fetch(`.${path}`, { ...options, headers: { 'x-raftctl-token': token } })
+  if (token === offered && (response.ok || response.status === 403)) {
+    offered = null
+    if (!response.ok) return request(path, options)
+    localStorage.setItem(TOKEN, token)
+  }
   if (response.ok) return response
   const text = await response.text()
   if (response.headers.get('content-type') !== 'application/json') throw new Error(text)
@@ -34,8 +44,14 @@ export async function request(path, options = {}) {
   throw new Error(next ? `${message}; try: ${next}` : message)
 }
 
-/** Ask the cluster to change something. */
-export const act = (path, value = null) => request(path, { method: 'POST', body: JSON.stringify(value) })
+/** Return the answer to a question. */
+export const get = async (path, query = {}, signal) => (await request(`${path}?${new URLSearchParams(query)}`, { signal })).json()
+
+/** Ask the cluster to change something, and return its answer. */
+export const act = async (path, value = null) => (await request(path, { method: 'POST', body: JSON.stringify(value) })).json()
+
+/** Return the rows of the tasks that match a filter, and whether there are more. `task_lists.py` describes both. */
+export const findTasks = (cluster, filter, signal) => get('/tasks', filter, signal)
 
 /** Yield the texts of a response as they arrive. */
 export async function* texts(path, signal) {

@@ -31,7 +31,7 @@ export class Elections {
   show() {
     const { elections } = this.cluster
     find('election').hidden = !elections.length
-    if (!elections.length) return
+    if (!elections.length || !find('steps').clientWidth) return // Raft may be folded
     const position = this.#position()
     const election = elections[position]
     const last = election.steps.length - 1

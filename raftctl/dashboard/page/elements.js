@@ -41,6 +41,15 @@ export function showList(parent, items, key, make, fill) {
   for (const child of known.values()) child.remove()
 }
 
+/** Return a link to a task or job, such as t17. */
+export const link = id => create('a', { href: `#${id}`, textContent: id })
+
+/** Open a task or job, such as t17. Without an id, show all tasks. */
+export function go(id = '') {
+  if (location.hash.slice(1) !== id) history.pushState(null, '', id ? `#${id}` : location.pathname)
+  dispatchEvent(new Event('hashchange'))
+}
+
 /** Return a table row that also works with the keyboard. */
 export function clickableRow(cells, onclick) {
   const row = create('tr', { tabIndex: 0, onclick }, ...Array.from({ length: cells }, () => create('td')))

@@ -24,7 +24,8 @@ export function showHead(cluster, connectionProblem) {
   const rate = cluster.attempts.endedBetween(now - RATE_MS, now) / RATE_MS * 1_000
   const numbers = [
     ['waiting', count(state.pending)], ['running', count(state.running)], ['succeeded', count(state.succeeded)],
-    ['failed', count(state.failed)], ['ended per second', rate.toFixed(1)],
+    ['failed', count(state.failed)], ...(state.cancelled ? [['cancelled', count(state.cancelled)]] : []),
+    ['ended per second', rate.toFixed(1)],
     ...(state.free ?? []).map(([what, text]) => [`free ${what}`, text]),
   ]
   showList(find('numbers'), numbers, ([word]) => word,

@@ -1,57 +1,52 @@
 /** Connects the parts of the page: messages change the cluster, and the parts show it. */
 
+import { showError, whenDone } from './actions.js'
 import { Chosen } from './chosen.js'
 import { Cluster } from './cluster.js'
 import { messages, speed } from './connection.js'
 import { Elections } from './election.js'
+import { go } from './elements.js'
 import { RATE_MS, showHead } from './head.js'
+import { Jobs } from './jobs.js'
 import { Raft } from './raft.js'
+import { Tasks } from './tasks.js'
 import { Timeline } from './timeline.js'
-import { Work } from './work.js'
 
 const TRY_AGAIN_MS = 1_000
 const TEXTS_MS = 400 // how often texts change at most
 
 const cluster = new Cluster()
-const chosen = new Chosen(cluster, attempt)
-const openTask = number => showErrors(() => chosen.openTask(number))
-const openNode = name => showErrors(() => chosen.openNode(name))
-const timeline = new Timeline(cluster, openTask, openNode)
-const work = new Work(cluster, { openTask, chooseJob, attempt })
-const raft = new Raft(cluster, attempt)
+const chosen = new Chosen(cluster, () => go(jobs.chosen ? `j${jobs.chosen}` : ''))
+const timeline = new Timeline(cluster, name => chosen.openNode(name).catch(showError))
+const jobs = new Jobs(cluster)
+const tasks = new Tasks(cluster)
+const raft = new Raft(cluster, showTexts)
 const elections = new Elections(cluster)
 const LOST = 'The connection to `raftctl dashboard` was lost. Trying again.'
-let failure = '' // why the last request of the user has failed
 let connectionProblem = ''
 let timer = 0
 
-/** Highlight a job in the timeline. If it renders a picture, show that, too. */
-function chooseJob(job) {
-  timeline.choose(job?.id ?? 0)
-  chosen.close()
-  if (job?.kind === 'render-tile' && cluster.mayRead(job.owner)) showErrors(() => chosen.openPicture(job))
+/** Show what the address names: a task (#t17), a job (#j3), or else all tasks. */
+async function followAddress() {
+  if (!cluster.state) return
+  const [, kind, digits] = /^#([tj])(\d{1,18})$/.exec(location.hash) ?? []
+  if (kind === 't') return chosen.openTask(Number(digits))
+  const number = Number(digits ?? 0)
+  const isSame = number === jobs.chosen
+  const wasOpen = chosen.close()
+  timeline.choose(number)
+  if (!isSame) tasks.chooseJob(number)
+  const job = await jobs.choose(number)
+  // Otherwise the picture of a job would open again when it is closed.
+  if (job?.kind === 'render-tile' && cluster.mayRead(job.owner) && !(isSame && wasOpen)) await chosen.openPicture(job)
 }
 
-/** Show why something has failed, unless the user has closed what asked for it. */
-function showError(error) {
-  if (error.name === 'AbortError') return
-  failure = error.message
+addEventListener('hashchange', () => followAddress().catch(showError))
+whenDone(() => {
+  tasks.expire(true)
+  chosen.expire(true)
   changed()
-}
-
-/** Carry out a request, and show why it has failed. The reason of an earlier failure disappears. */
-async function showErrors(send) {
-  failure = ''
-  changed()
-  await send().catch(showError)
-}
-
-/** Carry out the request of a button. The button cannot be used meanwhile. */
-async function attempt(button, send) {
-  button.disabled = true
-  await showErrors(send)
-  button.disabled = false
-}
+})
 
 /** Show changes: the timeline at once, texts a moment later, so that they can be read. */
 function changed() {
@@ -60,9 +55,12 @@ function changed() {
 }
 
 function showTexts() {
+  clearTimeout(timer)
   timer = 0
-  showHead(cluster, connectionProblem || failure)
-  work.show()
+  showHead(cluster, connectionProblem)
+  if (!cluster.state) return
+  jobs.show()
+  tasks.show()
   timeline.describe()
   raft.show()
   elections.show()
@@ -92,7 +90,13 @@ async function follow() {
     try {
       for await (const message of messages(connection.signal)) {
         connectionProblem = ''
+        const hadState = cluster.state
         cluster.take(message)
+        if (!hadState) followAddress().catch(showError)
+        if (message.type !== 'logs' && message.type !== 'raft') {
+          tasks.expire()
+          chosen.expire()
+        }
         changed()
       }
       connectionProblem = LOST

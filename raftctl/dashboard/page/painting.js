@@ -1,6 +1,6 @@
 /** Draws the timeline: a lane for each slot, a bar for each attempt, and what happened to the nodes. */
 
-import { Look, laneKey } from './attempts.js'
+import { Look, jobColour, laneKey } from './attempts.js'
 import { clock, duration } from './words.js'
 
 const TOP = 42 // two rows of texts
@@ -20,6 +20,7 @@ export function readColours() {
   return {
     ...Object.fromEntries(['panel', 'line', 'hover', 'text', 'soft', 'lost', 'failed'].map(name => [name, read(name)])),
     terms: [0, 1, 2].map(position => read(`term-${position}`)),
+    jobs: [0, 1, 2, 3].map(position => read(`job-${position}`)),
     looks: {
       [Look.CANCELLED]: read('cancelled'), [Look.SUCCEEDED]: read('succeeded'), [Look.RUNNING]: read('running'),
       [Look.LOST]: read('lost'), [Look.FAILED]: read('failed'),
@@ -88,6 +89,7 @@ export class Painting {
     this.width = Math.max(1, Math.round(canvas.clientWidth - this.left - RIGHT))
     this.scale = this.width / (view.to - view.from)
     this.now = cluster.now()
+    this.unnamed = new Set() // the tasks whose bars have room for a title that is not known
     this.stripes = stripes(this.context, colours.lost)
   }
 
@@ -197,11 +199,15 @@ export class Painting {
       if (end < 0) continue
       // The cluster declares an attempt lost only when the lease of its node has ended. The picture shows it at once.
       const look = isAway && attempts.isRunning(row) ? Look.LOST : attempts.look(row)
-      if (end - start < NARROW) narrow.add(start, end, look)
+      if (end - start < NARROW) narrow.add(start, end, look, attempts.job[row])
       else this.drawBar(lane, row, start, end, look)
     }
-    narrow.draw(this.context, this.left, lane, this.colours.looks)
+    narrow.draw(this, lane)
   }
+
+  colour(look, job) { return look === Look.SUCCEEDED ? this.colours.jobs[jobColour(job)] : this.colours.looks[look] }
+
+  opacity(job) { return this.chosenJob && job !== this.chosenJob ? 0.2 : 1 }
 
   drawBar(lane, row, start, end, look) {
     const { context, colours } = this
@@ -209,8 +215,9 @@ export class Painting {
     const width = Math.min(this.width, end) - Math.max(0, start)
     const gap = lane.height > 6 ? 1 : 0
     const inset = look === Look.FAILED || !gap ? 0 : 2 // failed ones are taller
-    context.globalAlpha = this.chosenJob && this.cluster.attempts.job[row] !== this.chosenJob ? 0.2 : 1
-    context.fillStyle = look === Look.LOST ? this.stripes : colours.looks[look]
+    const job = this.cluster.attempts.job[row]
+    context.globalAlpha = this.opacity(job)
+    context.fillStyle = look === Look.LOST ? this.stripes : this.colour(look, job)
     context.beginPath()
     context.roundRect(x, lane.top + inset, Math.max(1, width - gap), lane.height - gap - inset, width > 5 && gap ? 2 : 0)
     context.fill()
@@ -225,8 +232,14 @@ export class Painting {
 
   drawTitle(row, x, width, lane, look) {
     const { attempts } = this.cluster
-    const text = attempts.index[row] < 0 ? attempts.title(row) : String(attempts.index[row])
-    if (this.context.measureText(text).width > width - 10) return
+    const task = attempts.task[row]
+    if (!attempts.titles.has(task)) this.unnamed.add(task)
+    const label = attempts.labels.get(task)
+    // Values without their names are shorter. A number alone would be taken for a value, so an index is in brackets.
+    const index = attempts.index[row] < 0 ? [] : [`[${attempts.index[row]}]`]
+    const texts = label ? [label, label.replace(/\S+?=/g, '')] : [attempts.title(row), ...index]
+    const text = texts.find(one => this.context.measureText(one).width <= width - 10)
+    if (!text) return
     this.context.textAlign = 'left'
     this.context.fillStyle = look === Look.RUNNING || look === Look.CANCELLED ? '#1c1e23' : '#fff'
     this.context.fillText(text, x + 5, lane.top + lane.height / 2 + 1)
@@ -280,7 +293,7 @@ export class Painting {
 }
 
 /** Return the position of the first row that can be visible: the one before the first that starts later. */
-function firstVisible(attempts, rows, from) {
+export function firstVisible(attempts, rows, from) {
   let low = 0
   let high = rows.length
   while (low < high) {
@@ -298,31 +311,35 @@ class Narrow {
     this.covered = null
   }
 
-  add(start, end, look) {
+  add(start, end, look, job) {
     this.covered ??= new Float32Array(this.width + 1)
     this.worst ??= new Uint8Array(this.width + 1)
+    this.jobs ??= new Float64Array(this.width + 1)
     const pixel = Math.min(this.width, Math.max(0, Math.floor(start)))
+    if (look >= this.worst[pixel]) this.jobs[pixel] = job
     this.covered[pixel] += Math.max(0.12, end - start)
     this.worst[pixel] = Math.max(this.worst[pixel], look)
   }
 
-  draw(context, left, lane, colours) {
+  draw(painting, lane) {
     if (!this.covered) return
+    const { context, left } = painting
     const inset = lane.height > 6 ? 2 : 0
     for (let pixel = 0; pixel <= this.width;) {
       const look = this.worst[pixel]
       const strength = shade(this.covered[pixel])
+      const job = this.jobs[pixel]
       let end = pixel + 1
-      while (end <= this.width && this.worst[end] === look && shade(this.covered[end]) === strength) end++
+      while (end <= this.width && this.worst[end] === look && this.jobs[end] === job && shade(this.covered[end]) === strength) end++
       if (look && look !== Look.FAILED) {
-        context.fillStyle = colours[look]
-        context.globalAlpha = strength
+        context.fillStyle = painting.colour(look, job)
+        context.globalAlpha = strength * painting.opacity(job)
         context.fillRect(left + pixel, lane.top + inset, end - pixel, lane.height - inset - 1)
       }
       pixel = end
     }
     context.globalAlpha = 1
-    context.fillStyle = colours[Look.FAILED]
+    context.fillStyle = painting.colours.failed
     for (let pixel = 0; pixel <= this.width; pixel++) {
       if (this.worst[pixel] === Look.FAILED) context.fillRect(left + pixel - 0.5, lane.top, 2, lane.height - 1)
     }

@@ -1,5 +1,6 @@
 /** The logs of all nodes, and the buttons that break and repair nodes and their connections. */
 
+import { attempt } from './actions.js'
 import { act } from './connection.js'
 import { create, find, showList, write } from './elements.js'
 import { clock, count, list } from './words.js'
@@ -8,11 +9,18 @@ const BLOCK = 14 // pixels from one entry to the next
 const NUMBERED = 10 // every tenth entry has its number
 const AROUND = 2 // entries that are shown before and after those that are not committed
 const KEPT_MS = 30_000 // how long the end of such a log stays visible after the node is back
+const START_MS = 5_000
+const RECENT_MS = 600_000 // earlier faults and elections do not unfold the panel
 
 export class Raft {
-  /** @param attempt carries out a request, and shows its error */
-  constructor(cluster, attempt) {
-    Object.assign(this, { cluster, attempt })
+  /** @param changed called when the panel was folded or unfolded */
+  constructor(cluster, changed) {
+    this.cluster = cluster
+    this.choice = null // whether the user has unfolded the panel; null if the user has not chosen
+    find('fold').onclick = () => {
+      this.choice = find('columns').classList.contains('folded')
+      changed()
+    }
     this.indexes = [] // the entries that are shown; null is a gap
     this.ended = { from: 0, to: 0, until: 0 } // where the log of an absent node ends
     find('logs').addEventListener('pointerover', event => this.#describe(event.target))
@@ -23,10 +31,18 @@ export class Raft {
     const { logs } = this.cluster
     showList(find('faults'), faults(this.cluster), fault => fault.action, () => create('button'), (button, { action, names, text }) => {
       write(button, text)
-      button.onclick = () => this.attempt(button, async () => {
+      button.onclick = () => attempt(button, async () => {
         for (const name of names) await act(`/nodes/${name}/${action}`)
+        return [`${text}: done.`]
       })
     })
+    this.isNeeded ||= this.cluster.isSlow || this.#hasNews()
+    const isOpen = this.choice ?? this.isNeeded
+    find('columns').classList.toggle('folded', !isOpen)
+    write(find('fold'), isOpen ? 'Hide' : 'Show')
+    find('fold').ariaExpanded = isOpen
+    write(find('raft-line'), isOpen || !this.cluster.leader ? '' : `${this.cluster.leader} leads`)
+    if (!isOpen) return
     this.indexes = this.#chooseIndexes()
     showList(find('logs'), logs, log => log.node,
       () => create('tr', {}, create('th'), create('td', {}, create('div', { className: 'blocks', role: 'img' })), create('td')),
@@ -34,6 +50,16 @@ export class Raft {
     const gap = this.indexes.indexOf(null)
     const isNumbered = (index, column) => (column < gap ? column === 0 : index !== null && index % NUMBERED === 0)
     showBlocks(find('log-numbers'), this.indexes, (block, index, column) => write(block, isNumbered(index, column) ? count(index) : ''))
+  }
+
+  /** Return whether a member is away, or was recently, or whether the leader has changed. */
+  #hasNews() {
+    const { cluster } = this
+    const isRecent = time => !time || cluster.now() - time < RECENT_MS
+    // While a new cluster starts, its first leader can be replaced without any fault.
+    const changes = cluster.leaderships.slice(1).filter(one => one.start > cluster.leaderships[0].start + START_MS)
+    return cluster.logs.some(log => cluster.trouble(log.node)) || cluster.absences.some(one => isRecent(one.end)) ||
+      changes.some(one => isRecent(one.start))
   }
 
   /**

@@ -4,6 +4,7 @@
  * The page contains the file of `raftctl record`: the messages of the server, each with its time.
  */
 
+import { Look } from './attempts.js'
 import { find } from './elements.js'
 import { showPlayer } from './player.js'
 import { lines } from './streams.js'
@@ -72,7 +73,30 @@ export const speed = () => (recording.isPlaying ? recording.speed : 0)
 /** Refuse a request: no cluster belongs to this page. */
 export async function request() { throw new Error('This is a recording. It cannot be changed, and has no more details.') }
 export const act = request
+export const get = request
 export async function* texts() { await request() }
+
+const STATES = {
+  [Look.CANCELLED]: 'cancelled', [Look.SUCCEEDED]: 'succeeded', [Look.RUNNING]: 'running', [Look.LOST]: 'pending',
+  [Look.FAILED]: 'failed',
+}
+
+/** Return the tasks that match a filter. A recording knows only those that have started, and the next ones. */
+export async function findTasks({ attempts, reasons, state }, filter) {
+  const started = [...attempts.latest].sort(([one], [other]) => other - one).map(([number, row]) => ({
+    number, title: attempts.title(row), state: STATES[attempts.look(row)], reason: reasons.get(number),
+    job: `j${attempts.job[row]}`, attempt: attempts.attempt[row], node: attempts.nodeOf(row),
+    started: attempts.started[row], ended: attempts.ended[row],
+  }))
+  const waiting = state.waiting.filter(({ task }) => !attempts.latest.has(task))
+    .map(({ task, title }) => ({ number: task, title, state: 'pending' }))
+  const rank = task => ['failed', 'running'].indexOf(task.state)
+  const tasks = [...waiting, ...started].filter(task =>
+    ['', task.state].includes(filter.state) && ['', task.job].includes(filter.job) && ['', `t${task.number}`].includes(filter.ids) &&
+    `${task.title}\n${task.reason ?? ''}`.toLowerCase().includes(filter.search.toLowerCase()),
+  ).sort((one, other) => rank(other) - rank(one))
+  return { tasks: tasks.slice(0, filter.limit), more: tasks.length > filter.limit }
+}
 
 /** Yield the messages when their time has come. */
 export async function* messages() {

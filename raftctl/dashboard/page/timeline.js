@@ -1,25 +1,25 @@
 /** The timeline: which time it shows, and how people move it. `painting.js` draws it. */
 
 import { Look } from './attempts.js'
-import { speed } from './connection.js'
-import { find, write } from './elements.js'
-import { Painting, leftEdge, readColours } from './painting.js'
+import { get, isLive, speed } from './connection.js'
+import { find, go, write } from './elements.js'
+import { Painting, firstVisible, leftEdge, readColours } from './painting.js'
 import { Strip } from './strip.js'
 import { clock, duration } from './words.js'
 
 const SHORTEST_MS = 20
 const FIRST_SPAN_MS = 60_000
 const LONGEST_LIVE_SPAN_MS = 120_000
+const SHORTEST_LIVE_SPAN_MS = 2_000
 const SETTLES_MS = 2_000
 const NEAR_PIXELS = 3
+const TITLES_AT_ONCE = 200
+const TRY_AGAIN_MS = 5_000
 
 export class Timeline {
-  /**
-   * @param openTask called with the number of a task whose bar was clicked
-   * @param openNode called with the name of a node that was clicked
-   */
-  constructor(cluster, openTask, openNode) {
-    Object.assign(this, { cluster, openTask, openNode })
+  /** @param openNode called with the name of a node that was clicked */
+  constructor(cluster, openNode) {
+    Object.assign(this, { cluster, openNode })
     this.canvas = find('timeline')
     this.view = { from: 0, to: 1 }
     this.span = FIRST_SPAN_MS
@@ -45,16 +45,39 @@ export class Timeline {
     this.painting = new Painting(this.canvas, this.cluster, this.view, this.colours, this.chosenJob)
     this.painting.draw()
     this.strip.draw(this.colours)
+    this.#fetchTitles([...this.painting.unnamed].slice(0, TITLES_AT_ONCE))
     // While something runs, draw again when the picture has moved by half a pixel.
     if (this.isLive && speed() && this.#isMoving()) {
       this.timer = setTimeout(() => this.changed(), Math.max(40, 0.5 / this.painting.scale / speed()))
     }
   }
 
-  /** Update the text for screen readers. */
+  /** Ask for the titles and values of older tasks: the messages have only those of the latest ones. */
+  async #fetchTitles(numbers) {
+    if (!isLive || this.isFetching || !numbers.length) return
+    this.isFetching = true
+    const { titles, labels } = this.cluster.attempts
+    try {
+      const { tasks } = await get('/tasks', { ids: numbers.map(number => `t${number}`), limit: numbers.length })
+      for (const number of numbers) if (!titles.has(number)) titles.set(number, null) // it may have been deleted
+      for (const { number, title, label } of tasks) {
+        titles.set(number, title)
+        labels.set(number, label)
+      }
+    } catch {
+      // The bars keep their indexes meanwhile, and the head of the page says that the cluster does not answer.
+      await new Promise(resolve => setTimeout(resolve, TRY_AGAIN_MS))
+    }
+    this.isFetching = false
+    this.changed()
+  }
+
+  /** Update the text for screen readers, and which buttons can be used. */
   describe() {
     const { attempts } = this.cluster
     const { from, to } = this.view
+    find('next-failure').disabled = !attempts.failures.length
+    find('all').disabled = !attempts.count
     this.canvas.ariaLabel = `${attempts.count} attempts, ${attempts.failures.length} failed; shown from ${clock(from)} ` +
       `to ${clock(to)}. The list of tasks has the same attempts. Keys: arrows, plus, minus, A, L and F.`
   }
@@ -63,13 +86,24 @@ export class Timeline {
     return this.cluster.attempts.running().length > 0 || this.cluster.now() - this.cluster.lastChange() < SETTLES_MS
   }
 
-  /** End at the present. If nothing runs, stay at what happened last, so that the picture is never empty. */
+  /** Begin with the first task, and end at the present. If nothing runs, stay at what happened last. */
   #followPresent() {
     const now = this.cluster.now()
-    const last = this.cluster.lastChange() || now
-    const first = Math.min(this.cluster.attempts.first, this.cluster.events[0]?.at_ms ?? now)
-    this.view.to = this.#isMoving() ? now : Math.min(now, last + this.span * 0.08)
-    this.view.from = this.view.to - Math.min(this.span, Math.max(this.span / 3, this.view.to - first + 1_500))
+    const last = this.#isMoving() ? now : this.cluster.lastChange() || now
+    const first = this.#firstSince(last - this.span)
+    const span = Math.min(this.span, Math.max(SHORTEST_LIVE_SPAN_MS, (last - first) * 1.02))
+    this.view.from = Math.max(first - span * 0.01, Math.min(now, last + span * 0.01) - span)
+    this.view.to = this.view.from + span
+  }
+
+  /** Return when the first task that ran after a time began, or an earlier fault. Without tasks, return the time. */
+  #firstSince(time) {
+    const { attempts, absences } = this.cluster
+    const starts = [...attempts.lanes.values()].flatMap(rows => {
+      const position = firstVisible(attempts, rows, time)
+      return rows.slice(position, position + 2).filter(row => attempts.endOf(row, Infinity) > time).map(row => attempts.started[row])
+    })
+    return starts.length ? Math.min(...starts, ...absences.map(one => one.start).filter(start => start > time)) : time
   }
 
   show(from, to, isLive = false) {
@@ -117,7 +151,14 @@ export class Timeline {
     if (next !== undefined) this.centre(next)
   }
 
+  /** Highlight the job with this number, or with 0 none. Go to it if it has ended before the time that is shown. */
   choose(job) {
+    const { attempts } = this.cluster
+    let [from, to] = [Infinity, 0]
+    for (let row = 0; job && row < attempts.count; row++) {
+      if (attempts.job[row] === job) [from, to] = [Math.min(from, attempts.started[row]), Math.max(to, attempts.endOf(row, Infinity))]
+    }
+    if (to && to < this.view.from) this.show(from - (to - from) * 0.02, to + (to - from) * 0.02)
     this.chosenJob = job
     this.changed()
   }
@@ -181,7 +222,7 @@ export class Timeline {
     if (!isClick) return
     const row = this.#rowAt(event)
     const node = this.#nodeAt(event)
-    if (row !== null) this.openTask(this.cluster.attempts.task[row])
+    if (row !== null) go(`t${this.cluster.attempts.task[row]}`)
     else if (node && event.offsetX < leftEdge()) this.openNode(node)
   }
 
@@ -193,7 +234,8 @@ export class Timeline {
     const { attempts } = this.cluster
     const time = duration(attempts.endOf(row, this.cluster.now()) - attempts.started[row])
     const number = attempts.attempt[row] > 1 ? `, attempt ${attempts.attempt[row]}` : ''
-    write(tip, `${attempts.title(row)}\n${attempts.word(row)} on ${attempts.nodeOf(row)}, ${time}${number}`)
+    const job = attempts.job[row] ? ` of j${attempts.job[row]}` : ''
+    write(tip, `${attempts.title(row)}\nt${attempts.task[row]}${job}\n${attempts.word(row)} on ${attempts.nodeOf(row)}, ${time}${number}`)
     tip.style.left = `${Math.min(innerWidth - tip.offsetWidth - 8, event.clientX + 12)}px`
     tip.style.top = `${event.clientY + 16}px`
   }

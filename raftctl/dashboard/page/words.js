@@ -17,6 +17,12 @@ export function duration(ms) {
 /** Return a number with separators: 12,000. */
 export const count = number => number.toLocaleString('en')
 
+/** Return a number of tasks: 1 task, 12,000 tasks. */
+export const tasks = number => `${count(number)} task${number === 1 ? '' : 's'}`
+
+/** Return a date with its time: 26 Dec 2026, 05:52:40. */
+export const date = time => new Date(time).toLocaleString('en-GB', { dateStyle: 'medium', timeStyle: 'medium' })
+
 /** Return names as a list: n1, n2 and n3. */
 export const list = names => (names.length < 2 ? names.join('') : `${names.slice(0, -1).join(', ')} and ${names.at(-1)}`)
 

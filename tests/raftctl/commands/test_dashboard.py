@@ -35,3 +35,11 @@ def test_without_a_cluster_the_command_fails_at_once(shell: Shell, cluster: Clus
     ran = shell("dashboard", "--port", "0", "--timeout", "100ms")
     assert ran.code == ExitCode.UNAVAILABLE
     assert ran.out == ""
+
+
+@pytest.mark.parametrize(
+    "url", ["localhost:9000", "ftp://hub", "http://anna@hub", "http://hub/#x", "http://hub/?a=1", "http://*"]
+)
+def test_a_url_has_only_a_host_a_port_and_a_path(shell: Shell, url: str) -> None:
+    ran = shell("dashboard", "--url", url)
+    assert (ran.code, ran.out) == (ExitCode.USAGE, "")

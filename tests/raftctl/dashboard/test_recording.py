@@ -69,9 +69,12 @@ def test_a_recording_has_the_same_tasks_elections_and_state(cluster: Cluster, tm
             def is_recorded() -> bool | Awaitable[bool]:
                 return is_same()
 
+            # More messages can follow, such as the logs after the election. The live page must get them, too.
+            reading = asyncio.create_task(live.read_until(lambda: False, "the end of the test"))
             await eventually(is_recorded, TIMEOUT_S, "the same tasks, elections and state")
             recording.cancel()
-            await asyncio.wait({recording})
+            reading.cancel()
+            await asyncio.wait({recording, reading})
         assert gzip.decompress(path.read_bytes()) == b"".join(read_messages(path))
 
     with_feed(cluster, use)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import json
+import pickle
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
 from typing import Any
@@ -16,6 +17,9 @@ from raftctl.client.async_client import AsyncClient
 from raftctl.dashboard.one_file import PAGE
 from raftctl.dashboard.server import Dashboard
 from raftd.pb import scheduler_pb2 as pb
+from raftd.scheduler.commands import Submit
+from raftd.scheduler.model import ArraySpec, TaskSpec
+from raftd.tasks.builtin import PYTHON_VERSION
 from tests.raftctl.conftest import with_client
 from tests.raftctl.harness.cluster import Cluster
 from tests.raftctl.harness.faults import Failure
@@ -34,6 +38,11 @@ class Answer:
     status: int
     headers: dict[str, str]
     body: bytes
+
+    @property
+    def value(self) -> Any:
+        """The body as JSON."""
+        return json.loads(self.body)
 
 
 class Browser:
@@ -64,8 +73,9 @@ class Browser:
         async def send(message: Message) -> None:
             sent.append(message)
 
+        path, _, query = path.partition("?")
         scope = {
-            "type": "http", "method": method, "path": path, "query_string": b"", "root_path": "",
+            "type": "http", "method": method, "path": path, "query_string": query.encode(), "root_path": "",
             "headers": [(name.encode(), value.encode()) for name, value in headers.items()],
         }  # fmt: skip
         await self._app(scope, receive, send)
@@ -73,7 +83,9 @@ class Browser:
         return Answer(sent[0]["status"], answered, b"".join(one.get("body", b"") for one in sent[1:]))
 
 
-def with_browser(cluster: Cluster, use: Callable[[Browser, list[str]], Awaitable[None]]) -> None:
+def with_browser(
+    cluster: Cluster, use: Callable[[Browser, list[str]], Awaitable[None]], url: str = ""
+) -> None:
     """Run `use` with a browser, and with the list of nodes that it has killed."""
 
     async def main(client: AsyncClient) -> None:
@@ -82,7 +94,7 @@ def with_browser(cluster: Cluster, use: Callable[[Browser, list[str]], Awaitable
         async def kill(name: str) -> None:
             killed.append(name)
 
-        await use(Browser(Dashboard(client, "farm", {"kill": kill}).app(PORT, TOKEN)), killed)
+        await use(Browser(Dashboard(client, "farm", {"kill": kill}).app(PORT, TOKEN, url)), killed)
 
     with_client(cluster, main)
 
@@ -106,6 +118,7 @@ def test_requests_of_others_get_403(cluster: Cluster, headers: dict[str, str]) -
         for answer in (
             await browser.get("/messages", OWN | headers),
             await browser.get("/tasks/t1", OWN | headers),
+            await browser.get("/tasks", OWN | headers),
             await browser.post("/nodes/n1/kill", headers=OWN | headers),
         ):
             assert answer.status == 403
@@ -124,6 +137,82 @@ def test_the_files_of_the_page_need_no_token_but_the_right_host(cluster: Cluster
             assert "default-src 'none'" in answer.headers["content-security-policy"]
             assert answer.headers["cache-control"] == "no-cache", "an upgrade would mix old and new scripts"
             assert (await browser.get(path, {"host": "evil.example"})).status == 403
+
+    with_browser(cluster, use)
+
+
+def test_with_a_url_only_its_host_and_origin_are_accepted_too(cluster: Cluster) -> None:
+    hub = {"host": "hub.example", "origin": "https://hub.example"}
+    forwarded = {"x-forwarded-host": "hub.example", "forwarded": "host=hub.example;proto=https"}
+
+    async def use(browser: Browser, _: list[str]) -> None:
+        for path, headers, status in (
+            ("/tasks", {}, 200),
+            ("/tasks", hub, 200),
+            ("/user/anna/tasks", hub, 200),  # the proxy keeps the path
+            ("/tasks", hub | {"host": HOST}, 200),  # the proxy replaces the host
+            ("/user/anna/tasks", hub | {"x-raftctl-token": ""}, 403),
+            ("/tasks", hub | {"origin": "http://hub.example"}, 403),
+            ("/tasks", hub | {"origin": "https://hub.example:8443"}, 403),
+            ("/tasks", hub | forwarded | {"host": "evil.example"}, 403),
+            ("/tasks", {"origin": "https://evil.example", "x-forwarded-host": "evil.example"}, 403),
+        ):
+            assert (await browser.get(path, OWN | headers)).status == status, (path, headers)
+        for path in ("/user/anna/", "/user/anna/page/main.js"):
+            assert (await browser.get(path, hub)).status == 200
+
+    with_browser(cluster, use, "https://hub.example/user/anna")
+
+
+def test_the_list_has_all_tasks_and_groups_their_failures(cluster: Cluster) -> None:
+    cluster.submit(array=ArraySpec.each({"lr": [1, 2, 3, 4]}), owner="anna")
+    cluster.submit(name="merge", owner="bob")
+    for task_id in ("t2", "t3"):
+        cluster.end(task_id, pb.TASK_STATE_FAILED, reason=f"cannot read {task_id}.csv")
+    cluster.start("t1")
+
+    async def use(browser: Browser, _: list[str]) -> None:
+        for query, expected, more in (
+            ("", [1, 5, 4, 3, 2], False),
+            ("limit=2", [1, 5], True),
+            ("state=pending", [5, 4], False),
+            ("job=j1&state=pending", [4], False),
+            ("owner=bob", [5], False),
+            ("ids=t3", [3], False),
+            ("search=read+t2", [2], False),
+        ):
+            found = (await browser.get(f"/tasks?{query}")).value
+            assert ([row["number"] for row in found["tasks"]], found["more"]) == (expected, more), query
+        assert (await browser.get("/failures")).value["groups"] == [{"reason": "cannot read …", "count": 2}]
+        assert (await browser.post("/retry", ["t2"])).value == {"ids": ["t6"]}
+        assert (await browser.get("/tasks/t2")).value["retried"] == "t6"
+        assert (await browser.get("/selection?state=failed")).value["ids"] == ["t3"], "t2 would run twice"
+
+    with_browser(cluster, use)
+
+
+def test_waiting_tasks_without_records_are_counted_with_their_job(cluster: Cluster) -> None:
+    async def lower_limit(client: AsyncClient) -> None:
+        await client.admin.set_settings({"max_array": 3})
+
+    with_client(cluster, lower_limit)
+    cluster.submit(array=ArraySpec(1, 10))
+    cluster.submit()
+
+    async def use(browser: Browser, _: list[str]) -> None:
+        found = (await browser.get("/selection?state=pending")).value
+        assert found == {"ids": ["t11"], "jobs": ["j1"], "count": 11}
+        assert (await browser.post("/cancel", found["jobs"] + found["ids"])).value == {"count": 11}
+
+    with_browser(cluster, use)
+
+
+def test_the_result_of_a_function_is_described(cluster: Cluster) -> None:
+    cluster.propose(Submit("call", bytes(16), 0, TaskSpec("python", (PYTHON_VERSION,)), None))
+    cluster.end("t1", inline=pickle.dumps({"acc": 0.93}))
+
+    async def use(browser: Browser, _: list[str]) -> None:
+        assert (await browser.get("/tasks/t1/result")).body == b"{'acc': 0.93}"
 
     with_browser(cluster, use)
 
@@ -179,6 +268,9 @@ def test_pages_show_why_a_request_has_failed(cluster: Cluster) -> None:
             (await browser.post("/cancel", ["t99"]), "t99"),
             (await browser.post("/cancel", {"all": True}), "list of ids"),
             (await browser.post("/nodes/n1/explode"), "explode"),
+            (await browser.get("/tasks?state=odd"), "odd"),
+            (await browser.get("/tasks?state=unknown"), "state"),
+            (await browser.get("/tasks?job=x"), "x"),
         ):
             assert answer.status == 400
             assert words in json.loads(answer.body)["message"]

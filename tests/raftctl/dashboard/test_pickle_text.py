@@ -1,0 +1,45 @@
+"""How the page describes the results of Python functions."""
+
+import pickle
+from decimal import Decimal
+from pathlib import Path
+
+import pytest
+from hypothesis import given
+from hypothesis import strategies as st
+
+from raftctl.dashboard.pickle_text import describe
+
+SHARED = [1]
+
+
+@pytest.mark.parametrize(
+    "value", [None, True, -(2**70), "größe", {"acc": 0.93, "more": [(1, 2), {3}]}, [SHARED, SHARED]], ids=repr
+)
+def test_plain_values_look_as_in_python(value: object) -> None:
+    assert describe(pickle.dumps(value)) == repr(value)
+
+
+def test_objects_are_named_and_not_created(tmp_path: Path) -> None:
+    class Attack:
+        def __reduce__(self) -> tuple[object, ...]:
+            return Path.touch, (tmp_path / "touched",)
+
+    assert "touch(" in describe(pickle.dumps(Attack()))
+    assert not list(tmp_path.iterdir())
+    assert describe(pickle.dumps([Decimal("0.1"), bytes(5)])) == "[decimal.Decimal('0.1'), <5 bytes>]"
+
+
+def test_large_and_endless_values_are_shortened() -> None:
+    endless: list[object] = []
+    endless += [endless] * 10
+    for value in (endless, list(range(60_000)), "x" * 100_000):
+        text = describe(pickle.dumps(value))
+        assert "…" in text
+        assert len(text) < 10_000
+
+
+@given(st.integers(0, 60), st.binary(max_size=3))
+def test_a_damaged_pickle_is_not_an_error(place: int, damage: bytes) -> None:
+    data = pickle.dumps({"a": [1, (2.0, Decimal(3))]})
+    assert describe(data[:place] + damage + data[place + 1 :])
