@@ -63,8 +63,8 @@ def with_suffix(name: str) -> str:
 @contextmanager
 def _temporary_directory() -> Iterator[Path]:
     """Yield a new directory, which is locked until it is deleted. First delete those of workers that were killed."""
-    # Machines may share $TMPDIR, on a file system whose locks other machines do not see.
-    prefix = f"raftd-{socket.gethostname()}-worker-"
+    # Machines may share $TMPDIR, on a file system whose locks other machines do not see. No host name contains "_".
+    prefix = f"raftd-{socket.gethostname()}_worker_"
     with ExitStack() as stack:
         try:
             for old in Path(tempfile.gettempdir()).glob(f"{prefix}*"):

@@ -71,6 +71,18 @@ def test_a_directory_is_deleted_after_an_error_and_that_of_a_killed_worker_by_th
     assert [*temporary.iterdir()] == [starting]
 
 
+def test_the_directory_of_another_machine_stays(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    config = settings(tmp_path)
+    monkeypatch.setattr(socket, "gethostname", lambda: "lab-worker-1")
+    with for_start(config) as other:
+        directory = other.data_dir.parent
+    directory.mkdir()
+    (directory / "lock").write_text("17\n")  # a network file system may not show that it is locked
+    monkeypatch.setattr(socket, "gethostname", lambda: "lab")
+    with for_start(config):
+        assert directory.exists()
+
+
 def test_a_given_directory_and_the_default_one_of_an_earlier_version_stay(tmp_path: Path) -> None:
     earlier = settings(tmp_path)
     earlier.data_dir.mkdir(parents=True)
