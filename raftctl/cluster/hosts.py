@@ -45,11 +45,12 @@ _HOST = re.compile(r"(?P<target>(?:\w[\w.@-]*@)?(?P<host>\w[\w.-]*))(?::(?P<port
 
 # The beginning of each script; $node is the end of the node's directory. A node is found by its command line, and not
 # by a stored pid: a lost connection cannot leave a node without one, and a reboot cannot give it to another process.
+# With [r], the pattern does not find the grep of another command that looks at the same time.
 _FUNCTIONS = r"""
 dir="${XDG_STATE_HOME:-$HOME/.local/state}/raftd/$node"
 look() {
     all=$(ps -ww -U "$(id -u)" -o pid= -o state= -o args=) || exit
-    own=$(printf '%s\n' "$all" | LC_ALL=C grep -e " run --join-file=.*/$node/node.join ")
+    own=$(printf '%s\n' "$all" | LC_ALL=C grep -e " [r]un --join-file=.*/$node/node.join ")
     pids=$(echo "$own" | awk '{print $1}')
 }
 left() { grep -lsxzF "RAFTCTL_STARTED=$node" /proc/[0-9]*/environ | cut -d / -f 3; }
@@ -57,10 +58,11 @@ alive() { for pid; do ps -o state= -p "$pid"; done | grep -qv Z; }
 wait_gone() { tenths=$1; shift; while alive "$@"; do [ $((tenths -= 1)) -gt 0 ] || return 1; sleep 0.1; done; }
 kill_now() { kill -KILL "$@" 2>/dev/null; wait_gone 100 "$@" || { echo "SIGKILL has not ended $*"; exit 1; }; }
 """
+# A zero byte separates the files. After a power failure, a log may contain such bytes, too.
 _LOOK = rf"""
 look; echo "$own"
 for file in {DATA}/identity.json {STDERR} {LOG} node.join; do
-    printf '\0'; tail -c 8000 "$dir/$file" 2>/dev/null || true
+    printf '\0'; tail -c 8000 "$dir/$file" 2>/dev/null | LC_ALL=C tr -d '\000'
 done
 """
 

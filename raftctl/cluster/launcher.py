@@ -369,7 +369,7 @@ class Launcher:
         A new node is deleted again if it does not start, or if the block raises `NotAdded`.
 
         Args:
-            name: empty for the next free number.
+            name: empty for the next free number. On hosts, it is a host as in ``--hosts``.
             old: the member that this node replaces. The block removes it.
 
         Raises:
@@ -379,8 +379,9 @@ class Launcher:
         async with self._locked(".add"):
             async with self._locked():
                 before = self.directory.require()
-                name = _name_to_add(self.directory, before, name, worker, old)
-                await self._write_node(before, name, worker, old)
+                on_host = _node_on_host(before, name, worker)
+                name = _name_to_add(self.directory, before, on_host.name if on_host else name, worker, old)
+                await self._write_node(before, name, worker, old, on_host)
             try:
                 if failures := (await self.start_nodes([name])).failures:
                     raise NotStarted(failures)
@@ -398,19 +399,18 @@ class Launcher:
                 raise
             await self._change_node(name, joined=True, replaces="")
 
-    async def _write_node(self, record: ClusterRecord, name: str, worker: bool, old: str) -> None:
+    async def _write_node(
+        self, record: ClusterRecord, name: str, worker: bool, old: str, on_host: NodeRecord | None
+    ) -> None:
         """Write the join file and the record of a new node, unless an interrupted command has done so."""
         if worker:  # the user may have withdrawn the last invitation
             async with AsyncClient(self.directory.endpoints(record), timeout_s=self.timeout_s) as client:
                 await join_files.invite_workers(self.directory, record, client)
         if name not in record.names:
             with ports.chosen_ports(1, self.timeout_s) as (port,):
-                node = NodeRecord(name, "", port, worker=worker)
-                if record.on_hosts:
-                    from raftctl.cluster.hosts import new_nodes  # slow to import
-
-                    (node,) = new_nodes([name] * (not worker), [name] * worker, record.nodes)
-                node = replace(node, joined=False, replaces=old)
+                node = replace(
+                    on_host or NodeRecord(name, "", port, worker=worker), joined=False, replaces=old
+                )
                 if not worker:
                     join_files.write_new_member(self.directory, record, node)
                 self.directory.write(record.with_node(node))
@@ -518,6 +518,17 @@ def _suggest_repetition(failure: BaseException) -> None:
         failure.try_ = reported_error_try(failure.message) or AGAIN
 
 
+def _node_on_host(record: ClusterRecord, host: str, worker: bool) -> NodeRecord | None:
+    """Return the node for a new host; None if the cluster runs on this machine, or has a node with this name."""
+    if not record.on_hosts or host in record.names:
+        return None
+    from raftctl.cluster.hosts import new_nodes  # slow to import
+
+    # A node that has not joined belongs to an interrupted command, which may have named the same host.
+    others = [node for node in record.nodes if node.joined]
+    return new_nodes([host] * (not worker), [host] * worker, others)[0]
+
+
 def _name_to_add(
     directory: ClusterDirectory, record: ClusterRecord, name: str, worker: bool, old: str
 ) -> str:
@@ -537,7 +548,7 @@ def _name_to_add(
         return next(one for one in names if not directory.node(one).exists())
     if name == LEADER:  # in commands, this word means the current leader
         raise UsageError(f"{name!r} is reserved and cannot be the name of a node", "choose another name")
-    if not re.fullmatch(NAME, name):
+    if not record.on_hosts and not re.fullmatch(NAME, name):
         raise UsageError(
             f"{name!r} is not a valid node name", "up to 40 lower-case letters, digits and dashes"
         )

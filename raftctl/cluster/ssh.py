@@ -27,6 +27,8 @@ _OPTIONS = (
     "-oServerAliveInterval=5",
     "-oRemoteCommand=none",
     "-oClearAllForwardings=yes",
+    "-oForwardAgent=no",  # the node and the tasks of all users would inherit the user's keys and screen
+    "-oForwardX11=no",
 )
 _BEGIN = "-- the output begins --"  # a login shell may print a banner before
 

@@ -35,7 +35,7 @@ if [ "$1" = version ]; then
     exit
 fi
 echo "$HOST" >>"$HOSTS/starts"
-[ "$HOST" != failing ] || {{ echo 'error: the port is in use'; exit 2; }}
+[ "$HOST" != failing ] || {{ printf '\\0\\0\\0\\nerror: the port is in use\\n'; exit 2; }}
 while sleep 0.2; do :; done
 """
 """A node that never answers."""
@@ -61,9 +61,12 @@ def pids(raftctl: Raftctl) -> list[int | None]:
 
 
 def test_a_node_runs_on_a_host(hosts: Path, raftctl: Raftctl) -> None:
+    (hosts / "failing.example.refusal").write_text("ssh: No route to host")
     raftctl(f"cluster up --hosts anna@a:{free_port()} --slots 0")
     assert " serves on " in raftctl("node logs a").out
     (join_file,) = hosts.glob("home/.local/state/raftd/c-*/a/node.join")
+    failed = raftctl("node add anna@failing.example --worker", ExitCode.ERROR)
+    assert "failing: ssh: No route to host" in failed.err
     assert raftctl("kill leader").out == "killed a\n"
     assert raftctl("cluster list -o json").value[0]["state"] == "stopped"
     # Only the launcher can know that a single member had data.
@@ -127,6 +130,17 @@ def test_a_start_is_continued_and_an_unreachable_host_is_not_taken_for_stopped(
     assert raftctl("cluster list -o json").value[0]["state"] == "unknown"
     (hosts / "c.refusal").unlink()
     assert pids(raftctl) == [None, first[1]]
+
+
+def test_the_search_of_another_command_is_not_taken_for_a_node(hosts: Path, raftctl: Raftctl) -> None:
+    raftctl(f"cluster up --hosts b:{free_port()} --raftd ./idle --timeout 100ms", ExitCode.WAIT_TIMED_OUT)
+    raftctl("kill b")
+    for name, line in (("grep", 'echo "99999999 S grep $*" >>"$HOSTS/seen"'), ("ps", 'cat "$HOSTS/seen"')):
+        (hosts / name).write_text(f'#!/bin/sh\n{line}\nexec {shutil.which(name)} "$@"')
+        (hosts / name).chmod(0o700)
+    (hosts / "seen").touch()
+    assert [pids(raftctl), pids(raftctl)] == [[None], [None]]
+    (hosts / "ps").unlink()
 
 
 def test_the_first_start_ends_with_the_error_of_a_member(hosts: Path, raftctl: Raftctl) -> None:
