@@ -81,3 +81,11 @@ def test_wrong_options_and_a_join_file_that_is_not_valid_end_the_pool(site: Site
     said = site.run(f"{POOL} --max 1", code=1)
     assert said.count("submitted") == 3
     assert "invitation" in said
+
+
+def test_workers_with_less_time_than_the_pool_knows_end_it_and_other_jobs_stay(site: Site) -> None:
+    site.run("sbatch --hold --job-name=cpu --wrap true")
+    site.run("raftctl run -d --run-timeout 2h true")
+    said = site.run(f"SBATCH_TIMELIMIT=60 {POOL} --max 1", code=1)
+    assert (said.count("submitted"), "--time-limit" in said) == (3, True)
+    assert site.run("squeue -h -t pending -o %j") == "cpu\n"

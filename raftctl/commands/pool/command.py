@@ -12,7 +12,15 @@ from raftctl.cli.commands import Commands
 from raftctl.cli.options import Invocation
 from raftctl.client.async_client import AsyncClient
 from raftctl.commands.pool.core import POOL_LABEL, TICKET_LABEL
-from raftctl.commands.pool.engines import ENGINES, SLURM, Allocations, Engine, Workers, slurm_time_ms
+from raftctl.commands.pool.engines import (
+    ENGINES,
+    JOB_PREFIX,
+    SLURM,
+    Allocations,
+    Engine,
+    Workers,
+    slurm_time_ms,
+)
 from raftctl.commands.pool.loop import PoolLoop
 from raftctl.commands.submit.option_values import pair
 from raftctl.discovery.choice import NAME
@@ -32,7 +40,7 @@ async def pool(
     asked: Invocation,
     client: AsyncClient,
     system: Annotated[str, typer.Argument(metavar="slurm|kubernetes", help="What starts the workers.")],
-    name: Annotated[str, typer.Argument(metavar="NAME", help="All your jobs with this name are the pool's.")],
+    name: Annotated[str, typer.Argument(metavar="NAME", help="In Slurm, its jobs are called raft-NAME.")],
     options: Annotated[
         list[str] | None, typer.Argument(metavar="[-- OPTION...]", help="For sbatch, or for each kubectl.")
     ] = None,
@@ -83,7 +91,7 @@ async def pool(
         time_limit_ms=min([ms for ms in limits_ms if ms], default=0),
         image=image,
     )
-    allocations = Allocations(engine, name, options or ())
+    allocations = Allocations(engine, JOB_PREFIX + name if is_slurm else name, options or ())
     loop = PoolLoop(asked, client, allocations, workers, most, _ms("--interval", interval) / 1000)
     await (loop.dry_run() if dry_run else loop.run())
 

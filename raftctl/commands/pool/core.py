@@ -7,6 +7,8 @@ twice. The pool remembers only what it needs to notice that its workers do not w
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
+from collections.abc import Set as AbstractSet
+from dataclasses import dataclass
 from typing import NamedTuple
 
 from raftctl.client.models import NodeRow
@@ -15,7 +17,7 @@ MAX_WAITING = 4
 """How many allocations may wait in the engine."""
 
 MAX_FAILURES = 3
-"""The pool ends after this many allocations in a row whose worker never joined."""
+"""The pool ends after this many allocations in a row whose worker never joined, or could not run their tasks."""
 
 POOL_LABEL = "pool"
 TICKET_LABEL = "ticket"
@@ -31,6 +33,15 @@ class Plan(NamedTuple):
     cancel: tuple[str, ...] = ()
 
 
+@dataclass
+class Expected:
+    """An allocation whose worker has been of no use so far, and some of the tasks that waited at its submission."""
+
+    ticket: str
+    task_ids: AbstractSet[str]
+    has_joined: bool = False
+
+
 class Pool:
     """The decisions of one pool.
 
@@ -41,17 +52,17 @@ class Pool:
     Attributes:
         workers: those of this pool that are up.
         kinds: the kinds of tasks that its workers offer; empty until one has joined.
-        failed: the ids of the allocations that have ended without a worker since the last worker joined.
+        failed: the allocations that have ended in a row and were of no use, by id.
     """
 
     def __init__(self, name: str, most: int, look_s: float) -> None:
         self._name, self._most, self._look_s = name, most, look_s
         self._looked_s = 0.0
-        self._expected: dict[str, str] = {}
-        """The tickets of the submitted allocations whose worker has not joined yet, by id."""
+        self._expected: dict[str, Expected] = {}
+        self._task_ids: AbstractSet[str] = frozenset()
         self.workers: list[NodeRow] = []
         self.kinds: tuple[str, ...] = ()
-        self.failed: list[str] = []
+        self.failed: dict[str, Expected] = {}
 
     def note_nodes(self, nodes: Iterable[NodeRow], now_s: float) -> None:
         """Take in the present nodes of the cluster. `now_s` is from a monotonic clock."""
@@ -63,14 +74,20 @@ class Pool:
         self.workers = [node for node in own if node.health == "up"]
         if self.workers:
             self.kinds = tuple(sorted({kind for node in self.workers for kind in node.kinds}))
-        tickets = {node.labels.get(TICKET_LABEL) for node in own}
-        for allocation in [one for one, ticket in self._expected.items() if ticket in tickets]:
-            del self._expected[allocation]
-            self.failed.clear()
+        by_ticket = {node.labels.get(TICKET_LABEL): node for node in own}
+        for allocation, expected in tuple(self._expected.items()):
+            if (node := by_ticket.get(expected.ticket)) is not None:
+                expected.has_joined = True
+                if _is_busy(node):
+                    self._note_success(allocation)
+
+    def _note_success(self, allocation: str) -> None:
+        del self._expected[allocation]
+        self.failed.clear()
 
     def note_submitted(self, allocation: str, ticket: str) -> None:
         """Expect a worker with this ticket."""
-        self._expected[allocation] = ticket
+        self._expected[allocation] = Expected(ticket, self._task_ids)
 
     def note_cancelled(self, allocation: str) -> None:
         """Do not expect the worker of this allocation any more."""
@@ -81,7 +98,9 @@ class Pool:
         """Whether further allocations would probably fail, too."""
         return len(self.failed) >= MAX_FAILURES
 
-    def plan(self, listed: Mapping[str, bool], missing: int) -> Plan:
+    def plan(
+        self, listed: Mapping[str, bool], missing: int, task_ids: AbstractSet[str] = frozenset()
+    ) -> Plan:
         """Return what to do now. Read the list first, then the nodes, then the demand.
 
         In another order, a worker that joins between two of these reads could be counted as missing.
@@ -89,15 +108,27 @@ class Pool:
         Args:
             listed: for each allocation that the engine lists, whether it waits for its start.
             missing: how many empty workers the waiting tasks would fill.
+            task_ids: the first waiting task of each class that they could run.
         """
-        for allocation in [one for one in self._expected if one not in listed]:
-            del self._expected[allocation]
-            self.failed.append(allocation)
+        self._task_ids = task_ids
+        for allocation, expected in tuple(self._expected.items()):
+            if expected.has_joined and not expected.task_ids <= task_ids:
+                self._note_success(allocation)  # it may have run short tasks between two looks
+            elif allocation not in listed:
+                self.failed[allocation] = self._expected.pop(allocation)
         waiting = tuple(allocation for allocation, waits in listed.items() if waits)
         if not missing or self.gives_up:
-            return Plan(cancel=waiting)
+            # With more workers than started allocations, the list is out of date. Cancelling could end running tasks.
+            return Plan(cancel=waiting if len(self.workers) <= len(listed) - len(waiting) else ())
         # A list that lacks allocations, for example because of a wrong --list, must not lift the maximum.
         count = max(len(listed), len(self.workers))
         # An idle worker counts like one that is starting. If it does not take the tasks, another one would not either.
-        coming = count - sum(node.slots_free < node.slots for node in self.workers)
+        coming = count - sum(map(_is_busy, self.workers))
         return Plan(max(0, min(missing - coming, self._most - count, MAX_WAITING - len(waiting))))
+
+
+def _is_busy(node: NodeRow) -> bool:
+    """Return whether tasks use a part of a worker. One that waits for others keeps only its memory and GPUs."""
+    return (
+        node.slots_free < node.slots or node.memory_free_mib < node.memory_mib or node.gpus_free < node.gpus
+    )

@@ -23,6 +23,9 @@ _WAITING = ("PENDING", "PD", "PEND", "Q", "QUEUED")
 """What Slurm, LSF and PBS call an allocation that has not started."""
 _POD_USER = 10001
 
+JOB_PREFIX = "raft-"
+"""Begins the name of a pool's jobs in Slurm. The pool cancels jobs by name, and the user may have others called gpu."""
+
 
 class Workers(Record):
     """What all workers of a pool have in common.
@@ -53,8 +56,10 @@ class Workers(Record):
 
 
 def _script(workers: Workers) -> str:
+    name = JOB_PREFIX + workers.pool
     lines = [
         "#!/bin/sh",
+        f"#SBATCH --job-name={name} --output={name}-%j.out",  # for a wrapper that --submit names
         "#SBATCH --nodes=1 --ntasks=1 --no-requeue",
         f"#SBATCH --cpus-per-task={workers.slots}",
     ]
@@ -86,7 +91,8 @@ def _manifest(workers: Workers) -> str:
         "enableServiceLinks": False,  # a service named raftd would set variables that raftd reads as settings
         "securityContext": {**user, "seccompProfile": {"type": "RuntimeDefault"}},
         "containers": [container],
-        "volumes": [{"name": "join", "secret": {"secretName": workers.file}}],
+        # If the secret is missing, the pod must fail. Otherwise it would wait for ever, and the pool would say nothing.
+        "volumes": [{"name": "join", "secret": {"secretName": workers.file, "optional": True}}],
     }
     labels = {"raft-pool": workers.pool}
     # A Job, because Kubernetes does not delete a bare pod that has ended.
@@ -125,7 +131,7 @@ class Engine(Record):
 
 SLURM = Engine(
     _script,
-    submit="sbatch --parsable --output={name}-%j.out {options} --job-name={name}",
+    submit="sbatch --parsable {options} --job-name={name}",
     list="squeue --me --all --noheader --name={name} --format='%i %T'",
     cancel="scancel --state=PENDING {id}",
     check="sbatch --test-only {options} --job-name={name}",
@@ -219,9 +225,11 @@ class Allocations:
 
 
 def _environment() -> dict[str, str]:
-    """Return the variables for the commands, which ``sbatch`` passes on to the worker and so to all tasks.
-
-    Leave out the pool's own token and join file. If the pool is a task, also the number of threads of its slot.
-    """
-    own = r"RAFT(D|CTL)_.*" + (r"|.*_THREADS" if "RAFTD_TASK_ID" in os.environ else "")
-    return {name: value for name, value in os.environ.items() if not re.fullmatch(own, name)}
+    """Return the variables for the commands, which ``sbatch`` passes on to the worker and so to all tasks."""
+    left_out = [
+        r"RAFT(D|CTL)_.*",  # the pool's own token and join file
+        r".*_VISIBLE_DEVICES|SLURM_(MEM|GPUS)_.*",  # the worker would offer what the pool's process has
+        r"(SQUEUE|SCANCEL)_.*",  # filters, which would hide allocations
+        *[r".*_THREADS"] * ("RAFTD_TASK_ID" in os.environ),  # those of the pool's slot
+    ]
+    return {name: value for name, value in os.environ.items() if not re.fullmatch("|".join(left_out), name)}

@@ -65,7 +65,7 @@ class PoolLoop:
         """Run until Ctrl-C.
 
         Raises:
-            RaftdError: the engine refuses the options, the workers do not join, or the cluster refuses the pool.
+            RaftdError: the engine refuses the options, the workers are of no use, or the cluster refuses the pool.
         """
         pause_s = self._interval_s
         async with alongside(self._watch_nodes()):
@@ -81,15 +81,14 @@ class PoolLoop:
                     again = f"trying again in {format_duration(round(pause_s * 1000))}"
                     output.print_error(f"{clock(time.time() * 1000)} {error.message}; {again}")
                 if self._pool.gives_up:
-                    raise await self._never_joined([*self._pool.failed])
+                    raise await self._why_failed()
                 await asyncio.sleep(pause_s)
 
     async def _round(self) -> None:
         listed = await self._allocations.listed()
         if not self._is_checked:
-            if (
-                not listed
-            ):  # a pool that starts again may be at the engine's limit of jobs, and fail the check
+            # A pool that starts again may be at the engine's limit of jobs, and would fail the check.
+            if not listed:
                 await self._check()
             self._is_checked = True
             self._say("the pool runs. After its end, its workers stay until they are idle")
@@ -130,7 +129,8 @@ class PoolLoop:
         for reasons in sorted(unfit.keys() - self._unfit)[:5]:
             self._say(f"no worker for tasks like {unfit[reasons]}: {reasons}")
         self._unfit = set(unfit)
-        return self._pool.plan(listed, demand.workers)
+        fitting = {one.task_id for one in demand.classes if not one.reasons}
+        return self._pool.plan(listed, demand.workers, fitting)
 
     async def _note_nodes(self) -> None:
         self._pool.note_nodes((await self._client.status(recent_count=0)).nodes, time.monotonic())
@@ -142,7 +142,14 @@ class PoolLoop:
             with suppress(Unavailable):  # the next round reports it
                 await self._note_nodes()
 
-    async def _never_joined(self, failed: list[str]) -> CliError:
+    async def _why_failed(self) -> CliError:
+        failed = [*self._pool.failed]
+        if (last := self._pool.failed[failed[-1]]).has_joined:
+            return CliError(
+                f"the allocations {', '.join(failed)} have ended without running a task, "
+                f"although tasks like {min(last.task_ids, default='')} waited all the time",
+                "correct --gpus, --mem or --time-limit: the workers get less than the pool counts on, or are cordoned",
+            )
         try:
             words = f"The last one wrote: {await self._allocations.run(self._engine.output, failed[-1])}"
         except CliError as error:

@@ -42,6 +42,11 @@ def pool_with(*nodes: NodeRow, most: int = 10) -> Pool:
         (dict.fromkeys("123456789", RUNS), [], 30, Plan(1)),
         ({}, [worker()] * 10, 30, Plan()),  # the list is wrong
         ({"1": WAITS, "2": RUNS}, [], 0, Plan(cancel=("1",))),
+        ({"1": WAITS, "2": RUNS}, [worker()], 0, Plan(cancel=("1",))),
+        ({"1": WAITS}, [worker()], 0, Plan()),  # it has just started, and the list is behind
+        # Its task waits for another task. It has left its slot, but keeps the GPU or the memory that this one needs.
+        ({"1": RUNS}, [replace(worker(free=4), gpus=1)], 1, Plan(1)),
+        ({"1": RUNS}, [replace(worker(free=4), memory_mib=9, memory_free_mib=1)], 1, Plan(1)),
     ],
 )
 def test_a_new_pool_asks_only_for_what_is_missing(
@@ -59,7 +64,24 @@ def test_a_pool_gives_up_after_three_allocations_in_a_row_without_a_worker() -> 
         assert pool.plan({}, 1) == Plan(1)
     pool.note_submitted("6", "ticket-6")
     assert pool.plan({"7": WAITS}, 5) == Plan(cancel=("7",))
-    assert (pool.gives_up, pool.failed) == (True, ["4", "5", "6"])
+    assert (pool.gives_up, [*pool.failed]) == (True, ["4", "5", "6"])
+
+
+@pytest.mark.parametrize(
+    ("free", "waiting_later", "gives_up"), [(4, {"t1", "t2"}, True), (3, {"t1"}, False), (4, {"t2"}, False)]
+)
+def test_a_pool_gives_up_if_its_workers_stay_idle_while_their_task_waits(
+    free: int, waiting_later: set[str], gives_up: bool
+) -> None:
+    pool = pool_with()
+    for allocation in "123":
+        assert pool.plan({}, 1, {"t1"}) == Plan(1)
+        pool.note_submitted(allocation, allocation)
+        pool.note_nodes([worker(allocation, free=free)], 0)
+        pool.plan({allocation: RUNS}, 1, waiting_later)
+        pool.note_nodes([], 0)
+    pool.plan({}, 1, {"t1"})
+    assert pool.gives_up == gives_up
 
 
 def test_allocations_that_were_cancelled_or_not_watched_have_not_failed() -> None:
@@ -149,11 +171,19 @@ def test_workers_get_the_options_but_nothing_of_the_pools_own(
 ) -> None:
     cluster.submit()
     assert engine.run("--worker-file", cluster.write_join_file(Path("n1.join"))).code == 2
-    monkeypatch.setenv("RAFTD_TASK_ID", "t9")
-    monkeypatch.setenv("OMP_NUM_THREADS", "1")
+    own = [
+        "RAFTD_TASK_ID",
+        "OMP_NUM_THREADS",
+        "CUDA_VISIBLE_DEVICES",
+        "SLURM_MEM_PER_NODE",
+        "SQUEUE_PARTITION",
+    ]
+    for name in (*own, "SLURM_CONF"):
+        monkeypatch.setenv(name, "1")
     engine.run("--mem", "2G", "--gpus", "2", "--label", "a=b c", "--time-limit", "1h", rounds=1)
     script = Path("script-1").read_text()
     for part in (
+        "--job-name=raft-cpu ",  # also if --submit is a wrapper of sbatch
         "--mem=2048M",
         "gpu:2",
         "--time=60",
@@ -164,7 +194,15 @@ def test_workers_get_the_options_but_nothing_of_the_pools_own(
     ):
         assert part in script
     assert f"'{Path('workers.join').absolute()}'" in script
-    assert not re.search(r"^(RAFT|OMP)", Path("env").read_text(), re.MULTILINE)
+    passed = {line.partition("=")[0] for line in Path("env").read_text().splitlines()}
+    assert "SLURM_CONF" in passed
+    assert not [name for name in passed if name in own or name.startswith("RAFT")]
+
+
+def test_other_jobs_with_the_name_of_the_pool_are_not_cancelled(engine: Engine) -> None:
+    Path("queue").write_text("1 cpu PENDING\n2 raft-cpu PENDING\n")
+    engine.run(list_="awk '$2 == \"{name}\"' queue", rounds=1)
+    assert Path("cancelled").read_text().split() == ["2"]
 
 
 def test_after_a_failure_the_pool_waits_twice_as_long_and_a_failed_list_is_not_empty(
@@ -189,7 +227,7 @@ def test_a_command_that_hangs_is_ended(engine: Engine, monkeypatch: pytest.Monke
 
 def test_the_pool_ends_with_the_error_of_workers_that_never_join(engine: Engine, cluster: Cluster) -> None:
     cluster.submit()
-    Path("cpu-3.out").write_text("error: the invitation has expired\n")
+    Path("raft-cpu-3.out").write_text("error: the invitation has expired\n")
     ran = engine.run(list_="true", rounds=9)
     assert (ran.code, engine.submitted) == (1, 3)
     assert "the invitation has expired" in ran.err
