@@ -63,10 +63,12 @@ MAX_BATCH_BYTES = 768 * 1024
 MAX_UPKEEP_COMMANDS = 128
 """The maximum number of ends and placements in one entry. A single proposal with more commands is allowed."""
 
-ENTRIES_AHEAD = 2
-"""A queue waits while the log has as many of its commands as fit into this many entries, and they are not applied.
+MAX_UNAPPLIED_UPKEEP = 128
+MAX_UNAPPLIED_OF_CLIENTS = 1024
+"""A queue waits while this many of its commands are in the log and not applied yet.
 
-Commands in the log cannot be overtaken. So if the leader is late, the backlog must stay in the queue.
+Commands in the log cannot be overtaken. So if the leader is late, the backlog must stay in the queue. With twice as
+much upkeep, a client waited twice as long beside a large array, and the array ran only a little faster.
 """
 
 MAX_CLIENT_COMMANDS = 512
@@ -160,12 +162,14 @@ class _Queue:
 
     Attributes:
         limit: how many of their commands one entry takes.
+        max_unapplied: it waits while ``unapplied`` has reached this number.
         size_bytes: the size of the waiting proposals.
         append_at: the earliest ``Proposal.append_at`` since the queue was last empty.
         unapplied: how many commands have gone from here into the log, and are not applied yet.
     """
 
     limit: int
+    max_unapplied: int
     waiting: deque[Proposal] = field(default_factory=deque)
     size_bytes: int = 0
     append_at: float = math.inf
@@ -200,7 +204,8 @@ class Proposals:
     """The proposals that are not applied yet: queued ones, and those that are already in the log."""
 
     def __init__(self) -> None:
-        self._upkeep, self._clients = _Queue(MAX_UPKEEP_COMMANDS), _Queue(MAX_CLIENT_COMMANDS)
+        self._upkeep = _Queue(MAX_UPKEEP_COMMANDS, MAX_UNAPPLIED_UPKEEP)
+        self._clients = _Queue(MAX_CLIENT_COMMANDS, MAX_UNAPPLIED_OF_CLIENTS)
         self._appended: dict[int, _Appended] = {}
 
     def __len__(self) -> int:
@@ -212,7 +217,7 @@ class Proposals:
 
     def _ready(self) -> list[_Queue]:
         queues = (self._upkeep, self._clients)
-        return [queue for queue in queues if queue.waiting and queue.unapplied < ENTRIES_AHEAD * queue.limit]
+        return [queue for queue in queues if queue.waiting and queue.unapplied < queue.max_unapplied]
 
     def add(self, proposal: Proposal) -> None:
         """Queue a proposal.
