@@ -12,7 +12,7 @@ import sys
 import tempfile
 import time
 from collections.abc import AsyncIterator, Iterator
-from contextlib import asynccontextmanager, contextmanager
+from contextlib import asynccontextmanager, contextmanager, suppress
 from statistics import median
 
 from raftctl import ArrayRange, AsyncClient, Submission
@@ -24,6 +24,7 @@ from scripts._bench.clusters import RAFTCTL, figure, raftctl, seconds
 from scripts._bench.processes import cpu_ms
 
 SLOTS = 8
+WORKERS_IN_A_PROCESS = 250
 WARM_UP_S = 4.0
 MEASURE_S = 12.0
 ANSWER_S = 60.0
@@ -47,18 +48,24 @@ async def attached(client: AsyncClient, count: int, task_s: float) -> AsyncItera
     with tempfile.TemporaryDirectory() as scratch:
         invite = (RAFTCTL, "cluster", "invite", "farm", "--role", "worker", "-q")
         await asyncio.to_thread(subprocess.run, invite, cwd=scratch, check=True, capture_output=True)
-        words = (f"{scratch}/farm.join", str(count), str(SLOTS), str(task_s))
-        child = await asyncio.create_subprocess_exec(sys.executable, "-m", "scripts._bench.workers", *words)
+        program, children = (sys.executable, "-m", "scripts._bench.workers", f"{scratch}/farm.join"), []
         try:
-            while sum(node.name.startswith("w") for node in (await client.status()).nodes) < count:
-                if child.returncode is not None:
-                    sys.exit("the simulated workers have ended")
+            for first in range(0, count, WORKERS_IN_A_PROCESS):
+                numbers = first, min(WORKERS_IN_A_PROCESS, count - first), SLOTS, task_s
+                children.append(await asyncio.create_subprocess_exec(*program, *map(str, numbers)))
+            until_s = time.monotonic() + ANSWER_S
+            while (found := sum(node.name.startswith("w") for node in (await client.status()).nodes)) < count:
+                if time.monotonic() > until_s:
+                    sys.exit(
+                        f"only {found} of {count} simulated workers have registered. Is the machine busy?"
+                    )
                 await asyncio.sleep(1)
             yield
         finally:
-            if child.returncode is None:
-                child.kill()
-            await child.wait()
+            for child in children:
+                with suppress(ProcessLookupError):
+                    child.kill()
+                await child.wait()
 
 
 async def leader_of(client: AsyncClient) -> tuple[int, int]:

@@ -1,4 +1,4 @@
-"""Many simulated workers in one process: ``python -m scripts._bench.workers JOIN_FILE COUNT SLOTS TASK_S``.
+"""Many simulated workers in one process: ``python -m scripts._bench.workers JOIN_FILE FIRST COUNT SLOTS TASK_S``.
 
 Each has a certificate, a connection and the Attach loop of a real worker. But its slots start no processes: a task
 only takes TASK_S seconds. All of them share one search for the leader.
@@ -111,8 +111,8 @@ async def new_caller(joined: join_file.JoinFile, directory: Path) -> Caller:
     return Caller(local, FaultTable(local.name, None))
 
 
-async def work(caller: Caller, leaders: Discovery, slot_count: int, task_s: float) -> None:
-    """Be one worker."""
+def new_worker(caller: Caller, leaders: Discovery, slot_count: int, task_s: float) -> AttachLoop:
+    """Return a worker that is not running yet."""
 
     async def next_incarnation() -> int:
         return slots.loop.incarnation + 1
@@ -124,23 +124,29 @@ async def work(caller: Caller, leaders: Discovery, slot_count: int, task_s: floa
     slots.loop = AttachLoop(
         config, 1, next_incarnation, leaders, transport, core, boottime_ms, lambda _: None
     )
-    await slots.loop.run()
+    return slots.loop
 
 
-async def main(path: Path, count: int, slot_count: int, task_s: float) -> None:
+async def main(path: Path, first: int, count: int, slot_count: int, task_s: float) -> None:
     """Run the workers until the process is stopped."""
     joined = join_file.read(path)
     with tempfile.TemporaryDirectory() as scratch:
-        callers = [await new_caller(joined, Path(scratch, f"w{number}")) for number in range(count)]
+        callers = [
+            await new_caller(joined, Path(scratch, f"w{number}")) for number in range(first, first + count)
+        ]
     addresses = [address for _, address in joined.addresses]
     leaders = Discovery(partial(member_reports, callers[0]), lambda: addresses, (), lambda _: None)
     async with asyncio.TaskGroup() as group:
         group.create_task(leaders.run())
         for caller in callers:
-            group.create_task(work(caller, leaders, slot_count, task_s))
-            await asyncio.sleep(0.005)  # this process cannot make all handshakes at once
+            worker = new_worker(caller, leaders, slot_count, task_s)
+            group.create_task(worker.run())
+            while not worker.attached_to:  # noqa:ASYNC110  # one process cannot make all handshakes at once
+                await asyncio.sleep(0.005)
 
 
 if __name__ == "__main__":
     resource.setrlimit(resource.RLIMIT_NOFILE, (resource.getrlimit(resource.RLIMIT_NOFILE)[1],) * 2)
-    asyncio.run(main(Path(sys.argv[1]), int(sys.argv[2]), int(sys.argv[3]), float(sys.argv[4])))
+    asyncio.run(
+        main(Path(sys.argv[1]), int(sys.argv[2]), int(sys.argv[3]), int(sys.argv[4]), float(sys.argv[5]))
+    )
