@@ -11,7 +11,7 @@ from msgspec import structs
 from raftd.codec.snapshot import decode_snapshot, encode_snapshot
 from raftd.scheduler import tables
 from raftd.scheduler.commands import Batch, Header
-from raftd.scheduler.model import ArraySpec, Parameter, TaskSpec
+from raftd.scheduler.model import ArraySpec, Parameter, Task, TaskSpec
 from raftd.scheduler.state import State
 from tests.scheduler import invariants
 from tests.scheduler.world import World, submission
@@ -49,7 +49,7 @@ def test_tasks_that_an_earlier_version_has_encoded_are_encoded_again() -> None:
     for _ in range(3):
         world.submit_array(3)
 
-    def without_last_field(packed: object) -> tables.SharingTask:
+    def without_last_field(packed: object) -> Task | tables.PackedTask:
         assert isinstance(packed, tables.SharingTask)
         return structs.replace(packed, data=msgspec.msgpack.encode(msgspec.msgpack.decode(packed.data)[:-1]))
 
