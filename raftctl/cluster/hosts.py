@@ -200,7 +200,8 @@ class Hosts:
         # Write this first: from now on, only the host knows whether the node runs.
         write_json(directory.host_file(name), HostFile(node.ssh, f"{record.name}-{record.cluster_id}/{name}"))
         words = [f"--name={name}", *spawn.common_options(options), *["--moved"] * moved]
-        words += [] if options.slots is None else [f"--slots={record.slots_of(node)}"]
+        if options.slots or (options.slots == 0 and not node.worker):  # 0 is meant for login nodes
+            words.append(f"--slots={options.slots}")
         # A member keeps its own file up to date. That of the workers is kept up to date here.
         keep = "" if node.worker else "[ -s node.join ] || "
         script = f"{keep}put node.join {quote(directory.join_file(node).read_text())}\n"

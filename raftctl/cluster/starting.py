@@ -167,7 +167,5 @@ class Starting:
             raise failures[0]
         members = [node.name for node in self._record.members]
         is_new = self._record.on_hosts and not any(map(self._directory.has_store, members))
-        if is_new and any(
-            name in self._failures for name in members
-        ):  # the first start waits for all members
+        if is_new and self._failures.keys() & members:  # the first start waits for all members
             raise NotStarted(list(self._failures.values()))

@@ -31,8 +31,8 @@ class ClusterOptions(Record, forbid_unknown_fields=True):
     """The options with which every node of a cluster is started.
 
     Attributes:
-        slots: how many tasks each node runs at once. With 0, members run none, and each worker has one slot. None,
-            only on hosts, means all cores of each host.
+        slots: how many tasks each node runs at once. With 0, members run none, and each worker has one slot, or all
+            cores of its host. None, only on hosts, means all cores for all nodes.
         config: the SHA-256 of the settings file; None without one.
         slow: whether elections take seconds, so that people can watch them.
         metrics: whether the nodes have metrics for Prometheus.
@@ -149,7 +149,7 @@ class ClusterRecord(Record, forbid_unknown_fields=True):
         return tuple(node for node in self.nodes if node.worker)
 
     def slots_of(self, node: NodeRecord) -> int:
-        """Return how many slots a node gets if the option is set. A worker without slots would be useless."""
+        """Return how many slots a node gets on this machine. A worker without slots would be useless."""
         slots = self.options.slots or 0
         return max(slots, 1) if node.worker else slots
 

@@ -55,7 +55,7 @@ Slots = Annotated[
         metavar="N",
         min=0,
         max=1024,
-        help="Tasks that a node runs at once; at first 1, or all cores with -n 1. With 0, workers keep 1.",
+        help="Tasks that a node runs at once; at first 1, or all cores with -n 1 or --hosts. 0 is only for members.",
     ),
 ]
 Allow = Annotated[

@@ -41,10 +41,8 @@ async def renew_key(asked: Invocation, client: AsyncClient) -> None:
     async def lacks() -> str:
         nonlocal stored
         step = await client.admin.renew_key(stored, timeout_s=STEP_S)
-        if client.cluster:
-            await Launcher(
-                ClusterDirectory(client.cluster)
-            ).look()  # this copies the members' files from their hosts
+        if client.cluster:  # copy the members' files from their hosts
+            await Launcher(ClusterDirectory(client.cluster)).look()
         stored = _store(asked, client, step.certificates)
         if step.ended:
             return ""

@@ -184,9 +184,7 @@ async def remove(
                 raise await client.admin.why_no_leader()
             is_dead = False
             if launcher and local:
-                with (
-                    suppress(HostsFailed) if force else nullcontext()
-                ):  # --force is also for a host that is gone
+                with suppress(HostsFailed) if force else nullcontext():  # its host may be gone
                     await launcher.stop([name])
                     is_dead = True
             elif not force and (info := await membership.answer_of(client, name)):

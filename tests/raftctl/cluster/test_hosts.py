@@ -146,3 +146,13 @@ def test_the_search_of_another_command_is_not_taken_for_a_node(hosts: Path, raft
 def test_the_first_start_ends_with_the_error_of_a_member(hosts: Path, raftctl: Raftctl) -> None:
     ran = raftctl(f"cluster up --hosts b:{free_port()},failing --raftd ./idle", ExitCode.ERROR)
     assert "failing exited during its start: the port is in use" in ran.err
+
+
+@pytest.mark.nightly  # it starts two real nodes
+def test_a_worker_offers_its_whole_host_if_the_members_have_no_slots(
+    hosts: Path, raftctl: Raftctl, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("RAFTD_SLOTS", "3")  # instead of the number of cores
+    raftctl(f"cluster up --hosts a:{free_port()} --slots 0")
+    raftctl("node add anna@W_1.example --worker")
+    assert {row["id"]: row["slots"] for row in raftctl("node list -o json").value} == {"a": 0, "W_1": 3}
