@@ -2,11 +2,13 @@
 
 import subprocess
 import sys
+from itertools import takewhile
 from pathlib import Path
 
 import pytest
 
-from tests.e2e.conftest import ROOT, Cluster
+from tests.e2e.conftest import ROOT, Cluster, ClusterFactory
+from tests.e2e.test_documents import Command, follow, steps
 from tests.support import wait_until
 
 FRAME = ("--width", "128", "--height", "96", "--tiles", "6x6", "--samples", "64")
@@ -41,3 +43,24 @@ def test_a_picture_is_the_same_after_nodes_were_killed_and_isolated(five: Cluste
     )
     five.run("render", *FRAME, "--assemble", reference, "-o", str(tmp_path / "reference.png"))
     assert (tmp_path / "cluster.png").read_bytes() == (tmp_path / "reference.png").read_bytes()
+
+
+TURNING_CUBE = """<scene version="3.0.0"><default name="angle" value="0"/>
+  <integrator type="path"/>
+  <sensor type="perspective">
+    <transform name="to_world"><lookat origin="0, 2, 6" target="0, 0, 0" up="0, 1, 0"/></transform>
+    <film type="hdrfilm"><integer name="width" value="64"/><integer name="height" value="8"/></film>
+    <sampler type="independent"><integer name="sample_count" value="1"/></sampler>
+  </sensor>
+  <emitter type="constant"/>
+  <shape type="cube"><transform name="to_world"><rotate y="1" angle="$angle"/></transform></shape>
+</scene>"""
+
+
+@pytest.mark.nightly  # slow, because each frame starts Mitsuba; blender.py runs the rest of the page
+def test_the_recipes_for_mitsuba_are_as_documented(cluster: ClusterFactory, tmp_path: Path) -> None:
+    (tmp_path / "scene.xml").write_text(TURNING_CUBE)
+    recipes = takewhile(lambda step: isinstance(step, Command), steps(ROOT / "docs" / "rendering.md"))
+    follow(recipes, cluster(1, name="default").home, tmp_path)
+    assert (tmp_path / "frame.png").read_bytes().startswith(b"\x89PNG")
+    assert len({(tmp_path / "frames" / f"{angle}.exr").read_bytes() for angle in (0, 20, 40)}) == 3

@@ -54,13 +54,13 @@ def _replaced(sensor: Element) -> Iterator[str]:
 
 def other_way(scene: Path, parameters: Mapping[str, str], elements: Sequence[Element] = ()) -> str:
     """Return the advice on how to render a scene without changes, in the variant that its elements need."""
-    words = ["raftctl", "run", "mitsuba"]
+    # Always name a variant: by default Mitsuba chooses one that needs a GPU or a suitable version of LLVM.
+    variant = "scalar_spectral" if _has_spectra(elements) else "scalar_rgb"
     if _types(elements, _POLARIZING):
-        words += ["-m", "scalar_spectral_polarized"]
-    elif _has_spectra(elements):
-        words += ["-m", "scalar_spectral"]
-    words += [*(f"-D{name}={value}" for name, value in parameters.items()), str(scene)]
-    return f"to render the scene as it is, run Mitsuba as a program: {shlex.join(words)}"
+        variant = "scalar_spectral_polarized"
+    defined = (f"-D{name}={value}" for name, value in parameters.items())
+    words = ("raftctl", "run", "mitsuba", "-m", variant, *defined, str(scene))
+    return f"Mitsuba as a program renders the scene as it is: {shlex.join(words)}"
 
 
 def _types(elements: Sequence[Element], wanted: frozenset[str]) -> list[str]:

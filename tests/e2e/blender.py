@@ -1,0 +1,97 @@
+"""The recipes of docs/rendering.md with a real Blender and ffmpeg, while the leader is killed.
+
+Only ``scripts/nightly`` runs this file, because it needs these two programs. It leaves the frames side by side in
+``build/blender.png``; ``docs/images/blender.png`` is a copy.
+"""
+
+import subprocess
+from dataclasses import replace
+from pathlib import Path
+
+import pytest
+
+from tests.e2e.conftest import ROOT, ClusterFactory
+from tests.e2e.test_documents import Command, File, follow, steps
+from tests.support import wait_until
+
+FRAMES = 6
+
+MAKE_SCENE = f"""
+import bpy, os
+scene = bpy.context.scene
+scene.render.engine = "CYCLES"
+scene.cycles.samples, scene.cycles.use_denoising = 8, False
+scene.render.resolution_x, scene.render.resolution_y = 160, 120
+scene.frame_end = {FRAMES}
+grid = bpy.data.images.new("grid", 64, 64)
+grid.generated_type = "COLOR_GRID"
+grid.save_render(os.path.abspath("tex/grid.png"))
+cube = bpy.data.objects["Cube"]
+material = cube.active_material.node_tree
+texture = material.nodes.new("ShaderNodeTexImage")
+texture.image = bpy.data.images.load(os.path.abspath("tex/grid.png"))
+texture.image.filepath = "//tex/grid.png"
+material.links.new(texture.outputs["Color"], material.nodes["Principled BSDF"].inputs["Base Color"])
+for frame in (1, {FRAMES}):
+    cube.rotation_euler.z = frame / 4
+    cube.keyframe_insert("rotation_euler", frame=frame)
+bpy.ops.wm.save_as_mainfile(filepath=os.path.abspath("s.blend"), relative_remap=False)
+"""
+
+
+def run(directory: Path, *words: str) -> str:
+    return subprocess.run(words, cwd=directory, stdout=subprocess.PIPE, text=True, check=True).stdout
+
+
+def pixels(directory: Path, name: str) -> list[str]:
+    """Return a digest of each frame. The files themselves differ, because they contain the time of the rendering."""
+    lines = run(directory, "ffmpeg", "-v", "error", "-i", name, "-f", "framemd5", "-").splitlines()
+    return [line.split()[-1] for line in lines if not line.startswith("#")]
+
+
+@pytest.mark.timeout(600)
+def test_an_animation_has_the_pixels_of_one_blender(cluster: ClusterFactory, tmp_path: Path) -> None:
+    run(tmp_path, "blender", "-b", "--python-exit-code", "1", "--python-expr", MAKE_SCENE)
+    run(tmp_path, "blender", "-b", "s.blend", "-o", "//alone/f_####", "-a")
+    expected = pixels(tmp_path, "alone/f_%04d.png")
+    assert len(set(expected)) == FRAMES
+
+    page = list(steps(ROOT / "docs" / "rendering.md"))
+    [script] = [step for step in page if isinstance(step, File)]
+    submit, film, fetch, *again = (
+        replace(step, line=step.line.replace("250", str(FRAMES)))
+        for step in page[page.index(script) :]
+        if isinstance(step, Command)
+    )
+    # All frames but the first wait for a file, so that the leader is sure to have one when it is killed.
+    gate = f'until [ "$1" = 1 ] || [ -e {tmp_path}/killed ]; do sleep 0.1; done\n'
+    three = cluster(3, "--slots", "1", name="default")
+    follow([replace(script, content=gate + script.content), submit], three.home, tmp_path)
+
+    def all_nodes_wait() -> bool:
+        states = [task["state"] for task in three.tasks()]
+        return (states.count("succeeded"), states.count("running")) == (1, 3)
+
+    wait_until(all_nodes_wait, 120, "the first frame is done, and each node has another one")
+    three.run("kill", three.leader())
+    (tmp_path / "killed").touch()
+    follow([film, fetch], three.home, tmp_path)
+    assert any(len(task["attempts"]) > 1 for task in three.tasks())
+    assert pixels(tmp_path, "frames/f_%04d.png") == expected
+    assert len(pixels(tmp_path, "frames/film.mp4")) == FRAMES
+
+    for number in (2, 5):
+        (tmp_path / f"frames/f_{number:04}.png").unlink()
+    count = len(three.tasks())
+    follow(again, three.home, tmp_path)
+    assert len(three.tasks()) == count + 2
+    assert pixels(tmp_path, "frames/f_%04d.png") == expected
+
+    (tmp_path / "tex/grid.png").rename(tmp_path / "tex/other.png")
+    follow([replace(submit, line=submit.line.replace(f"1-{FRAMES}", "1-1"))], three.home, tmp_path)
+    assert three.run("wait", "last", code=None).code != 0
+    assert "grid.png" in three.tasks("--state", "failed")[0]["reason"]
+
+    (ROOT / "build").mkdir(exist_ok=True)
+    sheet = ("-vf", f"tile={FRAMES}x1", "-pix_fmt", "rgb24", str(ROOT / "build" / "blender.png"))
+    run(tmp_path, "ffmpeg", "-v", "error", "-y", "-i", "frames/f_%04d.png", *sheet)
