@@ -4,6 +4,7 @@ Only ``scripts/nightly`` runs this file, because it needs these two programs. It
 ``build/blender.png``; ``docs/images/blender.png`` is a copy.
 """
 
+import os
 import subprocess
 from dataclasses import replace
 from pathlib import Path
@@ -20,10 +21,13 @@ MAKE_SCENE = f"""
 import bpy, os
 scene = bpy.context.scene
 scene.render.engine = "CYCLES"
-scene.cycles.samples, scene.cycles.use_denoising = 8, False
+scene.cycles.samples, scene.cycles.use_denoising = 4, False
 scene.render.resolution_x, scene.render.resolution_y = 160, 120
+scene.view_settings.view_transform = "Standard"
+scene.world.node_tree.nodes["Background"].inputs["Color"].default_value = (0.8, 0.8, 0.8, 1)
+scene.camera.data.lens = 90
 scene.frame_end = {FRAMES}
-grid = bpy.data.images.new("grid", 64, 64)
+grid = bpy.data.images.new("grid", 256, 256)
 grid.generated_type = "COLOR_GRID"
 grid.save_render(os.path.abspath("tex/grid.png"))
 cube = bpy.data.objects["Cube"]
@@ -40,7 +44,8 @@ bpy.ops.wm.save_as_mainfile(filepath=os.path.abspath("s.blend"), relative_remap=
 
 
 def run(directory: Path, *words: str) -> str:
-    return subprocess.run(words, cwd=directory, stdout=subprocess.PIPE, text=True, check=True).stdout
+    environment = os.environ | {"PWD": str(directory)}  # Blender looks for its files there
+    return subprocess.check_output(words, cwd=directory, env=environment, text=True)
 
 
 def pixels(directory: Path, name: str) -> list[str]:
