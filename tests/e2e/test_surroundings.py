@@ -6,6 +6,7 @@ import re
 import subprocess
 import sys
 from collections.abc import Callable
+from contextlib import suppress
 from pathlib import Path
 from secrets import token_hex
 from typing import Any
@@ -241,11 +242,13 @@ def submit_in_every_way(client: Client, raftctl: Callable[..., None], directory:
 
 
 def files_that_contain(text: str, directory: Path) -> set[Path]:
-    return {
-        path
-        for path in directory.rglob("*")
-        if path.is_file() and not path.is_symlink() and text.encode() in path.read_bytes()
-    }
+    """Search the directory of a cluster, whose nodes may delete files and directories meanwhile."""
+    found = set()
+    for path in (Path(parent, name) for parent, _, names in os.walk(directory) for name in names):
+        with suppress(FileNotFoundError):
+            if path.is_file() and not path.is_symlink() and text.encode() in path.read_bytes():
+                found.add(path)
+    return found
 
 
 @pytest.mark.parametrize("is_local", [True, False])
