@@ -183,7 +183,7 @@ function describeTask(task) {
   const facts = [
     ['State', task.state === 'pending' ? 'waiting' : task.state],
     ['Retried as', task.retried && link(task.retried)],
-    ['Command', task.kind === 'python' ? `a function in Python ${task.args}` : task.command],
+    ['Command', !task.hidden && (task.kind === 'python' ? `a function in Python ${task.args}` : task.command)],
     ['Values', Object.entries(task.values ?? {}).map(([name, value]) => `${name}=${value}`).join(' ')],
     ['Job', task.job_id && link(task.job_id)],
     ['Schedule', task.cron ? `${task.cron} (${task.zone ?? 'UTC'})` : task.schedule_id && link(task.schedule_id)],
