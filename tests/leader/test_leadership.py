@@ -438,9 +438,9 @@ def test_a_planner_that_looks_at_many_classes_in_vain_rests_and_then_goes_on() -
             await leader.node.propose([submission(f"r{n}", spec) for n, spec in enumerate(specs)], timeout=30)
             loop, last = asyncio.get_running_loop(), leader.leadership.last_plan
             before, began_s = last.number, loop.time()
-            for _ in range(50):
-                await leader.node.propose([Cancel(task_id=10**9)], timeout=30)
-            rest_s = len(specs) // LOOKS_PER_REST_MS / 1000
+            for number in range(30):
+                await leader.node.propose([submission(f"more{number}", specs[0])], timeout=30)
+            rest_s = 2 * len(specs) // LOOKS_PER_REST_MS / 1000
             assert last.number - before <= 2 + (loop.time() - began_s) / rest_s
             await submitted(leader, "a")
             await eventually(lambda: executor.started, 10, "assignment")
