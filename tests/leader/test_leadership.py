@@ -5,11 +5,12 @@ from __future__ import annotations
 import asyncio
 from functools import partial
 
+import pytest
 from msgspec.structs import replace
 
 from raftd.blobs.ref import NotEnoughReplicas, ref_of
 from raftd.errors import IncarnationLost, NameTaken, NoLeader, OldCopy, Unavailable, WrongIdentity
-from raftd.leader.leadership import LOOKS_PER_REST_MS
+from raftd.leader import leadership
 from raftd.leader.session import registration
 from raftd.scheduler.attach import AttachUp, AttemptLease
 from raftd.scheduler.commands import Cancel
@@ -428,19 +429,23 @@ def test_executors_of_other_stores_are_refused() -> None:
     run(scenario())
 
 
-def test_a_planner_that_looks_at_many_classes_in_vain_rests_and_then_goes_on() -> None:
+def test_a_planner_that_looks_at_many_classes_in_vain_rests_and_then_goes_on(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr(leadership, "LOOKS_PER_REST_MS", 1)
+
     async def scenario() -> None:
         async with Cluster(1) as cluster:
             leader = await cluster.leader()
             executor = FakeExecutor("n1", 1).attach(leader)
             await eventually(lambda: "n1" in leader.state.nodes, 10, "registration")
-            specs = [TaskSpec("noop", require=(("rack", str(number)),)) for number in range(900)]
+            specs = [TaskSpec("noop", require=(("rack", str(number)),)) for number in range(100)]
             await leader.node.propose([submission(f"r{n}", spec) for n, spec in enumerate(specs)], timeout=30)
             loop, last = asyncio.get_running_loop(), leader.leadership.last_plan
             before, began_s = last.number, loop.time()
             for number in range(30):
                 await leader.node.propose([submission(f"more{number}", specs[0])], timeout=30)
-            rest_s = 2 * len(specs) // LOOKS_PER_REST_MS / 1000
+            rest_s = leadership.LEASE_CHECK_MS / 1000  # the longest rest
             assert last.number - before <= 2 + (loop.time() - began_s) / rest_s
             await submitted(leader, "a")
             await eventually(lambda: executor.started, 10, "assignment")
