@@ -24,7 +24,7 @@ def replacing(path: Path, *, private: bool = False, durable: bool = False) -> It
     Raises:
         OSError: it names ``path``. Otherwise the error of a write would not say which disk is full.
     """
-    partial = path.with_name(f".{path.name}.{os.urandom(4).hex()}.part")
+    partial = path.with_name(f".{path.name[:50]}.{os.urandom(4).hex()}.part")  # a name has 255 bytes
     mode = 0o600 if private else 0o666
     try:
         with open(partial, "x+b", opener=lambda name, flags: os.open(name, flags, mode)) as file:

@@ -22,10 +22,12 @@ import os
 import stat
 import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
+from fnmatch import fnmatchcase
 from pathlib import Path
 from types import MappingProxyType
 from typing import TYPE_CHECKING, TypeAlias
 
+from raftd.base.replacing import replacing
 from raftd.errors import InvalidArguments
 from raftd.scheduler.file_names import PROJECT, STDIN, without_index
 from raftd.scheduler.model import MAX_FILE_NAME_CHARS, MAX_FILES
@@ -82,6 +84,23 @@ def check_pattern(pattern: str) -> str:
             try_="give a relative name or pattern without .., for example 'frame_*.png'",
         )
     return pattern
+
+
+def is_output(name: str, patterns: Sequence[str]) -> bool:
+    """Return whether a pattern for output files matches a file, or a directory that contains it."""
+    return any(_begins_with(Path(name).parts, Path(pattern).parts) for pattern in patterns)
+
+
+def _begins_with(parts: Sequence[str], pattern: Sequence[str]) -> bool:
+    if not pattern or not parts:
+        return not pattern
+    part, wanted = parts[0], pattern[0]
+    # As in glob, only a pattern that begins with a dot matches a hidden file.
+    fits = part == wanted or (fnmatchcase(part, wanted) and (wanted[0] == "." or part[0] != "."))
+    if wanted == "**":
+        is_skipped = len(pattern) > 1 and _begins_with(parts, pattern[1:])
+        return is_skipped or (fits and (len(pattern) == 1 or _begins_with(parts[1:], pattern)))
+    return fits and _begins_with(parts[1:], pattern[1:])
 
 
 def inputs_of(files: Mapping[str, str]) -> dict[str, str]:
@@ -188,10 +207,14 @@ def pack(files: Mapping[str, Path], archive: Path) -> None:
             tar.members.clear()  # type: ignore[attr-defined]  # as above; otherwise memory grows with each file
 
 
-def unpack(archive: Path, directory: Path) -> None:
+def unpack(archive: Path, directory: Path, check: Callable[[str], None] = lambda _: None) -> None:
     """Write the files of an archive to a directory. Existing files with the same names are replaced.
 
-    Files and new empty directories get the modification times that they had when they were packed.
+    Files and new empty directories get the modification times that they had when they were packed. A file
+    appears only when it is complete.
+
+    Args:
+        check: called with the name of each file before it is written. It can raise an exception.
 
     Raises:
         OSError: the archive is invalid, or would write outside of the directory; or a file cannot be written.
@@ -203,12 +226,14 @@ def unpack(archive: Path, directory: Path) -> None:
         with tarfile.open(archive, "r:") as tar:
             while (member := tar.next()) is not None:
                 tar.members.clear()  # type: ignore[attr-defined]  # as in `pack`
-                _extract(tar, member, directory)
+                _extract(tar, member, directory, check)
     except tarfile.TarError as error:
         raise OSError(f"{archive.name} is not a valid archive: {error}") from error
 
 
-def _extract(tar: tarfile.TarFile, member: tarfile.TarInfo, directory: Path) -> None:
+def _extract(
+    tar: tarfile.TarFile, member: tarfile.TarInfo, directory: Path, check: Callable[[str], None]
+) -> None:
     import shutil
 
     parts = member.name.split("/")
@@ -220,11 +245,11 @@ def _extract(tar: tarfile.TarFile, member: tarfile.TarInfo, directory: Path) -> 
             target.mkdir(parents=True, exist_ok=True)
             os.utime(target, (member.mtime, member.mtime))
         return
+    check(member.name)
     target.parent.mkdir(parents=True, exist_ok=True)
     source = tar.extractfile(member)
     assert source is not None, "a regular file"
-    target.unlink(missing_ok=True)  # do not write through a link, or to a file that is read-only
-    with source, target.open("xb") as file:
+    with source, replacing(target) as file:
         shutil.copyfileobj(source, file, _COPY_BYTES)
     if member.mode & 0o100:
         target.chmod(target.stat().st_mode | 0o100)

@@ -6,7 +6,7 @@ import asyncio
 import glob
 import os
 import subprocess
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import contextmanager
 from pathlib import Path
 from tempfile import TemporaryDirectory
@@ -23,6 +23,7 @@ from raftd.tasks.files import (
     check_pattern,
     check_special,
     files_below,
+    is_output,
     pack,
     special_below,
     unpack,
@@ -36,6 +37,7 @@ __all__ = [
     "check_pattern",
     "fill",
     "input_names",
+    "is_output",
     "special_below",
 ]
 
@@ -99,12 +101,15 @@ class FileTransfers(BlobStore):
             await asyncio.to_thread(pack, files, archive)
             return await self.blob_put_file(archive)
 
-    async def download_files(self, task: Task, directory: str | os.PathLike[str]) -> list[Path]:
+    async def download_files(
+        self, task: Task, directory: str | os.PathLike[str], *, check: Callable[[str], None] | None = None
+    ) -> list[Path]:
         """Write the output files of a task to a directory, and return their paths. Existing files are replaced.
 
         Args:
             task: a task that has succeeded, as `task` and `wait` return it.
-            directory: created if it does not exist.
+            directory: created if it does not exist. A file appears there only when it is complete.
+            check: called with the name of each file before it is written. It can raise an exception.
 
         Raises:
             BlobNotFound: no node has a file any more.
@@ -116,17 +121,18 @@ class FileTransfers(BlobStore):
         for name, ref in sorted(task.output_files.items()):
             target = Path(directory, check_name(name))
             with naming_task(task.task_id):
-                await self._download(name, ref.digest, target)
+                await self._download(name, ref.digest, target, check or (lambda _: None))
             written.append(target)
         return written
 
-    async def _download(self, name: str, digest: str, target: Path) -> None:
+    async def _download(self, name: str, digest: str, target: Path, check: Callable[[str], None]) -> None:
         if name.endswith("/"):
             with TemporaryDirectory(prefix="raftctl-") as temporary:
                 archive = Path(temporary, "archive.tar")
                 await self.blob_get_file(digest, archive)
-                await asyncio.to_thread(unpack, archive, target)
+                await asyncio.to_thread(unpack, archive, target, lambda inner: check(str(Path(name, inner))))
         else:
+            check(name)
             await asyncio.to_thread(os.makedirs, target.parent, exist_ok=True)
             await self.blob_get_file(digest, target)
 

@@ -1,6 +1,8 @@
 """``raftctl run``: run a program on the cluster as if it had been started in this shell, or in the background."""
 
+import os
 import sys
+from pathlib import Path
 from typing import Annotated, Any
 
 import typer
@@ -21,6 +23,7 @@ from raftctl.commands.submit.sending import submit_and_return, submit_and_wait
 from raftctl.commands.submit.shell_values import shell_words, user_shell
 from raftctl.commands.submit.submission import new_submission
 from raftctl.commands.submit.task_options import TaskOptions, with_task_options
+from raftctl.commands.waiting.downloads import Downloads, check_writable
 from raftctl.errors import UsageError
 from raftd.errors import ExitCode
 from raftd.scheduler.file_names import SHELL_VARIABLE
@@ -38,6 +41,10 @@ Args = Annotated[
     typer.Argument(metavar="ARGS...", help="They all belong to the program, also -d, -o and --help."),
 ]
 Detach = Annotated[bool, typer.Option("--detach", "-d", help="Print the id of the task and return at once.")]
+Into = Annotated[
+    str,
+    typer.Option("--into", metavar="DIR", help="Write the files of --out to this directory, not to yours."),
+]
 Wait = Annotated[bool, typer.Option("--wait", "--follow", hidden=True)]
 """Accepted because `submit` has these options. Without -d, `run` always does what they ask for."""
 
@@ -75,6 +82,7 @@ async def run(
     args: Args = None,
     *,
     detach: Detach = False,
+    into: Into = "",
     wait: Wait = False,
     options: TaskOptions,
 ) -> None:
@@ -99,6 +107,14 @@ async def run(
         )
     if not program:
         raise UsageError("the program is missing", "raftctl run python train.py")
+    if into and (detach or not options.outputs):
+        raise UsageError(
+            "--into needs --out, and no -d",
+            "later: raftctl result last --into DIR" if detach else "--out FILE",
+        )
+    if options.outputs and not detach:
+        check_writable("--into", Path(into))
+    downloads = Downloads(asked, client, into or os.curdir)
     # A terminal counts as empty input.
     takes_stdin = options.stdin is None and options.each_line != "-" and not sys.stdin.isatty()
     options = replace(options, stdin="-") if takes_stdin else options
@@ -114,10 +130,10 @@ async def run(
         if submission.outputs:
             say(asked, f"to get its files when it has ended: raftctl result {ident} --into DIR")
     elif submission.array is not None:
-        await submit_and_wait(asked, client, submission, follow=True, cancel=True)
+        await submit_and_wait(asked, client, submission, follow=True, cancel=True, downloads=downloads)
     else:
         note_values(asked, submission.args)
-        raise typer.Exit(await AttachedProgram(asked, client).run(submission))
+        raise typer.Exit(await AttachedProgram(asked, client).run(submission, downloads))
 
 
 async def _program_submission(

@@ -17,6 +17,7 @@ from raftctl.client import errors
 from raftctl.client.async_client import AsyncClient
 from raftctl.client.models import AttemptOutcome, Submission, Task, TaskState
 from raftctl.commands.submit.sending import for_waiting, send
+from raftctl.commands.waiting.downloads import Downloads
 from raftctl.commands.waiting.following import TaskWatch, follow_task, transcript_of, watching
 from raftctl.commands.waiting.messages import after_submission, submitted_text, timed_out
 from raftd.errors import ExitCode, RaftdError
@@ -42,13 +43,21 @@ class AttachedProgram:
         self._asked = asked
         self._client = client
         self._interrupts = 0
+        self._ended: Task | None = None
 
-    async def run(self, submission: Submission) -> int:
-        """Run the program, and print its output. Return the exit status for this command.
+    async def run(self, submission: Submission, downloads: Downloads) -> int:
+        """Run the program, print its output, and fetch its files. Return the exit status for this command.
 
         Raises:
-            CliError: the output cannot be printed completely.
+            CliError: the output cannot be printed completely, or a file cannot be written.
         """
+        status = await self._run(submission)
+        if self._ended is not None:  # signals have their usual effect again, so Ctrl-C ends a long download
+            await downloads.fetch(self._ended)
+            downloads.finish()
+        return status
+
+    async def _run(self, submission: Submission) -> int:
         is_terminal = sys.stdout.isatty()  # ask now: a terminal that was closed is none
         timeout_s = self._asked.given_timeout_s
         with caught_signals() as signals:
@@ -98,9 +107,7 @@ class AttachedProgram:
                 stop_when_stdout_closes(),
                 alongside(self._react(watch, signals)),
             ):
-                task = await follow_task(asked, client, watch, transcript=transcript)
-            if task.output_files:
-                output.say(asked, f"to get its files: raftctl result {task_id} --into DIR")
+                self._ended = task = await follow_task(asked, client, watch, transcript=transcript)
             status, is_special = exit_status(task, was_interrupted=self._interrupts > 0)
             if status != ExitCode.INTERRUPTED:
                 transcript.check_end(task)

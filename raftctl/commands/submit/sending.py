@@ -14,6 +14,7 @@ from raftctl.client import errors
 from raftctl.client.async_client import AsyncClient
 from raftctl.client.calls.requests import in_batches, is_new
 from raftctl.client.models import Accepted, Graph, Job, Submission
+from raftctl.commands.waiting.downloads import Downloads
 from raftctl.commands.waiting.messages import note_dates, note_problems, submitted_text
 from raftctl.commands.waiting.wait import emit_tasks, exit_if_failed, wait_for
 from raftctl.errors import CliError, UsageError
@@ -42,12 +43,13 @@ async def submit_and_wait(
     *,
     follow: bool = False,
     cancel: bool = False,
+    downloads: Downloads | None = None,
 ) -> None:
     """Submit work, and wait until it has ended. Raise ``typer.Exit`` if a task fails.
 
     Args:
         request_id: see `send`.
-        follow, cancel: see `wait_for`.
+        follow, cancel, downloads: see `wait_for`.
     """
     if isinstance(work, list):
         _refuse_schedules(*work)
@@ -60,7 +62,9 @@ async def submit_and_wait(
     ids, ended = _ids(accepted), []
     try:
         submitted = _first_tasks(work, accepted)
-        ended = await wait_for(asked, client, ids, follow=follow, cancel=cancel, submitted=submitted)
+        ended = await wait_for(
+            asked, client, ids, follow=follow, cancel=cancel, submitted=submitted, downloads=downloads
+        )
     finally:
         if asked.machine and not isinstance(
             work, list
@@ -71,6 +75,8 @@ async def submit_and_wait(
             output.emit(asked, value, ids, lambda: f"submitted {ids[0]}")
     if isinstance(work, list):
         await emit_tasks(asked, client, ended)
+    if downloads is not None:
+        downloads.finish()
     exit_if_failed(ended)
 
 

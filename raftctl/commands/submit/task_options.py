@@ -86,7 +86,7 @@ class TaskOptions(Record, kw_only=True):
         _option(
             "--out",
             "FILE",
-            "Keep this file of the task, or '*.png'; repeatable. To get it: raftctl result last --into DIR",
+            "Keep this file of the task, or '*.png'; repeatable. run fetches it. Later: raftctl result last --into DIR",
         ),
     ] = None
     stdin: Annotated[

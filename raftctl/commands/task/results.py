@@ -1,8 +1,6 @@
 """Prints and saves the results and the output files of tasks, for ``raftctl result``."""
 
-import os
 import pickle
-import shlex
 import sys
 from collections.abc import Mapping, Sequence
 from pathlib import Path
@@ -12,11 +10,11 @@ from raftctl.base.text import count_of, printable
 from raftctl.cli import output
 from raftctl.cli.options import Invocation
 from raftctl.client.async_client import AsyncClient
-from raftctl.client.blobs.files import fill
 from raftctl.client.errors import TaskFailed
 from raftctl.client.models import Task, TaskResult, TaskState
 from raftctl.client.pickling import load_plain
 from raftctl.commands.render.picture import MAGIC, SUFFIXES, Picture, read_tile, write_picture
+from raftctl.commands.waiting.downloads import Downloads
 from raftctl.errors import CliError, UsageError, naming_file
 
 
@@ -77,7 +75,7 @@ async def save_outputs(asked: Invocation, client: AsyncClient, tasks: Sequence[T
     """Write the output files of the tasks that succeeded to a directory.
 
     Args:
-        into: the directory; ``{}`` stands for the index or value of a task in its array, or for its id if it has none.
+        into: see `Downloads`.
 
     Raises:
         TaskFailed: a task has not succeeded. The files of the others were written.
@@ -85,19 +83,22 @@ async def save_outputs(asked: Invocation, client: AsyncClient, tasks: Sequence[T
     """
     succeeded = [task for task in tasks if task.state is TaskState.SUCCEEDED]
     if succeeded:
-        _check_paths(succeeded, into)
-        with naming_file(Path(into)):
-            written = {
-                task.task_id: [
-                    str(path) for path in await client.download_files(task, _directory(into, task))
-                ]
-                for task in succeeded
-            }
+        if not any(task.output_files for task in succeeded):
+            raise CliError(
+                f"{succeeded[0].task_id} has returned no files",
+                "raftctl run --out 'frame_*.png' ... collects files",
+            )
+        downloads = Downloads(asked, client, into)
+        for task in succeeded:  # before anything is written; the files in a directory are known only later
+            for name in task.output_files:
+                if not name.endswith("/"):
+                    downloads.claim(task, name)
+        written = {task.task_id: [str(path) for path in await downloads.save(task)] for task in succeeded}
         output.emit(
             asked,
             output.one_or_all([{"task_id": task_id, "files": paths} for task_id, paths in written.items()]),
             [path for paths in written.values() for path in paths],
-            lambda: f"wrote {views.tasks.output_files(tasks)} to {printable(into)}",
+            lambda: downloads.summary(tasks),
         )
     if failed := [task.task_id for task in tasks if task.state is not TaskState.SUCCEEDED]:
         first, *others = failed
@@ -106,27 +107,3 @@ async def save_outputs(asked: Invocation, client: AsyncClient, tasks: Sequence[T
             f"{subject} no output files, because only tasks that succeed return files",
             f"raftctl task info {first}",
         )
-
-
-def _check_paths(tasks: Sequence[Task], into: str) -> None:
-    """Raise CliError if the tasks have returned no file, or if one file would replace another."""
-    owners: dict[Path, str] = {}
-    for task in tasks:
-        for name in task.output_files:
-            path = _directory(into, task) / name
-            if (other := owners.setdefault(path, task.task_id)) != task.task_id:
-                raise CliError(
-                    f"{other} and {task.task_id} have both returned {printable(name)}",
-                    f"--into {shlex.quote(os.path.join(into, '{}'))}, which makes a directory for each task",
-                )
-    if not owners:
-        raise CliError(
-            f"{tasks[0].task_id} has returned no files",
-            "raftctl run --out 'frame_*.png' ... collects files",
-        )
-
-
-def _directory(into: str, task: Task) -> Path:
-    if task.array_index is None:
-        return Path(into.replace("{}", task.task_id))
-    return Path(fill(into, task.array_index, task.values))

@@ -20,6 +20,7 @@ from raftctl.client.async_client import AsyncClient
 from raftctl.client.models import LogChunk, OutputStream, Task, TaskState
 from raftctl.client.reads.task_output import stdout_in_record
 from raftctl.client.wire import refuse_hidden
+from raftctl.commands.waiting.downloads import Downloads
 from raftctl.errors import CliError
 from raftd.errors import ExitCode, LogsGone, RaftdError
 
@@ -178,13 +179,17 @@ async def _print_with_reason(
     return is_complete
 
 
-async def follow_job(asked: Invocation, client: AsyncClient, job_id: str) -> list[str]:
-    """Print the output of each task of a job when the task ends, until all have ended.
+async def print_when_ended(
+    asked: Invocation, client: AsyncClient, task_ids: Sequence[str], job_id: str, downloads: Downloads | None
+) -> list[str]:
+    """Print the output of each task when it ends, and fetch its files, until all have ended.
+
+    Args:
+        job_id: the job that all of them belong to; empty if there is none.
 
     Returns:
         The ids of the tasks that have succeeded but whose stdout was not printed completely.
     """
-    task_ids = (await client.job(job_id)).task_ids
     ended: asyncio.Queue[Task | None] = asyncio.Queue()
     incomplete: list[str] = []
 
@@ -193,6 +198,8 @@ async def follow_job(asked: Invocation, client: AsyncClient, job_id: str) -> lis
         while (task := await ended.get()) is not None:
             if _is_repeated(task, reasons):
                 continue
+            if downloads is not None:
+                await downloads.fetch(task)
             if not await _print_with_reason(asked, client, task) and task.state is TaskState.SUCCEEDED:
                 incomplete.append(task.task_id)
 
@@ -201,3 +208,14 @@ async def follow_job(asked: Invocation, client: AsyncClient, job_id: str) -> lis
         await client.wait(task_ids, job_id=job_id, on_ended=ended.put_nowait)
         ended.put_nowait(None)
     return incomplete
+
+
+def refuse_incomplete(task_ids: Sequence[str]) -> None:
+    """Raise CliError if `print_when_ended` has returned any task."""
+    if task_ids:
+        first, *others = task_ids
+        tasks = f"{first} and {count_of(len(others), 'other task')}" if others else first
+        raise CliError(
+            f"a part of the stdout of {tasks} is missing",
+            "let each task write to a file, because a node keeps only 1 MiB for each task of a job",
+        )

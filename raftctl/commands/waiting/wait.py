@@ -14,11 +14,11 @@ from raftctl.cli.options import Invocation
 from raftctl.cli.running import task_group
 from raftctl.client.async_client import AsyncClient
 from raftctl.client.models import Job, Submission, Task, TaskState
+from raftctl.commands.waiting.downloads import Downloads
 from raftctl.commands.waiting.following import follow_task, transcript_of, watching
 from raftctl.commands.waiting.messages import after_submission, note_problems, say_continues, timed_out
-from raftctl.commands.waiting.printing import follow_job
+from raftctl.commands.waiting.printing import print_when_ended, refuse_incomplete
 from raftctl.commands.waiting.progress import showing_progress
-from raftctl.errors import CliError
 from raftctl.views.reasons import Failures, group
 from raftd.errors import ExitCode, RaftdError
 
@@ -37,6 +37,7 @@ async def wait_for(
     follow: bool = False,
     cancel: bool = False,
     submitted: Sequence[tuple[Submission, str]] = (),
+    downloads: Downloads | None = None,
 ) -> list[Task | Job]:
     """Wait until tasks and jobs have ended, and return them. Show the progress, and print a summary of each.
 
@@ -46,6 +47,7 @@ async def wait_for(
         cancel: cancel the work after Ctrl-C, and if the program that reads stdout ends. Otherwise, it continues.
         submitted: if this command has submitted the work, its tasks, as for `note_problems`. An error then says that
             the work was submitted.
+        downloads: with `follow`, it fetches the files of each task of a job when the task has ended.
 
     Raises:
         WaitTimedOut: the work has not ended within ``--timeout``.
@@ -61,7 +63,9 @@ async def wait_for(
         if not follow or is_job(ids[0]):  # `follow_task` says why a single task waits
             await note_problems(asked, client, submitted, waits=True)
         async with asyncio.timeout(timeout_s):
-            await (_follow if follow else _watch)(asked, client, ids, ended)
+            await (
+                _follow(asked, client, ids, ended, downloads) if follow else _watch(asked, client, ids, ended)
+            )
     except TimeoutError:
         first, *others = left() or ids
         raise timed_out(first, timeout_s, others=len(others), follows=follow) from None
@@ -113,7 +117,11 @@ async def _watch(
 
 
 async def _follow(
-    asked: Invocation, client: AsyncClient, ids: Sequence[str], ended: dict[str, Task | Job]
+    asked: Invocation,
+    client: AsyncClient,
+    ids: Sequence[str],
+    ended: dict[str, Task | Job],
+    downloads: Downloads | None,
 ) -> None:
     """Do the same as `_watch` for one task or job, and print its output. The summary goes to stderr."""
     [ident] = ids
@@ -125,16 +133,11 @@ async def _follow(
         output.say(asked, views.tasks.ending(task))
         return
     async with showing_progress(asked, client, ids, ended):
-        incomplete = await follow_job(asked, client, ident)
+        task_ids = (await client.job(ident)).task_ids
+        incomplete = await print_when_ended(asked, client, task_ids, ident, downloads)
     ended[ident] = job = await client.wait_job(ident)
     await _summarize(asked, client, job, partial(output.say, asked))
-    if incomplete:
-        first, *others = incomplete
-        tasks = f"{first} and {count_of(len(others), 'other task')}" if others else first
-        raise CliError(
-            f"a part of the stdout of {tasks} is missing",
-            "let each task write to a file, because a node keeps only 1 MiB for each task of a job",
-        )
+    refuse_incomplete(incomplete)
 
 
 async def _summarize(asked: Invocation, client: AsyncClient, job: Job, show: Callable[[str], None]) -> None:
