@@ -10,9 +10,9 @@ from collections.abc import Sequence
 from difflib import get_close_matches
 
 from raftctl.client.errors import InvalidRequest
-from raftd.scheduler.values import PARTS, any_of, placeholders
+from raftd.scheduler.values import PARTS, any_of, fill, placeholders
 
-__all__ = ["PARTS", "any_of", "refuse_mistakes", "used_in"]
+__all__ = ["PARTS", "any_of", "fill", "refuse_mistakes", "unknown_in", "used_in"]
 
 _OF_PARALLEL = r"""(?xs) (?<!\$) \{ (?:
       0?[#%] | \#\# | -?\d*[+./]+ | -\d+                           # {#} {%} {+/} {..} {2.} {-1}
@@ -35,6 +35,12 @@ def used_in(texts: Sequence[str], names: tuple[str, ...]) -> dict[str, tuple[str
     """Return those of the `placeholders` for these names that are in one of the texts."""
     known = placeholders(names)
     return {one: known[one] for text in texts for one in any_of(tuple(known)).findall(text)}
+
+
+def unknown_in(texts: Sequence[str], names: tuple[str, ...]) -> list[str]:
+    """Return the words in braces, such as ``{sample}``, that are not `placeholders` for these names."""
+    found = [one for text in texts for one in re.finditer(r"(?<!\$)\{([^\W\d][\w-]*)[./]*\}", text)]
+    return [one[0] for one in found if one[0] not in placeholders(names) and one[1] not in _OF_AWK]
 
 
 def refuse_mistakes(texts: Sequence[str], names: tuple[str, ...]) -> None:

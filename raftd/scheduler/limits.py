@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Sequence
 from itertools import pairwise
-from math import prod
 from typing import TypeVar
 
 from raftd.errors import InvalidRequest
@@ -229,7 +228,7 @@ def refuse_array(array: ArraySpec, spec: TaskSpec, settings: Settings) -> Refuse
 def _refuse_parameters(array: ArraySpec, spec: TaskSpec, settings: Settings) -> Refused | None:
     if not array.parameters:
         return None
-    count = prod([len(one.values) for one in array.parameters])
+    count = array.combination_count
     if len(set(array.names)) < len(array.parameters) or (array.first_index, array.size) != (0, count):
         return Refused(
             "invalid_request",

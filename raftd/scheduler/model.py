@@ -12,7 +12,7 @@ counts while the cluster runs, from an arbitrary start. ``dates`` converts it to
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Collection, Iterable, Mapping
 from enum import IntEnum
 from itertools import chain
 from math import prod
@@ -340,10 +340,12 @@ class Parameter(Record):
 
     Attributes:
         name: ``lr`` if the value replaces ``{lr}``; empty if it replaces ``{}``.
+        zipped: its values change together with those of the previous parameter, like the columns of a table.
     """
 
     name: str
     values: tuple[str, ...]
+    zipped: bool = False
 
 
 class Value(Record):
@@ -393,6 +395,7 @@ class ArraySpec(Record):
         cls,
         values: Iterable[object] | Mapping[str, Iterable[object]],
         *,
+        zipped: Collection[str] = (),
         max_failures: int = 0,
         max_running: int = 0,
     ) -> Self:
@@ -402,17 +405,22 @@ class ArraySpec(Record):
             values: the values for ``{}``, for example ``["a.png", "b.png"]``. Or the values for several names:
                 ``{"lr": [0.1, 0.01], "depth": [3, 5]}`` makes a task for each of the four combinations, and its values
                 replace ``{lr}`` and ``{depth}``.
+            zipped: names whose values belong together, like the columns of a table: a task gets one row of them.
 
         Raises:
-            ValueError: there are no values.
+            ValueError: there are no values, or the names in `zipped` are unknown or differ in their number of values.
         """
         named = values if isinstance(values, Mapping) else {"": values}
+        columns = [name for name in named if name in zipped]
         parameters = tuple(
-            [Parameter(name, tuple([to_utf8(str(one)) for one in found])) for name, found in named.items()]
+            Parameter(name, tuple([to_utf8(str(one)) for one in named[name]]), name in columns[1:])
+            for name in dict.fromkeys([*columns, *named])
         )
-        count = prod([len(one.values) for one in parameters]) if parameters else 0
-        if not count:
+        if not parameters or not all(one.values for one in parameters):
             raise ValueError("an array needs at least one value for each name")
+        count = cls(0, 0, parameters=parameters).combination_count
+        if not count or len(columns) < len(set(zipped)):
+            raise ValueError("each name in zipped needs values, and all need the same number")
         return cls(0, count - 1, max_failures, max_running=max_running, parameters=parameters)
 
     def index_at(self, position: int) -> int:
@@ -424,9 +432,17 @@ class ArraySpec(Record):
         """Return the values of the task with this index; empty without parameters."""
         found = []
         for parameter in reversed(self.parameters):
-            index, place = divmod(index, len(parameter.values))
+            rest, place = divmod(index, len(parameter.values))
             found.append(Value(parameter.name, parameter.values[place]))
+            index = index if parameter.zipped else rest
         return tuple(reversed(found))
+
+    @property
+    def combination_count(self) -> int:
+        """The number of combinations of values; 0 if zipped parameters differ in their number of values."""
+        counts = [len(one.values) for one in self.parameters]
+        pairs = zip(self.parameters, counts, [0, *counts], strict=False)
+        return prod([int(count == before) if one.zipped else count for one, count, before in pairs])
 
     @property
     def names(self) -> tuple[str, ...]:

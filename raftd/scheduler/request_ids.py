@@ -87,14 +87,18 @@ def compared(spec: TaskSpec) -> TaskSpec:
 
 def request_digest(spec: TaskSpec, array: ArraySpec | None = None, after: Sequence[Dependency] = ()) -> bytes:
     """Return a digest of the content of a submission. It is the same on every node and in every version."""
-    listed = None if array is None else astuple(array)
+    return _digest("submit", compared(spec), None if array is None else _listed(array), tuple(after))
+
+
+def _listed(array: ArraySpec) -> tuple[object, ...]:
     # A client may repeat a request after an upgrade. So an array that uses no newer field must get the same digest as
     # in the versions of raftd without these fields.
-    if array is not None and not array.parameters:
-        listed = astuple(array)[:-1]
-        if not array.further_indexes and not array.max_running:
-            listed = (array.first_index, array.last_index, array.max_failures)
-    return _digest("submit", compared(spec), listed, tuple(after))
+    fields = astuple(array)
+    if any(one.zipped for one in array.parameters):
+        return fields
+    if array.parameters:
+        return *fields[:5], [(one.name, one.values) for one in array.parameters]
+    return fields[:5] if array.further_indexes or array.max_running else fields[:3]
 
 
 def graph_digest(name: str, tasks: Sequence[GraphTask], max_failures: int) -> bytes:

@@ -1,9 +1,10 @@
-"""Reads the options that make an array of tasks: ``--array``, ``--each``, ``--each-line``, ``--at-once``."""
+"""Reads the options that make an array of tasks: ``--array``, ``--each``, ``--each-line``, ``--each-row``."""
 
 import csv
+import glob
 import os
 import re
-from collections.abc import Iterable, Sequence
+from collections.abc import Collection, Iterable, Sequence
 
 from raftctl.base.text import count_of
 from raftctl.cli import output
@@ -11,6 +12,7 @@ from raftctl.cli.options import Invocation
 from raftctl.client.models import ArrayRange
 from raftctl.client.placeholders import refuse_mistakes, used_in
 from raftctl.commands.submit.option_values import array_range, content
+from raftctl.commands.submit.tables import read_table
 from raftctl.commands.submit.task_options import TaskOptions
 from raftctl.errors import UsageError
 
@@ -30,6 +32,11 @@ def array_for(asked: Invocation, options: TaskOptions, args: Sequence[str]) -> A
     Raises:
         UsageError: an option has a wrong value, options contradict each other, or values would not be used.
     """
+    if [*options.tables, options.stdin].count("-") > 1:
+        raise UsageError(
+            "only one of --each-line, --each-row and --stdin can read standard input", "--each-line FILE"
+        )
+    texts = (*args, *(options.inputs or ()), *(options.outputs or ()))
     values: dict[str, Sequence[str]] = {}
     if options.each_line is not None:
         values[""] = _lines(asked, options)
@@ -42,23 +49,29 @@ def array_for(asked: Invocation, options: TaskOptions, args: Sequence[str]) -> A
         if name in values:
             raise UsageError(f"--each {name} is there twice", f"--each {name}=A,B,C")
         values[name] = found
+    table = {} if options.each_row is None else read_table(asked, options.each_row, texts, tuple(values))
+    values = table | values
     if values and options.array is not None:
-        raise UsageError("--array cannot be combined with --each and --each-line", "--each n=0..9")
+        raise UsageError(
+            "--array cannot be combined with --each, --each-line and --each-row", "--each n=0..9"
+        )
     if values or options.array is not None:
-        _refuse_unused(options, args, tuple(values))
+        _refuse_unused(options, texts, tuple(values), table)
     if values and "" not in values and any("{}" in word for word in args):  # as in `find {dir} -exec rm {} +`
         output.say(asked, "note: {} becomes the index of the task; to keep it: --each 'text={}' and {text}")
     if not values:
         _note_single_index(asked, options.array)
         return array_range(options.array, options.max_failures, options.at_once)
-    return ArrayRange.each(values, max_failures=options.max_failures, max_running=options.at_once)
+    return ArrayRange.each(
+        values, zipped=table, max_failures=options.max_failures, max_running=options.at_once
+    )
 
 
 def parse_each(text: str) -> tuple[str, Sequence[str]]:
     """Read ``lr=0.1,0.01``: a name and its values.
 
     ``1..10`` stands for the numbers from 1 to 10, and ``001..100`` for numbers of three digits. A value that contains a
-    comma is in double quotes, as in CSV.
+    comma is in double quotes, as in CSV. A pattern such as ``*.bam`` stands for files, unless it is in double quotes.
     """
     name, equals, listed = text.partition("=")
     if not equals or not re.fullmatch(_NAME, name):
@@ -72,7 +85,22 @@ def parse_each(text: str) -> tuple[str, Sequence[str]]:
             f"--each {text}: {error}",
             f"""a value with a comma is in double quotes: --each '{name}="A,B",C'""",
         ) from None
-    return name, [one for value in values for one in _numbers(value)]
+    quoted = {found[1:-1].replace('""', '"') for found in re.findall(r'"(?:[^"]|"")*"', listed)}
+    return name, [
+        one for value in values for one in (value not in quoted and _files(name, value)) or _numbers(value)
+    ]
+
+
+def _files(name: str, pattern: str) -> list[str]:
+    """Return the files that match a pattern. A value with only ``?`` or ``[``, such as a URL, need not match any."""
+    is_pattern = glob.has_magic(pattern) and "\0" not in pattern
+    found = sorted(glob.glob(os.path.expanduser(pattern), recursive=True)) if is_pattern else []
+    if "*" in pattern and not found:
+        raise UsageError(
+            f"--each {name}: no file matches {pattern!r}",
+            f"""if you mean the text itself, put it in double quotes: --each '{name}="{pattern}"'""",
+        )
+    return found
 
 
 def _numbers(value: str) -> Iterable[str]:
@@ -90,8 +118,6 @@ def _numbers(value: str) -> Iterable[str]:
 
 def _lines(asked: Invocation, options: TaskOptions) -> Sequence[str]:
     path = options.each_line or ""
-    if path == "-" == options.stdin:
-        raise UsageError("--each-line and --stdin cannot both read standard input", "--each-line FILE")
     lines, empty_count = split_lines(content(path, asked.given_timeout_s), null=options.null)
     if not lines:
         raise UsageError(f"--each-line: {'standard input' if path == '-' else path} has no lines")
@@ -115,8 +141,14 @@ def split_lines(data: bytes, *, null: bool = False) -> tuple[list[str], int]:
     return lines, len(parts) - len(lines)
 
 
-def _refuse_unused(options: TaskOptions, args: Sequence[str], names: tuple[str, ...]) -> None:
-    """Raise UsageError for a placeholder in an option that does not replace it, and for a name that is not used."""
+def _refuse_unused(
+    options: TaskOptions, texts: Sequence[str], names: tuple[str, ...], columns: Collection[str]
+) -> None:
+    """Raise UsageError for a placeholder in an option that does not replace it, and for a name that is not used.
+
+    Args:
+        columns: the names that come from a table. The command need not use all of them.
+    """
     elsewhere = {"--env": options.env, "--cwd": [options.cwd or ""], "--stdin": [options.stdin or ""]}
     for option, given in elsewhere.items():
         if place := next(iter(used_in(given or (), names)), None):
@@ -124,9 +156,10 @@ def _refuse_unused(options: TaskOptions, args: Sequence[str], names: tuple[str, 
                 f"{place} is not replaced in {option}, only in the command, --in and --out",
                 f"env NAME={place} PROGRAM ..." if option == "--env" else f"sh -c '... {place} ...'",
             )
-    texts = (*args, *(options.inputs or ()), *(options.outputs or ()))
     refuse_mistakes(texts, names)
     used = {name for name, _ in used_in(texts, names).values()}
+    if used.intersection(columns):
+        used.update(columns)
     if unused := [f"{{{name}}}" for name in names if name not in used]:
         raise UsageError(
             f"{unused[0]} is not in the command, so all tasks would do the same",

@@ -1,7 +1,9 @@
 """``raftctl run``: run a program on the cluster as if it had been started in this shell, or in the background."""
 
 import os
+import shlex
 import sys
+from collections.abc import Iterable
 from pathlib import Path
 from typing import Annotated, Any
 
@@ -9,24 +11,26 @@ import typer
 import typer.core
 from msgspec.structs import replace
 
+from raftctl.base.text import printable
 from raftctl.cli.commands import Commands
 from raftctl.cli.options import Invocation
-from raftctl.cli.output import say
+from raftctl.cli.output import emit, say
 from raftctl.cli.programs import as_program, has_several_words
 from raftctl.cli.suggestions import as_run
 from raftctl.client.async_client import AsyncClient
 from raftctl.client.blobs.files import STDIN
 from raftctl.client.models import Submission
+from raftctl.client.placeholders import fill
 from raftctl.commands.submit.misunderstood import note_not_waiting, note_terminal, note_values
 from raftctl.commands.submit.run_program import AttachedProgram
 from raftctl.commands.submit.sending import submit_and_return, submit_and_wait
-from raftctl.commands.submit.shell_values import shell_words, user_shell
+from raftctl.commands.submit.shell_values import quoted_line, shell_words, user_shell
 from raftctl.commands.submit.submission import new_submission
 from raftctl.commands.submit.task_options import TaskOptions, with_task_options
 from raftctl.commands.waiting.downloads import Downloads, check_writable
 from raftctl.errors import UsageError
 from raftd.errors import ExitCode
-from raftd.scheduler.file_names import SHELL_VARIABLE
+from raftd.scheduler.file_names import SHELL_VARIABLE, from_utf8
 
 app = Commands()
 
@@ -45,6 +49,7 @@ Into = Annotated[
     str,
     typer.Option("--into", metavar="DIR", help="Write the files of --out to this directory, not to yours."),
 ]
+DryRun = Annotated[bool, typer.Option("--dry-run", help="Print the command lines, and submit nothing.")]
 Wait = Annotated[bool, typer.Option("--wait", "--follow", hidden=True)]
 """Accepted because `submit` has these options. Without -d, `run` always does what they ask for."""
 
@@ -83,6 +88,7 @@ async def run(
     *,
     detach: Detach = False,
     into: Into = "",
+    dry_run: DryRun = False,
     wait: Wait = False,
     options: TaskOptions,
 ) -> None:
@@ -116,9 +122,17 @@ async def run(
         check_writable("--into", Path(into))
     downloads = Downloads(asked, client, into or os.curdir)
     # A terminal counts as empty input.
-    takes_stdin = options.stdin is None and options.each_line != "-" and not sys.stdin.isatty()
+    takes_stdin = (
+        options.stdin is None and "-" not in options.tables and not dry_run and not sys.stdin.isatty()
+    )
     options = replace(options, stdin="-") if takes_stdin else options
-    submission = await _program_submission(asked, client, options, program, args or [])
+    submission = await _program_submission(
+        asked, client, options, program, args or [], stores_files=not dry_run
+    )
+    line = program if has_several_words(program) else ""
+    if dry_run:
+        _print_commands(asked, submission, line, submission.array.indexes if submission.array else [None])
+        return
     if options.stdin is None and submission.array is None:
         note_terminal(asked, submission.args)
     if detach:
@@ -136,15 +150,37 @@ async def run(
         raise typer.Exit(await AttachedProgram(asked, client).run(submission, downloads))
 
 
+def _print_commands(
+    asked: Invocation, submission: Submission, line: str, indexes: Iterable[int | None]
+) -> None:
+    """Print the command lines of the tasks with these indexes. `line` is the one in quotes, if the user gave one."""
+    lines = []
+    for index in indexes:
+        values = submission.array.values_at(index or 0) if submission.array else ()
+        words = (fill(word, index, values) for word in submission.args)
+        lines.append(printable(from_utf8(quoted_line(line, index, values) if line else shlex.join(words))))
+    emit(asked, lines, lines, lambda: "\n".join(lines))
+
+
 async def _program_submission(
-    asked: Invocation, client: AsyncClient, options: TaskOptions, program: str, args: list[str]
+    asked: Invocation,
+    client: AsyncClient,
+    options: TaskOptions,
+    program: str,
+    args: list[str],
+    *,
+    stores_files: bool,
 ) -> Submission:
     """Return the submission for a program. A whole command line in quotes runs in a shell, as with ssh."""
     if not has_several_words(program):
-        return await new_submission(asked, client, options, "shell", [program, *args])
+        return await new_submission(
+            asked, client, options, "shell", [program, *args], stores_files=stores_files
+        )
     if args:
         instead = as_run(asked.words) if as_program([program]) else "put the whole command line in quotes"
         raise UsageError(f"there is no program {program!r}", instead)
-    submission = await new_submission(asked, client, options, "shell", ["sh", "-c", program])
+    submission = await new_submission(
+        asked, client, options, "shell", ["sh", "-c", program], stores_files=stores_files
+    )
     env = {SHELL_VARIABLE: user_shell(asked, submission.array), **submission.env}
     return replace(submission, args=shell_words(program, submission.array), env=env)

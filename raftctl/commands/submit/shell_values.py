@@ -1,4 +1,4 @@
-"""Passes the values of ``--each`` and ``--each-line`` to a command line that runs in a shell.
+"""Passes the values of an array to a command line that runs in a shell.
 
 In ``raftctl run --each-line files.txt 'sort {} | uniq'``, the shell must not read the name of a file as code. It would
 split ``a b.txt`` into two words, and run the command in ``$(id).txt``. So the shell gets such values in variables.
@@ -7,16 +7,18 @@ split ``a b.txt`` into two words, and run the command in ``$(id).txt``. So the s
 import os
 import re
 import shlex
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 
 from raftctl.cli.options import Invocation
 from raftctl.cli.output import say
-from raftctl.client.models import ArrayRange
-from raftctl.client.placeholders import PARTS, any_of, used_in
+from raftctl.client.models import ArrayRange, Value
+from raftctl.client.placeholders import PARTS, any_of, fill, used_in
 from raftctl.errors import UsageError
 
 _REFERENCES = {"": '"${%s}"', '"': "${%s}", "'": "'\"${%s}\"'"}
 """How a command line refers to a variable. The key is the quote that is open at the placeholder."""
+_LITERALS = {"": "%s", '"': '"%s"', "'": "'%s'"}
+"""The same for a value that has its own quotes."""
 
 
 def user_shell(asked: Invocation, array: ArrayRange | None) -> str:
@@ -52,7 +54,16 @@ def shell_words(line: str, array: ArrayRange | None) -> tuple[str, ...]:
     return "env", *assignments, "sh", "-c", _with_references(line, variables)
 
 
-def _with_references(line: str, variables: Mapping[str, str]) -> str:
+def quoted_line(line: str, index: int | None, values: Sequence[Value]) -> str:
+    """Return a command line for people, with the values of one task in quotes where they need any."""
+    used = used_in([line], tuple(value.name for value in values))
+    texts = {placeholder: fill(placeholder, index, values) for placeholder in used}
+    if index is None or all(shlex.quote(text) == text for text in texts.values()):
+        return fill(line, index, values)
+    return _with_references(line, {one: shlex.quote(text) for one, text in texts.items()}, _LITERALS)
+
+
+def _with_references(line: str, variables: Mapping[str, str], forms: Mapping[str, str] = _REFERENCES) -> str:
     """Replace each placeholder by a reference to its variable, quoted as its position requires."""
     placeholders = any_of(tuple(variables)).pattern
     # $'...' needs no rules of its own, unless it contains \' or a placeholder.
@@ -62,7 +73,7 @@ def _with_references(line: str, variables: Mapping[str, str]) -> str:
     while found := token.match(line, at):
         text, quote = found[0], quotes[-1]
         if text in variables:
-            result, at = result + _REFERENCES[quote] % variables[text], found.end()
+            result, at = result + forms[quote] % variables[text], found.end()
             continue
         if quote == "'":  # only a further single quote has a meaning here
             text = text[0]

@@ -25,9 +25,15 @@ _MAX_COUNT = (1 << 32) - 1
 
 
 async def new_submission(
-    asked: Invocation, client: AsyncClient, options: TaskOptions, kind: str, args: Sequence[str]
+    asked: Invocation,
+    client: AsyncClient,
+    options: TaskOptions,
+    kind: str,
+    args: Sequence[str],
+    *,
+    stores_files: bool = True,
 ) -> Submission:
-    """Make the submission of a task or an array, and store its input files in the cluster.
+    """Make the submission of a task or an array, and with `stores_files` store its input files in the cluster.
 
     Raises:
         UsageError: an option has a wrong value.
@@ -64,7 +70,7 @@ async def new_submission(
         inherit_env=tuple(options.inherit_env or ()),
     )
     check_resources(submission)
-    return await with_files(asked, client, earlier, submission, options)
+    return await with_files(asked, client, earlier, submission, options) if stores_files else submission
 
 
 def _check_numbers(options: TaskOptions) -> None:

@@ -52,7 +52,16 @@ class TaskOptions(Record, kw_only=True):
         _option(
             "--each",
             "NAME=A,B,C",
-            "One task per value, which replaces {NAME}; 1..9 stands for numbers. Repeat it for all combinations.",
+            "One task per value, which replaces {NAME}; 1..9 stands for numbers, and '*.bam' for files. "
+            "Repeat it for all combinations.",
+        ),
+    ] = None
+    each_row: Annotated[
+        str | None,
+        _option(
+            "--each-row",
+            "FILE",
+            "One task per row of this CSV or TSV file. Its first line names the columns: a cell replaces {COLUMN}.",
         ),
     ] = None
     each_line: Annotated[
@@ -150,6 +159,11 @@ class TaskOptions(Record, kw_only=True):
     request_id: Annotated[
         str, _option("--request-id", "ID", "Submit nothing new if this ID was used before.")
     ] = ""
+
+    @property
+    def tables(self) -> tuple[str | None, ...]:
+        """The files with values for the tasks; ``-`` is standard input."""
+        return self.each_row, self.each_line
 
 
 def with_task_options(command: _Command) -> _Command:

@@ -1,0 +1,78 @@
+"""Reads the table of ``--each-row``."""
+
+import csv
+import io
+from collections.abc import Sequence
+
+from raftctl.base.text import count_of
+from raftctl.cli.options import Invocation
+from raftctl.client.placeholders import unknown_in, used_in
+from raftctl.commands.submit.option_values import content
+from raftctl.errors import UsageError
+
+_KEPT_COLUMNS = 16
+"""Tasks keep all cells of their row, for lists. Of a wider table, they keep only those that the command uses."""
+
+
+def read_table(
+    asked: Invocation, path: str, texts: Sequence[str], others: tuple[str, ...]
+) -> dict[str, Sequence[str]]:
+    """Return the columns of a CSV or TSV file by name. Columns without a name are left out.
+
+    Args:
+        texts: the texts of the task in which values are replaced.
+        others: the names whose values come from other options.
+
+    Raises:
+        UsageError: the table is malformed, or lacks a column or a cell that the texts need.
+    """
+    file = "standard input" if path == "-" else path
+    rows = _rows(content(path, asked.given_timeout_s).decode("utf-8-sig", "surrogateescape"), file)
+    if not rows:
+        raise UsageError(f"--each-row: {file} is empty")
+    first = min(rows)
+    header = [name.strip() for name in rows.pop(first)]
+    names = tuple(filter(None, header))
+    used = {name for name, _ in used_in(texts, (*names, *others)).values() if name in names}
+    if (unknown := unknown_in(texts, (*names, *others))) or not used:
+        problem = f"has no column {unknown[0]}" if unknown else "has no column that the command uses"
+        as_text = (
+            f"; if you mean the text itself, write {{text}} and add --each 'text={unknown[0]}'"
+            if unknown
+            else ""
+        )
+        raise UsageError(
+            f"{file} {problem}; its header, line {first}, names {', '.join(map(repr, names))}",
+            f"begin the table with a line of names, and write {{NAME}} in the command{as_text}",
+        )
+    if twice := [name for name in names if (*names, *others).count(name) > 1]:
+        raise UsageError(f"{file}, line {first}: the name {twice[0]} is there twice, or also in --each")
+    if not rows:
+        raise UsageError(f"{file} has no rows after its header")
+    for number, cells in rows.items():
+        if len(cells) != len(header):
+            found = count_of(len(cells), "cell")
+            raise UsageError(f"{file}, line {number} has {found}, but the header has {len(header)}")
+        if empty := [name for name, cell in zip(header, cells, strict=True) if name in used and not cell]:
+            raise UsageError(f"{file}, line {number}: the cell of {empty[0]} is empty")
+    kept = names if len(names) <= _KEPT_COLUMNS else used
+    return {name: [cells[at] for cells in rows.values()] for at, name in enumerate(header) if name in kept}
+
+
+def _rows(text: str, file: str) -> dict[int, list[str]]:
+    """Return the rows by the number of their first line, without those that have only empty cells."""
+    delimiter = "\t" if "\t" in text.lstrip("\r\n").partition("\n")[0] else ","
+    reader = csv.reader(
+        io.StringIO(text, newline=""), delimiter=delimiter, skipinitialspace=True, strict=True
+    )
+    rows, number = {}, 1
+    try:
+        for cells in reader:
+            if any("\0" in cell for cell in cells):
+                raise UsageError(f"{file}, line {number} contains a zero byte", "save the table as UTF-8")
+            if any(cells):
+                rows[number] = cells
+            number = reader.line_num + 1
+    except csv.Error as error:
+        raise UsageError(f"{file}, line {number}: {error}", 'within double quotes, write "" for "') from None
+    return rows
