@@ -61,7 +61,7 @@ ROUTES: dict[type[model.Record], dict[str, str]] = {
     TaskSpec: {
         "kind args env name priority retries run_timeout_ms queue_timeout_ms require slots owner files client "
         "outputs inputs": (f"log digest {STORED} packed {SEEN}"),
-        "backoff needs grace_ms cron zone": f"log digest {STORED} packed {SEEN}",
+        "backoff needs grace_ms cron zone stdout stderr": f"log digest {STORED} packed {SEEN}",
         "payload delay_ms complete_output path_parts": f"log digest {STORED} packed",
         "schedule_id scheduled_date_ms": f"log {STORED} packed {SEEN}",
         "program payload_ref received": f"log {STORED} packed",

@@ -179,7 +179,7 @@ def invocation(ctx: typer.Context, cluster: str | None = None) -> Invocation:
     if asked.output_file is not None and ctx.info_name not in _ANY_FILE:
         instead = "-o table, wide, json or name"
         if ctx.info_name in ("run", "submit"):  # Slurm has this option for the output of the program
-            instead = "raftctl run PROGRAM > FILE, to write the output of a program to a file"
+            instead = "raftctl run --stdout FILE PROGRAM, to write the output of a program to a file"
         raise UsageError(f"-o {asked.output_file} is not an output format", instead)
     return asked
 

@@ -20,6 +20,7 @@ _EXAMPLES = {
     "run --time, run --time-limit": "raftctl run --run-timeout 1h30m PROGRAM",
     "run --dependency": "raftctl run -d --after ID PROGRAM",
     "run --chdir, run --workdir": "raftctl run --cwd DIRECTORY PROGRAM",
+    "run --error": "raftctl run --stderr FILE PROGRAM",
     "run -e": "raftctl run --env NAME=VALUE PROGRAM",
     "apply, create -f": "raftctl submit --file FILE",
     "ps, ls, queue, history, sacct, qstat, container ls, get pods": "raftctl task list",

@@ -124,6 +124,8 @@ class Submission(Record):
         grace_ms: the time between SIGTERM and SIGKILL when it is stopped, at most 10 minutes; 0 means that of the node.
         cron: makes it a schedule, which runs at these times, such as ``"30 2 * * *"``, until it is cancelled.
         zone: the time zone of `cron`, such as ``"Europe/Berlin"``; by default that of this machine.
+        stdout, stderr: files on the node that get the whole output of a program, such as ``logs/{}.log``. A relative
+            path begins at the task's directory; the task fails if that is deleted afterwards.
     """
 
     kind: str
@@ -157,6 +159,8 @@ class Submission(Record):
     grace_ms: int = 0
     cron: str = ""
     zone: str = ""
+    stdout: str = ""
+    stderr: str = ""
 
 
 class Needs(Record):
@@ -380,6 +384,8 @@ class Task(Answer):
     schedule: Schedule | None = None
     schedule_id: str | None = None
     scheduled_at_ms: int | None = None
+    stdout: str = ""
+    stderr: str = ""
     read: ReadInfo | None = None
 
     @property

@@ -79,7 +79,7 @@ def submission_to_wire(submission: m.Submission) -> pb.Submission:
         if argument.startswith("blob:") and (named := re.fullmatch(_BLOB, argument)):
             message.files[argument] = named[1]
     if submission.array is not None:
-        texts = (*message.args, *message.outputs, *message.inputs)
+        texts = (*message.args, *message.outputs, *message.inputs, message.stdout, message.stderr)
         refuse_mistakes(texts, submission.array.names)
         used = used_in((*texts, message.name), submission.array.names)
         of_shell = any(f"${{{name}}}" in text for name in submission.array.names if name for text in texts)

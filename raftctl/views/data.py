@@ -96,6 +96,8 @@ def task(found: Task) -> Data:
         **record(found, waiting_for="after", read=""),
         "name": found.name or None,
         "values": {value.name or "{}": value.text for value in found.values} or None,
+        "stdout": found.stdout or None,
+        "stderr": found.stderr or None,
         "cron": found.cron or None,
         "zone": found.zone or None,
         "reason": found.reason or None,

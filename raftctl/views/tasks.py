@@ -155,6 +155,8 @@ def detail(task: Task, now: int) -> Group:
         ("not before", _moment(task.not_before_ms, now) if task.not_before_ms else None),
         ("finished", _moment(task.finished_at_ms, now) if task.finished_at_ms else None),
         *_usage(next((one.usage for one in reversed(task.attempts) if one.usage), None)),
+        ("stdout", task.stdout or None),
+        ("stderr", task.stderr or None),
         ("result", _result(task)),
         ("input files", _lines(_input_names(task))),
         (

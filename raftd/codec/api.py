@@ -47,7 +47,7 @@ from raftd.scheduler.replies import (
 )
 from raftd.scheduler.request_ids import as_chosen, compared, graph_digest, request_digest, retry_digest
 from raftd.scheduler.resources import GPUS_LABEL, MEMORY_LABEL
-from raftd.scheduler.values import fill_all, task_args, task_title
+from raftd.scheduler.values import fill_all, fill_one, task_args, task_title
 
 TOKEN = Mirror(FencingToken, pb.FencingToken)
 BLOB = Mirror(BlobRef, pb.BlobRef)
@@ -313,6 +313,8 @@ def encode_task(task: Task, dates: Dates) -> pb.Task:
             files=files_for(task.spec.files, task.array_index),
             inputs=fill_all(task.spec.inputs, task),
             client=as_chosen(task.spec.client),
+            stdout=task.spec.stdout and fill_one(task.spec.stdout, task),
+            stderr=task.spec.stderr and fill_one(task.spec.stderr, task),
         ),
         request_id=as_chosen(task.request_id),
         hidden=not task.request_id,  # all tasks have one, until ``raftd.services.owners.shown`` removes it

@@ -367,6 +367,8 @@ class SlotPool(SlotPort):
             allows_code="shell" in config.kinds or "python" in config.kinds,
             memory_bytes=assignment.memory_bytes,
             grace_ms=assignment.grace_ms,
+            stdout=assignment.stdout,
+            stderr=assignment.stderr,
         )
         if assignment.gpus or assignment.memory_bytes:
             request.gpus, request.gpu_variable = assignment.gpus, config.gpu_variable

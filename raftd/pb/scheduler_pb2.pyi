@@ -449,6 +449,8 @@ class Submission(_message.Message):
     GRACE_MS_FIELD_NUMBER: _builtins.int
     CRON_FIELD_NUMBER: _builtins.int
     ZONE_FIELD_NUMBER: _builtins.int
+    STDOUT_FIELD_NUMBER: _builtins.int
+    STDERR_FIELD_NUMBER: _builtins.int
     request_id: _builtins.str
     """Chosen by the client. If the client repeats the call with the same id, it gets the first answer again and no second
     task. Without an id, a repeated call creates a second task. Each name in a token has ids of its own.
@@ -498,6 +500,9 @@ class Submission(_message.Message):
     """
     zone: _builtins.str
     """the time zone of `cron`, such as Europe/Berlin; empty = UTC"""
+    stdout: _builtins.str
+    """Files on the node that get the whole output of a program. A relative path begins at the task's directory."""
+    stderr: _builtins.str
     @_builtins.property
     def args(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
     @_builtins.property
@@ -567,10 +572,12 @@ class Submission(_message.Message):
         grace_ms: _builtins.int = ...,
         cron: _builtins.str = ...,
         zone: _builtins.str = ...,
+        stdout: _builtins.str = ...,
+        stderr: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_request_age_ms", b"_request_age_ms", "array", b"array", "backoff", b"backoff", "needs", b"needs", "request_age_ms", b"request_age_ms"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_request_age_ms", b"_request_age_ms", "after", b"after", "args", b"args", "array", b"array", "backoff", b"backoff", "client", b"client", "complete_output", b"complete_output", "cron", b"cron", "delay_ms", b"delay_ms", "env", b"env", "files", b"files", "grace_ms", b"grace_ms", "inputs", b"inputs", "kind", b"kind", "name", b"name", "needs", b"needs", "outputs", b"outputs", "owner", b"owner", "path_parts", b"path_parts", "payload", b"payload", "priority", b"priority", "program", b"program", "queue_timeout_ms", b"queue_timeout_ms", "request_age_ms", b"request_age_ms", "request_id", b"request_id", "require", b"require", "retries", b"retries", "run_timeout_ms", b"run_timeout_ms", "slots", b"slots", "zone", b"zone"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_request_age_ms", b"_request_age_ms", "after", b"after", "args", b"args", "array", b"array", "backoff", b"backoff", "client", b"client", "complete_output", b"complete_output", "cron", b"cron", "delay_ms", b"delay_ms", "env", b"env", "files", b"files", "grace_ms", b"grace_ms", "inputs", b"inputs", "kind", b"kind", "name", b"name", "needs", b"needs", "outputs", b"outputs", "owner", b"owner", "path_parts", b"path_parts", "payload", b"payload", "priority", b"priority", "program", b"program", "queue_timeout_ms", b"queue_timeout_ms", "request_age_ms", b"request_age_ms", "request_id", b"request_id", "require", b"require", "retries", b"retries", "run_timeout_ms", b"run_timeout_ms", "slots", b"slots", "stderr", b"stderr", "stdout", b"stdout", "zone", b"zone"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__request_age_ms: _TypeAlias = _typing.Literal["request_age_ms"]  # noqa: Y015
     _WhichOneofArgType__request_age_ms: _TypeAlias = _typing.Literal["_request_age_ms", b"_request_age_ms"]  # noqa: Y015
@@ -1569,6 +1576,8 @@ class Task(_message.Message):
     SCHEDULE_FIELD_NUMBER: _builtins.int
     SCHEDULE_ID_FIELD_NUMBER: _builtins.int
     SCHEDULED_AT_MS_FIELD_NUMBER: _builtins.int
+    STDOUT_FIELD_NUMBER: _builtins.int
+    STDERR_FIELD_NUMBER: _builtins.int
     task_id: _builtins.str
     name: _builtins.str
     kind: _builtins.str
@@ -1612,6 +1621,9 @@ class Task(_message.Message):
     """if it is a run of a schedule: that schedule"""
     scheduled_at_ms: _builtins.int
     """and the date for which it runs"""
+    stdout: _builtins.str
+    """as in Submission, with the values of the task"""
+    stderr: _builtins.str
     @_builtins.property
     def args(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
     @_builtins.property
@@ -1701,10 +1713,12 @@ class Task(_message.Message):
         schedule: Global___Schedule | None = ...,
         schedule_id: _builtins.str = ...,
         scheduled_at_ms: _builtins.int = ...,
+        stdout: _builtins.str = ...,
+        stderr: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_array_index", b"_array_index", "array_index", b"array_index", "backoff", b"backoff", "needs", b"needs", "result", b"result", "schedule", b"schedule"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_array_index", b"_array_index", "args", b"args", "array_index", b"array_index", "attempts", b"attempts", "backoff", b"backoff", "changed_index", b"changed_index", "client", b"client", "crashes", b"crashes", "cron", b"cron", "env_names", b"env_names", "failures", b"failures", "files", b"files", "finished_at_ms", b"finished_at_ms", "grace_ms", b"grace_ms", "hidden", b"hidden", "inputs", b"inputs", "job_id", b"job_id", "kind", b"kind", "name", b"name", "needs", b"needs", "not_before_ms", b"not_before_ms", "output_files", b"output_files", "outputs", b"outputs", "owner", b"owner", "priority", b"priority", "queue_timeout_ms", b"queue_timeout_ms", "reason", b"reason", "request_id", b"request_id", "require", b"require", "result", b"result", "retries", b"retries", "run_timeout_ms", b"run_timeout_ms", "schedule", b"schedule", "schedule_id", b"schedule_id", "scheduled_at_ms", b"scheduled_at_ms", "slots", b"slots", "state", b"state", "submitted_at_ms", b"submitted_at_ms", "task_id", b"task_id", "title", b"title", "values", b"values", "waiting_for", b"waiting_for", "zone", b"zone"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_array_index", b"_array_index", "args", b"args", "array_index", b"array_index", "attempts", b"attempts", "backoff", b"backoff", "changed_index", b"changed_index", "client", b"client", "crashes", b"crashes", "cron", b"cron", "env_names", b"env_names", "failures", b"failures", "files", b"files", "finished_at_ms", b"finished_at_ms", "grace_ms", b"grace_ms", "hidden", b"hidden", "inputs", b"inputs", "job_id", b"job_id", "kind", b"kind", "name", b"name", "needs", b"needs", "not_before_ms", b"not_before_ms", "output_files", b"output_files", "outputs", b"outputs", "owner", b"owner", "priority", b"priority", "queue_timeout_ms", b"queue_timeout_ms", "reason", b"reason", "request_id", b"request_id", "require", b"require", "result", b"result", "retries", b"retries", "run_timeout_ms", b"run_timeout_ms", "schedule", b"schedule", "schedule_id", b"schedule_id", "scheduled_at_ms", b"scheduled_at_ms", "slots", b"slots", "state", b"state", "stderr", b"stderr", "stdout", b"stdout", "submitted_at_ms", b"submitted_at_ms", "task_id", b"task_id", "title", b"title", "values", b"values", "waiting_for", b"waiting_for", "zone", b"zone"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__array_index: _TypeAlias = _typing.Literal["array_index"]  # noqa: Y015
     _WhichOneofArgType__array_index: _TypeAlias = _typing.Literal["_array_index", b"_array_index"]  # noqa: Y015
@@ -3764,6 +3778,8 @@ class Assignment(_message.Message):
     NODE_MEMORY_BYTES_FIELD_NUMBER: _builtins.int
     CRASHES_FIELD_NUMBER: _builtins.int
     SHARES_GPU_FIELD_NUMBER: _builtins.int
+    STDOUT_FIELD_NUMBER: _builtins.int
+    STDERR_FIELD_NUMBER: _builtins.int
     task_id: _builtins.str
     attempt: _builtins.int
     slot: _builtins.int
@@ -3791,6 +3807,8 @@ class Assignment(_message.Message):
     """as in Task"""
     shares_gpu: _builtins.bool
     """it has only a part of its GPU"""
+    stdout: _builtins.str
+    stderr: _builtins.str
     @_builtins.property
     def token(self) -> Global___FencingToken: ...
     @_builtins.property
@@ -3840,10 +3858,12 @@ class Assignment(_message.Message):
         node_memory_bytes: _builtins.int = ...,
         crashes: _builtins.int = ...,
         shares_gpu: _builtins.bool = ...,
+        stdout: _builtins.str = ...,
+        stderr: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_array_index", b"_array_index", "array_index", b"array_index", "token", b"token"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_array_index", b"_array_index", "access_token", b"access_token", "args", b"args", "array_index", b"array_index", "attempt", b"attempt", "complete_output", b"complete_output", "crashes", b"crashes", "env", b"env", "extra_slots", b"extra_slots", "files", b"files", "gpus", b"gpus", "grace_ms", b"grace_ms", "is_last", b"is_last", "job_id", b"job_id", "kind", b"kind", "memory_bytes", b"memory_bytes", "node_memory_bytes", b"node_memory_bytes", "outputs", b"outputs", "payload", b"payload", "priority", b"priority", "program", b"program", "run_timeout_ms", b"run_timeout_ms", "shares_gpu", b"shares_gpu", "slot", b"slot", "stop", b"stop", "task_id", b"task_id", "token", b"token"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_array_index", b"_array_index", "access_token", b"access_token", "args", b"args", "array_index", b"array_index", "attempt", b"attempt", "complete_output", b"complete_output", "crashes", b"crashes", "env", b"env", "extra_slots", b"extra_slots", "files", b"files", "gpus", b"gpus", "grace_ms", b"grace_ms", "is_last", b"is_last", "job_id", b"job_id", "kind", b"kind", "memory_bytes", b"memory_bytes", "node_memory_bytes", b"node_memory_bytes", "outputs", b"outputs", "payload", b"payload", "priority", b"priority", "program", b"program", "run_timeout_ms", b"run_timeout_ms", "shares_gpu", b"shares_gpu", "slot", b"slot", "stderr", b"stderr", "stdout", b"stdout", "stop", b"stop", "task_id", b"task_id", "token", b"token"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__array_index: _TypeAlias = _typing.Literal["array_index"]  # noqa: Y015
     _WhichOneofArgType__array_index: _TypeAlias = _typing.Literal["_array_index", b"_array_index"]  # noqa: Y015

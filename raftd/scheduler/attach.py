@@ -156,7 +156,7 @@ class AttachUp(Message):
 class Assignment(Message):
     """Everything that an executor needs to run one attempt.
 
-    In ``args`` and ``outputs``, the array index has replaced ``{}``.
+    In ``args``, ``outputs``, ``stdout`` and ``stderr``, the array index has replaced ``{}``.
 
     Attributes:
         payload_ref: the payload, if it is a blob. The leader replaces it by the bytes before it sends the assignment.
@@ -196,6 +196,8 @@ class Assignment(Message):
     grace_ms: int = 0
     node_memory_bytes: int = 0
     crashes: int = 0
+    stdout: str = ""
+    stderr: str = ""
     shares_gpu: bool = False
 
 

@@ -59,6 +59,10 @@ def refuse_spec(spec: TaskSpec, settings: Settings) -> Refused | None:
             "invalid_request",
             f"a task can require at most {MAX_LABELS} labels, and no label name may be empty",
         )
+    if (spec.stdout or spec.stderr) and spec.kind != "shell":
+        return Refused(
+            "invalid_request", f"--stdout and --stderr are for programs, not for {spec.kind} tasks"
+        )
     if not 0 <= spec.grace_ms <= MAX_GRACE_MS:
         return Refused("invalid_request", "the grace of a task is at most 10 minutes", "--grace 2m")
     return None if spec.needs is None else refusal_of(check_needs, spec.needs)
@@ -235,7 +239,9 @@ def _refuse_parameters(array: ArraySpec, spec: TaskSpec, settings: Settings) -> 
             f"the array has {array.size} indexes for {count} combinations of values, or a name twice",
             "ArrayRange.each makes such an array",
         )
-    return _refuse_filled(filled_chars((*spec.args, *spec.outputs), array, spec), settings)
+    return _refuse_filled(
+        filled_chars((*spec.args, *spec.outputs, spec.stdout, spec.stderr), array, spec), settings
+    )
 
 
 def refuse_large_values(array: ArraySpec, spec: TaskSpec, settings: Settings) -> Refused | None:

@@ -289,6 +289,7 @@ class TaskSpec(SparseRecord):
         grace_ms: the time between SIGTERM and SIGKILL when an attempt is stopped; 0 means that of the node.
         cron, zone: of a schedule, when it runs (``raftd.base.cron``).
         schedule_id, scheduled_date_ms: of a run, its schedule and its date in Unix milliseconds.
+        stdout, stderr: files on the node that get the output of a program; empty for none.
     """
 
     kind: str
@@ -320,6 +321,8 @@ class TaskSpec(SparseRecord):
     zone: str = ""
     schedule_id: TaskId | None = None
     scheduled_date_ms: int = 0
+    stdout: str = ""
+    stderr: str = ""
 
 
 class Dependency(Record):

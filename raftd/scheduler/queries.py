@@ -38,7 +38,7 @@ from raftd.scheduler.search import Search
 from raftd.scheduler.shortages import MAX_NAMED, shortages
 from raftd.scheduler.state import BLOB_BUCKETS, State, reserved_on
 from raftd.scheduler.turns import LastPlan
-from raftd.scheduler.values import fill_all, task_args
+from raftd.scheduler.values import fill_all, fill_one, task_args
 
 MAX_SCANNED = 4_000
 """How many records one page may examine. A search for a rare state in a long list returns several short pages instead
@@ -328,6 +328,8 @@ def assignment(task: Task, access_token: str = "") -> Assignment:
         grace_ms=spec.grace_ms,
         crashes=task.crashes,
         shares_gpu=spec.needs is not None and 0 < spec.needs.milli_gpus < WHOLE_GPU,
+        stdout=spec.stdout and fill_one(spec.stdout, task),
+        stderr=spec.stderr and fill_one(spec.stderr, task),
     )
 
 

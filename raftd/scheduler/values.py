@@ -85,6 +85,11 @@ def fill_all(texts: tuple[str, ...], task: Task) -> tuple[str, ...]:
     return tuple([fill(text, task.array_index, task.values, parts=task.spec.path_parts) for text in texts])
 
 
+def fill_one(text: str, task: Task) -> str:
+    """Do the same as ``fill_all`` for one text."""
+    return fill(text, task.array_index, task.values, parts=task.spec.path_parts)
+
+
 def task_args(task: Task) -> tuple[str, ...]:
     """Return the arguments of a task, with its array index or its values."""
     return fill_all(task.spec.args, task)

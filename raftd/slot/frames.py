@@ -53,7 +53,7 @@ class RunRequest(Frame, tag=1):
         is_last: as in ``raftd.scheduler.attach.Assignment``.
         limits_output: whether raftd lets the attempt fail if it prints too much. It may notice that after the end.
         allows_code: whether the node offers programs or functions. If not, nothing else may run code of the submitter.
-        gpus, memory_bytes, grace_ms, crashes: as in ``raftd.scheduler.attach.Assignment``.
+        gpus, memory_bytes, grace_ms, crashes, stdout, stderr: as in ``raftd.scheduler.attach.Assignment``.
         gpu_variable: the environment variable that gets ``gpus``.
         end_first: idle interpreters of any slot that must have ended before the attempt begins.
     """
@@ -87,6 +87,8 @@ class RunRequest(Frame, tag=1):
     grace_ms: int = 0
     end_first: tuple[ProcessId, ...] = ()
     crashes: int = 0
+    stdout: str = ""
+    stderr: str = ""
 
     def environment(self, submitted: Mapping[bytes, bytes]) -> dict[str, str]:
         """Return the environment variables that the attempt gets in addition to those that its submitter has sent.

@@ -21,12 +21,15 @@ from raftd.slot.attempt_link import AttemptLink
 from raftd.slot.children import Children
 from raftd.slot.frames import EndReport, describe_error, shorten
 from raftd.slot.launch import Launch, lower, set_limits
+from raftd.slot.log_files import COPY_EVERY_MS, LogFiles, open_log_files
 from raftd.slot.scripts import describe_refusal, find_fault, refusal_status, with_shell
 from raftd.slot.usage import USAGE_CHECK_MS, Limits, UsageMonitor, describe_status, shell_status
 from raftd.tasks.context import TaskFailed
 
 _INTERRUPTED_WAIT_MS = 500
 """How long to wait for the other processes of a stopped or interrupted program. They have got the signal, too."""
+
+_NO_FILES = LogFiles({})
 
 
 class Programs:
@@ -58,7 +61,9 @@ class Programs:
         if shell := launch.env.pop(SHELL_VARIABLE.encode(), b""):
             argv = with_shell(argv, os.fsdecode(shell), search_path(launch.env))
         if not request.files and not request.outputs:
-            return self.execute(argv, launch, launch.directory() or self._link.make_workdir())
+            directory = launch.directory()
+            with open_log_files(launch, directory) as logs:
+                return self.execute(argv, launch, directory or self._link.make_workdir(), logs=logs)
         workdir = self._link.make_workdir()
         if context.files or request.outputs:
             directory = None
@@ -66,10 +71,11 @@ class Programs:
         else:
             directory = launch.directory()
         with ExitStack() as until:
+            logs = until.enter_context(open_log_files(launch, directory))
             variables = self.enter_project(launch, workdir, until) if PROJECT in request.files else {}
             if request.outputs:
                 context.files.note_old(request.outputs, workdir)
-            report = self.execute(argv, launch, directory or workdir, variables)
+            report = self.execute(argv, launch, directory or workdir, variables, logs)
         if report.outcome == "succeeded" and request.outputs:
             try:
                 context.files.add_matching(request.outputs, workdir)
@@ -118,6 +124,7 @@ class Programs:
         launch: Launch,
         directory: Path | str,
         variables: Mapping[str, str] = MappingProxyType({}),
+        logs: LogFiles = _NO_FILES,
     ) -> EndReport:
         """Run a program; its result is the last part of its stdout.
 
@@ -125,6 +132,7 @@ class Programs:
 
         Args:
             variables: environment variables in addition to those of the attempt.
+            logs: the files that get its output.
         """
         request, children = launch.request, self._children
         limits = request.limits
@@ -138,6 +146,8 @@ class Programs:
                 child = subprocess.Popen(
                     list(map(from_utf8, argv)),
                     stdin=stdin,
+                    stdout=logs.descriptors.get(1),
+                    stderr=logs.descriptors.get(2),
                     cwd=directory,
                     env=env,
                     process_group=0,
@@ -156,7 +166,7 @@ class Programs:
             child.returncode = 0  # `children` reaps the process, so Popen must not wait for it
             try:
                 usage = usage_monitor(limits, request.memory_bytes, children.others, lambda: children.cpu_ms)
-                over = self._wait_for(child.pid, usage)
+                over = self._wait_for(child.pid, usage, logs)
                 status = children.status_of(child.pid)
                 if over:  # the limit kills all processes, so do not name those that happen to die last
                     children.kill_others()
@@ -167,6 +177,8 @@ class Programs:
                 over = self._wait_for_leftovers(child.pid, usage, wait_ms) or over
             finally:
                 killed = children.kill_others()  # before the pipe is closed, which would kill them unnamed
+        while logs.copy():
+            continue
         reason = over or describe_status(status, limits)
         report = EndReport(
             request.token,
@@ -201,7 +213,7 @@ class Programs:
             wanted[resource.RLIMIT_FSIZE] = (lower(file_bytes, soft), hard)
         return partial(set_limits, wanted) if wanted else None
 
-    def _wait_for(self, pid: int, usage: UsageMonitor | None) -> str:
+    def _wait_for(self, pid: int, usage: UsageMonitor | None, logs: LogFiles) -> str:
         """Wait until a program has ended, and pass on stops. Return the error text if it has exceeded a limit."""
         over = ""
         self._pass_on_requests(pid)  # a stop may have arrived together with the attempt
@@ -209,7 +221,10 @@ class Programs:
             if usage is not None and (over := over or usage.exceeded()):
                 # Repeat this until no process is left, because processes may fork.
                 self._signal_all(signal.SIGKILL)
-            self._receive(None if usage is None else USAGE_CHECK_MS)
+            if logs.descriptors:
+                self._receive(0 if logs.copy() else COPY_EVERY_MS)
+            else:
+                self._receive(None if usage is None else USAGE_CHECK_MS)
             self._pass_on_requests(pid)
         return over
 

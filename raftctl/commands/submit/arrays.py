@@ -36,7 +36,7 @@ def array_for(asked: Invocation, options: TaskOptions, args: Sequence[str]) -> A
         raise UsageError(
             "only one of --each-line, --each-row and --stdin can read standard input", "--each-line FILE"
         )
-    texts = (*args, *(options.inputs or ()), *(options.outputs or ()))
+    texts = (*args, *(options.inputs or ()), *(options.outputs or ()), options.stdout, options.stderr)
     values: dict[str, Sequence[str]] = {}
     if options.each_line is not None:
         values[""] = _lines(asked, options)
@@ -153,7 +153,7 @@ def _refuse_unused(
     for option, given in elsewhere.items():
         if place := next(iter(used_in(given or (), names)), None):
             raise UsageError(
-                f"{place} is not replaced in {option}, only in the command, --in and --out",
+                f"{place} is not replaced in {option}, only in the command, --in, --out, --stdout and --stderr",
                 f"env NAME={place} PROGRAM ..." if option == "--env" else f"sh -c '... {place} ...'",
             )
     refuse_mistakes(texts, names)

@@ -26,8 +26,10 @@ from raftctl.cli.options import Invocation
 from raftctl.client.async_client import AsyncClient
 from raftctl.client.blobs.files import INLINE_BYTES, PROJECT, STDIN, check_pattern, input_names, special_below
 from raftctl.client.models import Submission
+from raftctl.client.placeholders import fill
 from raftctl.commands.submit.earlier_work import EarlierWork
 from raftctl.commands.submit.task_options import TaskOptions
+from raftctl.commands.waiting.downloads import check_writable
 from raftctl.errors import UsageError, naming_file
 
 _PATH = re.compile(r"[^:]*[/*?\[{].*|[\d,-]+", re.DOTALL)
@@ -52,7 +54,9 @@ async def with_files(
     names = input_names(local, submission.array)
     if submission.kind == "shell":
         sent = dict.fromkeys(names if options.project is None else [*names, PROJECT], "")
-        if not client.surroundings.directory_of(replace(submission, files=sent)) and options.project is None:
+        directory = client.surroundings.directory_of(replace(submission, files=sent))
+        _check_log_files(asked, submission, directory)
+        if not directory and options.project is None:
             patterns = [text.partition(":")[2] or "*" for text in returned]
             _check_program(asked, submission.args, [*names, *patterns])
     _name_unsent(asked, names)
@@ -80,6 +84,31 @@ def _refuse_mistakes(submission: Submission, options: TaskOptions) -> None:
         check_pattern(pattern)
     if options.project is not None and submission.kind != "shell":
         raise UsageError(f"--project is for programs, not for {submission.kind} tasks", "leave out --project")
+
+
+def _check_log_files(asked: Invocation, submission: Submission, directory: str) -> None:
+    """Raise UsageError if a file of ``--stdout`` or ``--stderr`` would be lost, or cannot be written.
+
+    Args:
+        directory: that of the task; empty if it is deleted afterwards.
+    """
+    array, writers = submission.array, dict[str, int]()
+    for option, name in (("--stdout", submission.stdout), ("--stderr", submission.stderr)):
+        if not name or name == os.devnull:
+            continue
+        if not directory and not os.path.isabs(name):
+            raise UsageError(
+                f"{option} {name} would be lost: the task runs in a directory that is deleted afterwards",
+                "--cwd DIR, without --in, --out and --project; or an absolute path",
+            )
+        if asked.address is None:  # the nodes of other clusters have other disks and users
+            check_writable(option, Path(directory, name).parent)
+        for index in array.indexes if array else ():
+            path = fill(name, index, array.values_at(index) if array else ())
+            if writers.setdefault(os.path.normpath(path), index) != index:
+                raise UsageError(
+                    f"{option}: several tasks would write to {printable(path)}", f"{option} 'logs/{{}}.log'"
+                )
 
 
 def _is_local(text: str) -> bool:

@@ -66,6 +66,8 @@ async def new_submission(
         array=array_for(asked, options, args),
         request_id=options.request_id or new_request_id(),
         outputs=tuple(options.outputs or ()),
+        stdout=options.stdout,
+        stderr=options.stderr,
         cwd=options.cwd or "",
         inherit_env=tuple(options.inherit_env or ()),
     )

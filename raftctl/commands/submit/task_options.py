@@ -101,6 +101,11 @@ class TaskOptions(Record, kw_only=True):
     stdin: Annotated[
         str | None, _option("--stdin", "FILE", "The task's standard input; - for that of raftctl.")
     ] = None
+    stdout: Annotated[
+        str,
+        _option("--stdout", "FILE", "Write all of stdout to this file on the node, such as 'logs/{}.log'."),
+    ] = ""
+    stderr: Annotated[str, _option("--stderr", "FILE", "The same for stderr; it can be the same file.")] = ""
     cwd: Annotated[
         str | None,
         _option(

@@ -19,7 +19,7 @@ from raftctl.client.reads.task_output import Seen
 from raftctl.client.wire import refuse_hidden
 from raftctl.commands.waiting.messages import say_why_waiting
 from raftctl.commands.waiting.printing import LogWriter, last_lines
-from raftctl.commands.waiting.transcript import Transcript
+from raftctl.commands.waiting.transcript import Transcript, streams_in_files
 from raftd.base.pauses import GrowingPause
 
 _FIRST_PAUSE_S, _LONGEST_PAUSE_S = 0.02, 0.5
@@ -170,6 +170,8 @@ async def follow_task(
         transcript: given if the task was submitted with `complete_output`, and this is the program that reads it. Then
             each part of the output is printed only once, even if the task runs several times.
     """
+    if transcript is not None:
+        transcript.skipped = streams_in_files(watch.task)
     shown = 0
     if tail is not None:
         shown = max((one.number for one in watch.task.attempts if not one.reserved), default=1) - 1

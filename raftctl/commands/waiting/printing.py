@@ -6,7 +6,7 @@ What a task wrote to stdout goes to stdout, and what it wrote to stderr to stder
 import asyncio
 import sys
 from collections import Counter
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
 
 from msgspec.structs import replace
 
@@ -21,6 +21,7 @@ from raftctl.client.models import LogChunk, OutputStream, Task, TaskState
 from raftctl.client.reads.task_output import stdout_in_record
 from raftctl.client.wire import refuse_hidden
 from raftctl.commands.waiting.downloads import Downloads
+from raftctl.commands.waiting.transcript import streams_in_files
 from raftctl.errors import CliError
 from raftd.errors import ExitCode, LogsGone, RaftdError
 
@@ -88,6 +89,7 @@ async def print_output(
     *,
     heading: str = "",
     tail: int | None = None,
+    skipped: Collection[OutputStream] = (),
 ) -> bool:
     """Print what a task has written so far. Return whether the node has kept all of its stdout.
 
@@ -95,9 +97,11 @@ async def print_output(
         attempt: the number of an attempt; 0 for the last one.
         heading: a line to print on stderr before the output, but only if there is any output.
         tail: print only this many of the last lines; None for all.
+        skipped: streams that are not printed.
     """
     # Fetch all output before printing it, so that no other message appears in the middle of the output.
-    chunks = last_lines([chunk async for chunk in client.logs(task_id, attempt=attempt)], tail)
+    logs = client.logs(task_id, attempt=attempt)
+    chunks = last_lines([chunk async for chunk in logs if chunk.stream not in skipped], tail)
     if chunks and heading:
         output.say(asked, heading)
     writer = LogWriter()
@@ -151,7 +155,12 @@ def _is_repeated(task: Task, reasons: Counter[tuple[TaskState, str]]) -> bool:
 
 
 async def _print_with_reason(
-    asked: Invocation, client: AsyncClient, task: Task, attempt: int = 0, tail: int | None = None
+    asked: Invocation,
+    client: AsyncClient,
+    task: Task,
+    attempt: int = 0,
+    tail: int | None = None,
+    skipped: Collection[OutputStream] = (),
 ) -> bool:
     """Print the output of a task below a heading, and why it failed or was cancelled.
 
@@ -159,14 +168,17 @@ async def _print_with_reason(
         Whether all of its stdout was printed.
     """
     is_complete = True
-    if task.attempts:
+    if task.attempts and len(skipped) < len(OutputStream):
         # If stdout goes to a file, the terminal would show nothing but headings.
         is_alone = task.state is TaskState.SUCCEEDED and sys.stderr.isatty() and not sys.stdout.isatty()
         heading = "" if is_alone else f"==> {task.task_id} {printable(task.title)} <=="
         try:
-            is_complete = await print_output(asked, client, task.task_id, attempt, heading=heading, tail=tail)
+            is_complete = await print_output(
+                asked, client, task.task_id, attempt, heading=heading, tail=tail, skipped=skipped
+            )
         except RaftdError as error:
             stdout = None if attempt or tail is not None else stdout_in_record(task)
+            stdout = b"" if OutputStream.STDOUT in skipped else stdout
             is_complete = stdout is not None
             missing = "stderr" if is_complete else "output"
             # A task can be cancelled after it has got a slot, but before it has started. Then no output is missing.
@@ -200,7 +212,8 @@ async def print_when_ended(
                 continue
             if downloads is not None:
                 await downloads.fetch(task)
-            if not await _print_with_reason(asked, client, task) and task.state is TaskState.SUCCEEDED:
+            is_complete = await _print_with_reason(asked, client, task, skipped=streams_in_files(task))
+            if not is_complete and task.state is TaskState.SUCCEEDED:
                 incomplete.append(task.task_id)
 
     async with task_group() as group:
@@ -217,5 +230,5 @@ def refuse_incomplete(task_ids: Sequence[str]) -> None:
         tasks = f"{first} and {count_of(len(others), 'other task')}" if others else first
         raise CliError(
             f"a part of the stdout of {tasks} is missing",
-            "let each task write to a file, because a node keeps only 1 MiB for each task of a job",
+            "--stdout 'logs/{}.log', because a node keeps only 1 MiB for each task of a job",
         )

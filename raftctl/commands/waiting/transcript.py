@@ -29,6 +29,12 @@ SHOWN_BYTES = 16 * 1024 * 1024
 """If more than this was shown, a further attempt counts as different. This limits the memory."""
 
 
+def streams_in_files(task: Task) -> set[OutputStream]:
+    """Return the streams that a task writes to files. The command that runs the task does not print them."""
+    files = {OutputStream.STDOUT: task.stdout, OutputStream.STDERR: task.stderr}
+    return {stream for stream, file in files.items() if file}
+
+
 class OutputDiffers(CliError):
     """stdout is incomplete: a part is missing, or a further attempt has written something else."""
 
@@ -107,6 +113,7 @@ class Transcript:
     def __init__(self, task_id: str, say: Callable[[str], None], *, is_terminal: bool) -> None:
         self._task_id = task_id
         self._say = say
+        self.skipped: set[OutputStream] = set()  # the streams that are not printed
         self._stdout = ShownStream() if is_terminal else ExactStream()
         self._stderr = ShownStream()
         self._problem = ""  # why the stdout of the current attempt is not printed completely
@@ -125,6 +132,8 @@ class Transcript:
 
     def take(self, chunk: LogChunk) -> LogChunk | None:
         """Take the next part of the current attempt's output. Return what must be printed of it, or None."""
+        if chunk.stream in self.skipped:
+            return None
         stream = self._stdout if chunk.stream is OutputStream.STDOUT else self._stderr
         if chunk.left_out_bytes:
             if stream is self._stdout:
@@ -150,7 +159,7 @@ class Transcript:
 
     def miss(self, why: str) -> None:
         """Record that a part of the current attempt's stdout cannot be read."""
-        self._problem = why
+        self._problem = "" if OutputStream.STDOUT in self.skipped else why
         self.close()
 
     def _add_to_copy(self, data: bytes) -> None:
