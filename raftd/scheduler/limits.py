@@ -233,7 +233,9 @@ def _refuse_parameters(array: ArraySpec, spec: TaskSpec, settings: Settings) -> 
     if not array.parameters:
         return None
     count = array.combination_count
-    if len(set(array.names)) < len(array.parameters) or (array.first_index, array.size) != (0, count):
+    is_whole = (array.first_index, array.size) == (0, count)
+    fits = array.index_at(array.size - 1) < count if array.partial else is_whole
+    if len(set(array.names)) < len(array.parameters) or not fits:
         return Refused(
             "invalid_request",
             f"the array has {array.size} indexes for {count} combinations of values, or a name twice",

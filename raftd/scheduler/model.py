@@ -20,6 +20,7 @@ from typing import Annotated, Self, dataclass_transform
 
 from msgspec import Meta, Struct
 from msgspec.msgpack import Encoder
+from msgspec.structs import replace
 
 from raftd.scheduler.file_names import to_utf8
 
@@ -371,6 +372,7 @@ class ArraySpec(Record):
         max_running: see ``Job``.
         parameters: if there are any, the array has one task for each combination of their values, and the indexes count
             the combinations from 0. The values of the last parameter change fastest.
+        partial: the indexes are only some of these combinations.
     """
 
     first_index: int
@@ -379,6 +381,7 @@ class ArraySpec(Record):
     further_indexes: tuple[int, ...] = ()
     max_running: int = 0
     parameters: tuple[Parameter, ...] = ()
+    partial: bool = False
 
     @classmethod
     def of(cls, indexes: Iterable[int], *, max_failures: int = 0, max_running: int = 0) -> Self:
@@ -426,6 +429,11 @@ class ArraySpec(Record):
             raise ValueError("each name in zipped needs values, and all need the same number")
         return cls(0, count - 1, max_failures, max_running=max_running, parameters=parameters)
 
+    def only(self, indexes: Iterable[int]) -> Self:
+        """Return the array with only these of its indexes. The tasks keep their indexes and their values."""
+        part = self.of(indexes, max_failures=self.max_failures, max_running=self.max_running)
+        return replace(part, parameters=self.parameters, partial=bool(self.parameters))
+
     def index_at(self, position: int) -> int:
         """Return the index of the task at this position, which counts from 0."""
         run = self.last_index - self.first_index + 1
@@ -454,7 +462,9 @@ class ArraySpec(Record):
 
     @property
     def values_bytes(self) -> int:
-        """The size of the values of all tasks together."""
+        """The size of the values of all tasks together; for a partial array, an upper limit."""
+        if self.partial:
+            return sum([max(map(len, one.values)) for one in self.parameters]) * self.size
         return sum([sum(map(len, one.values)) * self.size // len(one.values) for one in self.parameters])
 
     @property

@@ -14,7 +14,7 @@ from tempfile import TemporaryDirectory
 from raftctl.client import errors, wire
 from raftctl.client.blobs.store import BlobStore
 from raftctl.client.models import ArrayRange, BlobRef, Task
-from raftd.scheduler.file_names import INLINE_BYTES, PROJECT, STDIN, name_for_index
+from raftd.scheduler.file_names import INLINE_BYTES, PROJECT, STDIN, files_for, name_for_index
 from raftd.scheduler.model import MAX_FILES
 from raftd.scheduler.values import fill, has_placeholder
 from raftd.tasks.files import (
@@ -23,6 +23,7 @@ from raftd.tasks.files import (
     check_pattern,
     check_special,
     files_below,
+    inputs_of,
     is_output,
     pack,
     special_below,
@@ -35,8 +36,10 @@ __all__ = [
     "STDIN",
     "FileTransfers",
     "check_pattern",
+    "files_for",
     "fill",
     "input_names",
+    "inputs_of",
     "is_output",
     "special_below",
 ]

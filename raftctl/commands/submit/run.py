@@ -22,6 +22,7 @@ from raftctl.client.blobs.files import STDIN
 from raftctl.client.models import Submission
 from raftctl.client.placeholders import fill
 from raftctl.commands.submit.misunderstood import note_not_waiting, note_terminal, note_values
+from raftctl.commands.submit.resuming import compare, resume
 from raftctl.commands.submit.run_program import AttachedProgram
 from raftctl.commands.submit.sending import submit_and_return, submit_and_wait
 from raftctl.commands.submit.shell_values import quoted_line, shell_words, user_shell
@@ -50,6 +51,15 @@ Into = Annotated[
     typer.Option("--into", metavar="DIR", help="Write the files of --out to this directory, not to yours."),
 ]
 DryRun = Annotated[bool, typer.Option("--dry-run", help="Print the command lines, and submit nothing.")]
+Resume = Annotated[
+    bool,
+    typer.Option(
+        "--resume",
+        help="Leave out the tasks that have succeeded or are on their way with this --name, command line and --in "
+        "files. Other files, stdin, the directory and the environment are not compared. The cluster forgets tasks "
+        "after tasks_kept_ms.",
+    ),
+]
 Wait = Annotated[bool, typer.Option("--wait", "--follow", hidden=True)]
 """Accepted because `submit` has these options. Without -d, `run` always does what they ask for."""
 
@@ -88,6 +98,7 @@ async def run(
     *,
     detach: Detach = False,
     into: Into = "",
+    resumes: Resume = False,
     dry_run: DryRun = False,
     wait: Wait = False,
     options: TaskOptions,
@@ -113,6 +124,10 @@ async def run(
         )
     if not program:
         raise UsageError("the program is missing", "raftctl run python train.py")
+    if resumes and (not options.name or options.request_id or options.cron):
+        raise UsageError(
+            "--resume needs --name, and neither --request-id nor --cron", "--resume --name sweep"
+        )
     if into and (detach or not options.outputs):
         raise UsageError(
             "--into needs --out, and no -d",
@@ -127,15 +142,34 @@ async def run(
     )
     options = replace(options, stdin="-") if takes_stdin else options
     submission = await _program_submission(
-        asked, client, options, program, args or [], stores_files=not dry_run
+        asked, client, options, program, args or [], stores_files=resumes or not dry_run
     )
     line = program if has_several_words(program) else ""
-    if dry_run:
+    if resumes and dry_run:
+        found = await compare(client, submission, line)
+        say(asked, found.summary())
+        _print_commands(asked, submission, line, found.missing)
+    elif resumes:
+        await resume(asked, client, submission, line, None if detach else downloads)
+    elif dry_run:
         _print_commands(asked, submission, line, submission.array.indexes if submission.array else [None])
-        return
+    else:
+        await _run(asked, client, submission, None if detach else downloads, options, takes_stdin=takes_stdin)
+
+
+async def _run(
+    asked: Invocation,
+    client: AsyncClient,
+    submission: Submission,
+    downloads: Downloads | None,
+    options: TaskOptions,
+    *,
+    takes_stdin: bool,
+) -> None:
+    """Submit a program, wait for it, and fetch its files. Without `downloads`, only submit it."""
     if options.stdin is None and submission.array is None:
         note_terminal(asked, submission.args)
-    if detach:
+    if downloads is None:
         [ident] = await submit_and_return(asked, client, submission)
         note_not_waiting(asked, submission, ident)
         if takes_stdin and (submission.payload or STDIN in submission.files):

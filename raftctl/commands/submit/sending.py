@@ -23,6 +23,9 @@ from raftd.errors import ExitCode
 Work = Submission | Graph | list[Submission]
 """What one command submits. A list comes from ``--file``, and the cluster can accept a part of it."""
 
+RESUME_ID = "resume-"
+"""The beginning of the request ids that ``--resume`` derives. The user repeats such a command without an id."""
+
 
 async def submit_and_return(
     asked: Invocation, client: AsyncClient, work: Work, request_id: str = ""
@@ -111,7 +114,10 @@ async def send(
         RaftdError: something was refused, or an answer was lost. Then the error says how to repeat the command.
     """
     submissions = work if isinstance(work, list) else [work]
-    again = f"run it again with --request-id {request_id or submissions[0].request_id}"
+    request_id = request_id or submissions[0].request_id
+    again = (
+        "run it again" if request_id.startswith(RESUME_ID) else f"run it again with --request-id {request_id}"
+    )
     replies: list[Accepted | Exception] = []
 
     def unknown() -> str:
@@ -136,9 +142,9 @@ async def send(
     finally:  # before anything else is awaited: otherwise Ctrl-C could end the command without the ids
         accepted = [reply for reply in replies if isinstance(reply, Accepted)]
         if isinstance(work, list) and (prints_ids or len(accepted) < len(work)):
-            _print_ids(asked, accepted, as_list=True)
+            print_ids(asked, accepted, as_list=True)
         elif accepted and prints_ids:
-            _print_ids(asked, accepted, as_list=False)
+            print_ids(asked, accepted, as_list=False)
     if refused := [reply for reply in replies if isinstance(reply, Exception)]:
         raise _refusal(asked, work, refused)
     return accepted
@@ -154,7 +160,8 @@ def _refusal(asked: Invocation, work: Work, refused: list[Exception]) -> Excepti
     return first
 
 
-def _print_ids(asked: Invocation, accepted: list[Accepted], *, as_list: bool) -> None:
+def print_ids(asked: Invocation, accepted: list[Accepted], *, as_list: bool) -> None:
+    """Print the ids that submissions have got. With `as_list`, JSON has a list also for one submission."""
     ids, values = _ids(accepted), [views.data.accepted(one) for one in accepted] if asked.machine else [None]
     if len(accepted) == 1:
         # The client repeats a request if its answer was lost, for example during an election. Then the cluster knows

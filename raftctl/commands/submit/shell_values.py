@@ -43,11 +43,32 @@ def shell_words(line: str, array: ArrayRange | None) -> tuple[str, ...]:
     """
     values = {one.name: one.values for one in array.parameters} if array is not None else {}
     variables = {
-        placeholder: f"RAFTCTL_VALUE_{number}"
-        for number, (placeholder, (name, part)) in enumerate(used_in([line], tuple(values)).items(), 1)
+        placeholder: variable
+        for placeholder, variable, name, part in _variables(line, array)
         # zsh replaces =ls by the path of this program.
         if any(shlex.quote(text) != text or text[0] == "=" for text in map(PARTS[part], values.get(name, ())))
     }
+    return _words(line, variables)
+
+
+def words_like(line: str, array: ArrayRange | None, earlier: Sequence[str]) -> tuple[str, ...]:
+    """Return what `shell_words` would return with the same variables as in the arguments of an earlier task.
+
+    One new value with a blank changes the arguments of all tasks of an array, but not what they do.
+    """
+    assigned = {word.partition("=")[0] for word in earlier}
+    return _words(
+        line, {one: variable for one, variable, *_ in _variables(line, array) if variable in assigned}
+    )
+
+
+def _variables(line: str, array: ArrayRange | None) -> list[tuple[str, str, str, str]]:
+    """Return each placeholder of a command line with its variable, its name, and its key in `PARTS`."""
+    used = used_in([line], array.names if array is not None else ())
+    return [(one, f"RAFTCTL_VALUE_{number}", *used[one]) for number, one in enumerate(used, 1)]
+
+
+def _words(line: str, variables: Mapping[str, str]) -> tuple[str, ...]:
     if not variables:
         return "sh", "-c", line
     assignments = [f"{variable}={placeholder}" for placeholder, variable in variables.items()]

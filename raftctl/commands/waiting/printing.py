@@ -193,14 +193,14 @@ async def _print_with_reason(
 
 async def print_when_ended(
     asked: Invocation, client: AsyncClient, task_ids: Sequence[str], job_id: str, downloads: Downloads | None
-) -> list[str]:
+) -> tuple[list[Task], list[str]]:
     """Print the output of each task when it ends, and fetch its files, until all have ended.
 
     Args:
         job_id: the job that all of them belong to; empty if there is none.
 
     Returns:
-        The ids of the tasks that have succeeded but whose stdout was not printed completely.
+        The tasks, and the ids of those that have succeeded but whose stdout was not printed completely.
     """
     ended: asyncio.Queue[Task | None] = asyncio.Queue()
     incomplete: list[str] = []
@@ -218,13 +218,13 @@ async def print_when_ended(
 
     async with task_group() as group:
         group.create_task(print_all())
-        await client.wait(task_ids, job_id=job_id, on_ended=ended.put_nowait)
+        tasks = await client.wait(task_ids, job_id=job_id, on_ended=ended.put_nowait)
         ended.put_nowait(None)
-    return incomplete
+    return tasks, incomplete
 
 
 def refuse_incomplete(task_ids: Sequence[str]) -> None:
-    """Raise CliError if `print_when_ended` has returned any task."""
+    """Raise CliError if there are tasks whose stdout was not printed completely."""
     if task_ids:
         first, *others = task_ids
         tasks = f"{first} and {count_of(len(others), 'other task')}" if others else first

@@ -134,7 +134,7 @@ async def _follow(
         return
     async with showing_progress(asked, client, ids, ended):
         task_ids = (await client.job(ident)).task_ids
-        incomplete = await print_when_ended(asked, client, task_ids, ident, downloads)
+        _, incomplete = await print_when_ended(asked, client, task_ids, ident, downloads)
     ended[ident] = job = await client.wait_job(ident)
     await _summarize(asked, client, job, partial(output.say, asked))
     refuse_incomplete(incomplete)

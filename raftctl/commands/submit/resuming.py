@@ -1,0 +1,229 @@
+"""``run --resume``: submits only the tasks that have not succeeded before and are not on their way.
+
+The request id comes from the newest task with the name. So of two commands that have found the same tasks, the cluster
+accepts only one. The other one gets the same answer if it has asked for the same, and otherwise looks again.
+"""
+
+import asyncio
+import shlex
+from collections import Counter
+from collections.abc import Iterable, Mapping, Sequence
+from hashlib import sha256
+
+from msgspec.structs import replace
+
+from raftctl.base.text import printable
+from raftctl.cli import output
+from raftctl.cli.options import Invocation
+from raftctl.cli.running import task_group
+from raftctl.client.async_client import AsyncClient
+from raftctl.client.blobs.files import files_for, inputs_of
+from raftctl.client.models import Accepted, Submission, Task, TaskState, Value
+from raftctl.client.placeholders import fill, used_in
+from raftctl.commands.submit.sending import RESUME_ID, for_waiting, print_ids, send
+from raftctl.commands.submit.shell_values import words_like
+from raftctl.commands.waiting.downloads import Downloads
+from raftctl.commands.waiting.messages import note_problems, say_continues, submitted_text, timed_out
+from raftctl.commands.waiting.printing import print_when_ended, refuse_incomplete
+from raftctl.commands.waiting.wait import exit_if_failed, wait_for
+from raftctl.errors import CliError
+from raftd.errors import RequestIdConflict
+
+_USABLE = (TaskState.SUCCEEDED, TaskState.RUNNING, TaskState.PENDING)
+"""The states of tasks that need not be submitted again, the best first."""
+
+
+class Comparison:
+    """Which tasks of a submission exist already.
+
+    Args:
+        line: the command line in quotes that the user gave; empty if there is none.
+        earlier: the tasks with the name and the owner of the submission, oldest first.
+
+    Attributes:
+        done, awaited: the earlier tasks that have succeeded, and those that are on their way.
+        missing: the array indexes of the other tasks; None stands for a single task.
+    """
+
+    def __init__(self, submission: Submission, line: str, earlier: Sequence[Task]) -> None:
+        self._submission, self._line, self.earlier = submission, line, earlier
+        array = submission.array
+        texts = (
+            *submission.args,
+            *submission.outputs,
+            *submission.inputs,
+            submission.stdout,
+            submission.stderr,
+        )
+        self._used = {name for name, _ in used_in(texts, array.names if array else ()).values()}
+        wanted: dict[object, list[int | None]] = {}
+        for index in array.indexes if array else (None,):
+            wanted.setdefault(self._key(index, self._values(index)), []).append(index)
+        self._difference = (
+            "the values differ" if earlier else "the cluster has no task of yours with this name"
+        )
+        found = []
+        for task in (task for state in _USABLE for task in earlier if task.state is state):
+            indexes = wanted.get(self._key(task.array_index, task.values), [])
+            for index in indexes:  # a value can be there several times
+                if not (difference := self._compare(task, index)):
+                    found.append(task)
+                    indexes.remove(index)
+                    break
+                self._difference = f"{task.task_id} {difference}"
+        if earlier and not any(task.state in _USABLE for task in earlier):
+            self._difference = "all tasks with this name have failed or were cancelled"
+        self.done = [task for task in found if task.state.terminal]
+        self.awaited = [task for task in found if not task.state.terminal]
+        self.missing = sorted(
+            (index for left in wanted.values() for index in left), key=lambda index: index or 0
+        )
+
+    def _values(self, index: int | None) -> tuple[Value, ...]:
+        return self._submission.array.values_at(index or 0) if self._submission.array else ()
+
+    def _key(self, index: int | None, values: Iterable[Value]) -> object:
+        """Return what an earlier task must have, too. A further value or row changes the indexes of the others."""
+        if self._submission.array is None or not self._submission.array.parameters:
+            return index
+        return frozenset(value for value in values if value.name in self._used)
+
+    def _compare(self, task: Task, index: int | None) -> str:
+        """Return how an earlier task differs from the new one with this index; empty if it does not."""
+        new, values = self._submission, self._values(index)
+
+        def filled(texts: Iterable[str]) -> tuple[str, ...]:
+            return tuple(fill(text, index, values) for text in texts)
+
+        args = words_like(self._line, new.array, task.args) if self._line else new.args
+        if (task.kind, task.args) != (new.kind, filled(args)):
+            return f"has another command line: {shlex.join(task.args)}"
+        had, has = (
+            _inputs(task.files, task.inputs),
+            _inputs(files_for(new.files.items(), index), filled(new.inputs)),
+        )
+        if changed := had ^ has:
+            return f"has other --in files: {min(changed)[0]} differs"
+        if lacking := set(filled(new.outputs)) - {
+            fill(one, task.array_index, task.values) for one in task.outputs
+        }:
+            return f"does not keep --out {min(lacking)}"
+        return ""
+
+    def summary(self) -> str:
+        """Return ``99 done, 21 to run``, and why nothing matches."""
+        awaited = f"{len(self.awaited)} on the way, " if self.awaited else ""
+        why = "" if self.done or self.awaited else f"; nothing matches: {printable(self._difference)}"
+        return f"{len(self.done)} done, {awaited}{len(self.missing)} to run{why}"
+
+
+def _inputs(files: Mapping[str, str], of_tasks: Iterable[str]) -> set[tuple[str, str]]:
+    return {*inputs_of(files).items(), *((name, "") for name in of_tasks)}
+
+
+async def compare(client: AsyncClient, submission: Submission, line: str) -> Comparison:
+    """Compare a submission with the caller's tasks that have its name. `line` is as in `Comparison`.
+
+    Raises:
+        CliError: some of these tasks have no record yet, so their values are unknown.
+    """
+    owner = (await client.whoami()).owner
+    earlier = [task async for task in client.tasks(name=submission.name, owner=owner, without_runs=True)]
+    for job_id, count in Counter(task.job_id for task in earlier if not task.state.terminal).items():
+        if job_id and (job := await client.job(job_id)).kind and job.total - job.ended > count:
+            raise CliError(
+                f"{job_id} is so large that some of its tasks cannot be compared yet",
+                f"raftctl wait {job_id}",
+            )
+    return Comparison(submission, line, earlier)
+
+
+async def _submit_missing(
+    asked: Invocation, client: AsyncClient, submission: Submission, line: str
+) -> tuple[Comparison, Accepted | None]:
+    """Submit the tasks that do not exist. Return what existed before, and the answer if any task was missing."""
+    owner = (await client.whoami()).owner
+    found, repeats = await compare(client, submission, line), 0
+    while found.missing:
+        newest = [task.task_id for task in found.earlier[-1:]]
+        request_id = (
+            RESUME_ID + sha256(repr((owner, submission.name, newest, repeats)).encode()).hexdigest()[:32]
+        )
+        array = submission.array and submission.array.only(index or 0 for index in found.missing)
+        accepted = None
+        try:
+            missing = replace(submission, array=array, request_id=request_id)
+            [accepted] = await send(asked, client, missing, prints_ids=False)
+        except RequestIdConflict:
+            pass  # another command was faster, and its tasks may not be all that this one needs
+        if accepted is not None and not accepted.duplicate:
+            return found, accepted
+        again = await compare(client, submission, line)
+        if [task.task_id for task in again.earlier[-1:]] == newest:
+            repeats += 1  # the cluster still knows the id, but its tasks were deleted
+        elif accepted is not None:
+            return found, accepted
+        found = again
+    return found, None
+
+
+async def resume(
+    asked: Invocation, client: AsyncClient, submission: Submission, line: str, downloads: Downloads | None
+) -> None:
+    """Submit the missing tasks, wait for all, and fetch their files. Without `downloads`, only submit them.
+
+    Raises:
+        typer.Exit: a task has not succeeded.
+    """
+    if downloads is not None:
+        submission = for_waiting(client, submission, follow=False)
+    found, accepted = await _submit_missing(asked, client, submission, line)
+    output.say(asked, found.summary())
+    submitted = [] if accepted is None else [(submission, accepted.task_id or accepted.task_ids[0])]
+    if downloads is None:
+        if accepted is None:
+            output.emit(asked, None, [], lambda: "")
+        else:
+            print_ids(asked, [accepted], as_list=False)
+        await note_problems(asked, client, submitted)
+        return
+    task_ids = [task.task_id for task in found.awaited]
+    async with task_group() as group:
+        jobs = None
+        if accepted is not None:
+            output.say(asked, submitted_text(accepted))
+            if accepted.job_id:
+                cancel = not accepted.duplicate  # otherwise, another command waits for the job
+                waiting = wait_for(
+                    asked,
+                    client,
+                    [accepted.job_id],
+                    follow=True,
+                    cancel=cancel,
+                    submitted=submitted,
+                    downloads=downloads,
+                )
+                jobs = group.create_task(waiting)
+            else:
+                task_ids.append(accepted.task_id)
+        others = group.create_task(_follow(asked, client, task_ids, downloads))
+        for task in found.done:
+            await downloads.fetch(task)
+    downloads.finish()
+    tasks, incomplete = others.result()
+    refuse_incomplete(incomplete)
+    exit_if_failed([*tasks, *(jobs.result() if jobs else ())])
+
+
+async def _follow(
+    asked: Invocation, client: AsyncClient, task_ids: Sequence[str], downloads: Downloads
+) -> tuple[list[Task], list[str]]:
+    """Follow tasks that go on after Ctrl-C. Return the same as `print_when_ended`."""
+    try:
+        async with asyncio.timeout(asked.given_timeout_s):
+            return await print_when_ended(asked, client, task_ids, "", downloads) if task_ids else ([], [])
+    except TimeoutError:
+        raise timed_out(task_ids[0], asked.given_timeout_s, others=len(task_ids) - 1, follows=False) from None
+    except asyncio.CancelledError:
+        say_continues(asked, task_ids)
+        raise
