@@ -43,6 +43,7 @@ class OutputFormat(StrEnum):
     WIDE = "wide"
     JSON = "json"
     NAME = "name"
+    CSV = "csv"  # only for `task list`
 
 
 class Invocation(Struct):
@@ -98,7 +99,7 @@ class Invocation(Struct):
     @property
     def machine(self) -> bool:
         """Whether stdout must contain only data for a program."""
-        return self.format in (OutputFormat.JSON, OutputFormat.NAME)
+        return self.format in (OutputFormat.JSON, OutputFormat.NAME, OutputFormat.CSV)
 
     def timeout_s(self, default_s: float | None = None) -> float:
         """Return the first of these that is set, in seconds: ``--timeout``, `default_s`, the user's default, 10 s."""
@@ -176,6 +177,8 @@ def invocation(ctx: typer.Context, cluster: str | None = None) -> Invocation:
                 f"one of: {', '.join(OutputFormat)}",
             )
         asked.format = OutputFormat(chosen.value)
+    if asked.format is OutputFormat.CSV and not ctx.command_path.endswith("task list"):
+        raise UsageError("only task list has -o csv", "-o json")
     if asked.output_file is not None and ctx.info_name not in _ANY_FILE:
         instead = "-o table, wide, json or name"
         if ctx.info_name in ("run", "submit"):  # Slurm has this option for the output of the program
@@ -237,7 +240,7 @@ def _option(*names: str, help: str, metavar: str | None = None, multiple: bool =
 
 def global_parameters() -> list[TyperOption]:
     """Return new parameters to add to a command. Their values go to `Invocation`, not to the command's function."""
-    formats = "Output format: table, wide, json or name."
+    formats = "Output format: table, wide, json or name; for task list, also csv."
     return [
         _option("--cluster", "-c", metavar="NAME", help="Use this local cluster."),
         _option("--join-file", metavar="FILE", help="Use the cluster that this file belongs to."),

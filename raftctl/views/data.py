@@ -8,6 +8,7 @@ renamed. None means that something is unknown or has not happened.
 from __future__ import annotations
 
 import base64
+import shlex
 from collections.abc import Iterable, Mapping
 from enum import Enum
 from functools import cache, singledispatch
@@ -106,6 +107,24 @@ def task(found: Task) -> Data:
         "grace_ms": found.grace_ms or None,
         "stale": found.read.stale if found.read is not None else None,
     }
+
+
+COLUMNS = (
+    "task_id", "job_id", "array_index", "name", "owner", "state", "exit_status", "reason", "node", "submitted_at",
+    "started_at", "finished_at", "run_time_ms", "cpu_ms", "peak_memory_bytes", "kind", "args",
+)  # fmt: skip
+"""The columns of ``-o csv``, before those of the values. Facts about an attempt are those of the last one."""
+
+
+def row(found: Task) -> Data:
+    """Return the `COLUMNS` of a task, and its values. A value with the name of such a column is in braces."""
+    last = found.last_attempt
+    facts = {} if last is None else record(last) | (record(last.usage) if last.usage else {})
+    if last is not None and last.started_at_ms is not None and last.ended_at_ms is not None:
+        facts["run_time_ms"] = last.ended_at_ms - last.started_at_ms
+    facts |= task(found) | {"args": shlex.join(found.args)}
+    values = {f"{{{one.name}}}" if one.name in ("", *COLUMNS) else one.name: one.text for one in found.values}
+    return {name: facts.get(name) for name in COLUMNS} | values
 
 
 @plain.register

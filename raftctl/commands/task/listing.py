@@ -1,5 +1,7 @@
 """Selects tasks and prints a line for each, for ``raftctl task list``."""
 
+import csv
+import io
 from collections.abc import AsyncIterator, Sequence
 from dataclasses import dataclass
 from typing import Annotated
@@ -8,7 +10,7 @@ import typer
 
 from raftctl import views
 from raftctl.base.identifiers import is_job, number_of
-from raftctl.base.text import to_json
+from raftctl.base.text import printable, to_json
 from raftctl.cli import output
 from raftctl.cli.options import Invocation, OutputFormat
 from raftctl.client.async_client import AsyncClient
@@ -81,7 +83,13 @@ class Selection:
 
 
 async def print_for_programs(asked: Invocation, tasks: AsyncIterator[Task]) -> None:
-    """Print each task when it arrives. The whole output is one JSON array, or one id per line."""
+    """Print each task when it arrives. The whole output is one JSON array, or one id per line.
+
+    CSV is printed at the end, because its header needs the names of all values.
+    """
+    if asked.format is OutputFormat.CSV:
+        _print_csv([views.data.row(task) async for task in tasks])
+        return
     if asked.format is not OutputFormat.JSON:
         async for task in tasks:
             output.write_data(task.task_id + "\n")
@@ -91,6 +99,15 @@ async def print_for_programs(asked: Invocation, tasks: AsyncIterator[Task]) -> N
         output.write_data(("[\n" if is_first else ",\n") + to_json(views.data.task(task)))
         is_first = False
     output.write_data("[]\n" if is_first else "\n]\n")
+
+
+def _print_csv(rows: Sequence[dict[str, object]]) -> None:
+    names = list(dict.fromkeys([*views.data.COLUMNS, *(name for row in rows for name in row)]))
+    text = io.StringIO()
+    writer = csv.writer(text, lineterminator="\n")
+    for cells in (names, *(map(row.get, names) for row in rows)):
+        writer.writerow(printable(cell) if isinstance(cell, str) else cell for cell in cells)
+    output.write_data(text.getvalue())
 
 
 async def print_for_people(asked: Invocation, client: AsyncClient, selection: Selection, limit: int) -> None:
