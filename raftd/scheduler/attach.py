@@ -196,9 +196,9 @@ class Assignment(Message):
     grace_ms: int = 0
     node_memory_bytes: int = 0
     crashes: int = 0
+    shares_gpu: bool = False
     stdout: str = ""
     stderr: str = ""
-    shares_gpu: bool = False
 
 
 class Welcome(Message):

@@ -87,7 +87,8 @@ def compared(spec: TaskSpec) -> TaskSpec:
 
 def request_digest(spec: TaskSpec, array: ArraySpec | None = None, after: Sequence[Dependency] = ()) -> bytes:
     """Return a digest of the content of a submission. It is the same on every node and in every version."""
-    return _digest("submit", compared(spec), None if array is None else _listed(array), tuple(after))
+    listed = None if array is None else _listed(array)
+    return _digest("submit", compared(spec), listed, tuple(after))
 
 
 def _listed(array: ArraySpec) -> tuple[object, ...]:

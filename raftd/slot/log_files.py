@@ -46,7 +46,7 @@ class LogFiles:
 
 @contextmanager
 def open_log_files(launch: Launch, directory: str | None) -> Iterator[LogFiles]:
-    """Create or empty the files of an attempt, and their directories.
+    """Create or empty the files of an attempt, and their directories. At the end, copy the rest of them.
 
     Args:
         directory: the working directory of the program; None if it is deleted afterwards.
@@ -65,7 +65,10 @@ def open_log_files(launch: Launch, directory: str | None) -> Iterator[LogFiles]:
                 )
             descriptors[fd] = _create(os.path.join(directory or "", from_utf8(name)), launch.umask)
             files.callback(os.close, descriptors[fd])
-        yield LogFiles(descriptors)
+        logs = LogFiles(descriptors)
+        yield logs
+        while logs.copy():
+            continue
 
 
 def _create(path: str, umask: int | None) -> int:

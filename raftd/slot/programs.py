@@ -126,9 +126,7 @@ class Programs:
         variables: Mapping[str, str] = MappingProxyType({}),
         logs: LogFiles = _NO_FILES,
     ) -> EndReport:
-        """Run a program; its result is the last part of its stdout.
-
-        When this method returns, no process of the program is left.
+        """Run a program; its result is the last part of its stdout. No process of it is left afterwards.
 
         Args:
             variables: environment variables in addition to those of the attempt.
@@ -177,8 +175,6 @@ class Programs:
                 over = self._wait_for_leftovers(child.pid, usage, wait_ms) or over
             finally:
                 killed = children.kill_others()  # before the pipe is closed, which would kill them unnamed
-        while logs.copy():
-            continue
         reason = over or describe_status(status, limits)
         report = EndReport(
             request.token,

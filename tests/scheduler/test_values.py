@@ -5,6 +5,7 @@ from itertools import product
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
+from msgspec.structs import replace
 
 from raftd.scheduler.model import ArraySpec, TaskSpec, Value
 from raftd.scheduler.queries import assignment
@@ -135,3 +136,25 @@ def test_a_program_is_shown_without_its_kind() -> None:
     world.register("n1", kinds=("shell",))
     world.accept(submission("r", TaskSpec("shell", ("convert", "{}")), ArraySpec.each(["a.png"])))
     assert task_title(world.task(1)) == "convert a.png"
+
+
+def test_zipped_values_are_rows_and_a_part_of_an_array_keeps_them() -> None:
+    array = ArraySpec.each({"a": "12", "k": "xy", "b": "34"}, zipped=("a", "b"))
+    spec = TaskSpec("noop", ("{a}{b}{k}",))
+    whole, part = tasks_of(array, spec), tasks_of(array.only([1, 2]), spec)
+    assert [task_args(whole.task(number)) for number in (1, 2, 3, 4)] == [
+        ("13x",),
+        ("13y",),
+        ("24x",),
+        ("24y",),
+    ]
+    assert [task_args(part.task(number)) for number in (1, 2)] == [("13y",), ("24x",)]
+    with pytest.raises(ValueError, match="same number"):
+        ArraySpec.each({"a": "12", "b": "3"}, zipped=("a", "b"))
+    first, second, third = array.parameters
+    for wrong in (
+        array.only([4]),
+        replace(array, parameters=(second, first, third)),
+        replace(array.only([0]), parameters=(first, replace(second, values=()), third)),
+    ):
+        assert whole.refused(submission("wrong", spec, wrong)) == "invalid_request"

@@ -74,3 +74,25 @@ async def test_a_task_with_files_does_not_run_in_the_directory_of_its_submitter(
             ("data", b"written"),
         ]
         assert (theirs / "data").read_text() == "unchanged"
+
+
+async def test_the_output_of_a_program_goes_to_files_and_to_its_logs(tmp_path: Path) -> None:
+    theirs = tmp_path / "theirs"
+    theirs.mkdir()
+    found = Surroundings(str(theirs), theirs.stat().st_ino, True, {b"PATH": b"/usr/bin:/bin"}, umask=0o077)
+    async with Rig(tmp_path) as rig:
+        task = replace(sh(1, "seq 300000; echo err >&2", {}), stdout="new dir/out", stderr="err")
+        end = await rig.run(sent(rig, task, found))
+        assert isinstance(end.result, bytes)
+        assert end.result.endswith(b"\n300000\n")
+        assert len((theirs / "new dir/out").read_text().splitlines()) == 300_000
+        assert ((theirs / "err").read_text(), (theirs / "err").stat().st_mode & 0o777) == ("err\n", 0o600)
+
+        task = replace(sh(2, "echo 1; echo 2 >&2; echo 3", {}), stdout="new dir/out", stderr="./new dir/out")
+        end = await rig.run(sent(rig, task, found))
+        assert end.result == (theirs / "new dir/out").read_bytes() == b"1\n2\n3\n"
+
+        end = await rig.run(sent(rig, replace(sh(3, "true", {}), stdout="err/below"), found))
+        assert (end.outcome, "err/below" in end.reason) == (AttemptOutcome.FAILED, True)
+        end = await rig.run(replace(sh(4, "true", {}), stderr="lost"))
+        assert (end.outcome, "--cwd" in end.reason) == (AttemptOutcome.FAILED, True)

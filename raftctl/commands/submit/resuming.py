@@ -150,7 +150,7 @@ async def _submit_missing(
             RESUME_ID + sha256(repr((owner, submission.name, newest, repeats)).encode()).hexdigest()[:32]
         )
         array = submission.array and submission.array.only(index or 0 for index in found.missing)
-        accepted = None
+        accepted: Accepted | None = None
         try:
             missing = replace(submission, array=array, request_id=request_id)
             [accepted] = await send(asked, client, missing, prints_ids=False)

@@ -109,7 +109,7 @@ async def run(
     node is lost, and goes on if this terminal is closed.
 
     With -d it runs in the background. Give its id, its name or `last` to `raftctl logs -f`, `wait` or `cancel`. Its
-    node keeps 1 MiB of output, so let it write large results to files.
+    node keeps 1 MiB of output, so use --stdout for more.
 
     The program gets the standard input, which is read to its end first. In a loop with `while read`, add </dev/null.
 

@@ -101,7 +101,7 @@ def test_one_task_for_each_combination(shell: Shell, cluster: Cluster) -> None:
         ("--each lr=1 --each lr=2 noop {lr}", "--each lr is there twice"),
         ("--each lr=1 --array 1-2 noop {lr}", "--array cannot be combined"),
         ("--each-line /dev/null noop {}", "/dev/null has no lines"),
-        ("--each-line - --stdin - noop {}", "cannot both read standard input"),
+        ("--each-line - --stdin - noop {}", "can read standard input"),
         ("--null noop x", "--null is only for --each-line"),
         ("--at-once 2 noop x", "--at-once is only for arrays"),
         ("--at-once 2 --array 1-9%3 noop", "are the same limit"),

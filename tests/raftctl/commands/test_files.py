@@ -241,7 +241,9 @@ def test_output_files_are_written_to_a_directory(
     cluster.end("t2", files={"frame_4": b"4", "log": b"two"})
 
     ran = shell("task", "result", "j1", "--into", "out")
-    assert ran.err.startswith("error: t1 and t2 have both returned log\ntry: --into 'out/{}'")
+    assert ran.err.startswith(
+        "error: t1 and t2 have both returned log\ntry: raftctl result j1 --into 'out/{}'"
+    )
     assert not (here / "out").exists()
 
     ran = shell("task", "result", "j1", "--into", "out/{}")

@@ -1,0 +1,182 @@
+"""The options of ``run`` for pipelines: tables, files that come home, files for the output, and ``--resume``."""
+
+from __future__ import annotations
+
+import asyncio
+import csv
+import io
+import sys
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+
+import pytest
+
+from raftctl.cli.options import Invocation
+from raftctl.client.async_client import AsyncClient
+from raftctl.client.models import ArrayRange, Submission
+from raftctl.commands.submit.resuming import resume
+from raftd.errors import ExitCode
+from raftd.pb import scheduler_pb2 as pb
+from raftd.tasks.files import is_output, pack
+from tests.raftctl.commands.conftest import Shell
+from tests.raftctl.commands.test_work import Later
+from tests.raftctl.harness.cluster import Cluster
+from tests.support import wait_until
+
+
+@pytest.fixture(autouse=True)
+def _programs(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
+    (tmp_path / "my work").mkdir()
+    monkeypatch.chdir(tmp_path / "my work")
+    monkeypatch.setattr(sys, "stdin", io.TextIOWrapper(io.BytesIO()))
+
+
+def commands(cluster: Cluster) -> list[str]:
+    return [" ".join(task.args) for task in cluster.tasks.values()]
+
+
+def test_the_files_of_each_task_arrive_when_it_has_succeeded(shell: Shell, cluster: Cluster) -> None:
+    running = Later(shell, "run", "--array", "1-4", "--out", "*.o", "--into", "built", "cc")
+    cluster.end("t1", files={"a.o": b"first"})
+    wait_until(Path("built/a.o").exists, 30, "the file has arrived while other tasks run")
+    Path("inner").write_text("second")
+    pack({"b.o": Path("inner"), "a.o": Path("inner")}, Path("archive"))
+    cluster.end("t2", files={"./": Path("archive").read_bytes()})
+    cluster.end("t3", files={".profile": b"from a hostile node"})
+    cluster.end("t4", files={"c.o": b"last"})
+    ran = running.result()
+    assert ran.code == ExitCode.NOT_RUN
+    assert "error: files of 2 tasks were not written: t1 and t2 have both returned a.o" in ran.err
+    assert {path.name: path.read_text() for path in Path("built").iterdir()} == {
+        "a.o": "first",
+        "c.o": "last",
+    }
+
+    with ThreadPoolExecutor(1) as node:  # a single program needs the main thread, for signals
+        node.submit(cluster.end, "t5", files={"main.o": b"code"})
+        assert (shell("run", "--out", "main.o", "cc").code, Path("main.o").read_text()) == (0, "code")
+
+
+def test_only_names_that_a_pattern_covers_are_output_files() -> None:
+    for pattern, covered, others in (
+        ("*.png", ("a.png", "b.png/in"), (".a.png", "d/a.png", "a.sh")),
+        ("./plots/", ("plots/a", "plots/.b"), ("plots2/a",)),
+        ("**/*.c", ("a.c", "d/e/a.c"), (".git/a.c", "d/a.h")),
+        ("**", ("a", "d/a"), (".profile",)),
+        ("a[1]", ("a[1]", "a1"), ("a2",)),
+    ):
+        assert [name for name in (*covered, *others) if is_output(name, [pattern])] == list(covered)
+
+
+def test_each_row_is_a_task_and_its_cells_are_not_code(shell: Shell, cluster: Cluster) -> None:
+    Path("s.csv").write_text('\ufeffsample,r1,state\r\na,a.fq,\r\n\r\n"b, $(id)",b.fq,old\r\n')
+    words = ("--each-row", "s.csv", "--each", "k=1,2", "bwa -k {k} {r1} > {sample}.sam")
+    assert shell("run", "--dry-run", *words).out.splitlines() == [
+        "bwa -k 1 a.fq > a.sam",
+        "bwa -k 2 a.fq > a.sam",
+        "bwa -k 1 b.fq > 'b, $(id)'.sam",
+        "bwa -k 2 b.fq > 'b, $(id)'.sam",
+    ]
+    assert not cluster.tasks
+    assert shell("run", "-d", *words).code == 0
+    assert "$(id)" not in cluster.tasks["t4"].args[-1]
+
+    cluster.end("t1", pb.TASK_STATE_FAILED, reason="no, never", exit_status=3)
+    rows = list(csv.DictReader(io.StringIO(shell("task", "list", "-o", "csv").out)))
+    assert [(row["state"], row["exit_status"], row["sample"], row["{state}"], row["k"]) for row in rows] == [
+        ("failed", "3", "a", "", "1"),
+        ("pending", "", "a", "", "2"),
+        ("pending", "", "b, $(id)", "old", "1"),
+        ("pending", "", "b, $(id)", "old", "2"),
+    ]
+    assert shell("job", "list", "-o", "csv").code == ExitCode.USAGE
+
+    Path("s.tsv").write_text("x\ty\n1,2\t3\n")
+    assert shell("run", "--dry-run", "--each-row", "s.tsv", "echo", "{x}", "{y}").out == "echo 1,2 3\n"
+    ran = shell("run", "--dry-run", "--each", 'f=s.*,"*",a?b', "wc", "{f}")
+    assert ran.out.splitlines() == ["wc s.csv", "wc s.tsv", "wc '*'", "wc 'a?b'"]
+
+
+def test_bad_input_is_refused_with_its_line_or_name(shell: Shell, cluster: Cluster) -> None:
+    rows = ("--each-row", "t.csv", "echo", "{a}", "{b}")
+    for table, words, named in (
+        ("1,2\n3,4\n", rows, "line 1"),
+        ("a,c\n1,2\n", rows, "{b}"),
+        ("a,b\n1,2\n\n3\n", rows, "line 4"),
+        ("a,b\n1,\n", rows, "line 2"),
+        ('a,b\n1,"2\n3,4\n', rows, "line 2"),
+        ("a,b,a\n1,2,3\n", rows, "twice"),
+        ("a,b\n", rows, "no rows"),
+        ("", ("--each", "f=*.bam", "wc", "{f}"), "*.bam"),
+        ("", ("--out", "x", "--into", "t.csv/below", "true"), "t.csv"),
+        ("", ("--stdout", "log", "--cwd", "private", "true"), "--cwd"),
+        ("", ("--stderr", "log", "--cwd", ".", "--array", "1-2", "true"), "several tasks"),
+        ("", ("--resume", "true"), "--name"),
+    ):
+        Path("t.csv").write_text(table)
+        ran = shell("run", *words)
+        assert (ran.code, named in ran.err) == (ExitCode.NOT_RUN, True), ran.err
+    assert "for programs" in shell("submit", "--stdout", "/log", "noop").err
+    assert not cluster.tasks
+
+
+def test_run_does_not_print_what_goes_to_a_file(shell: Shell, cluster: Cluster) -> None:
+    def play(task_id: str) -> str:
+        file = cluster.start(task_id).stdout
+        cluster.write(task_id, b"out\n", b"err\n")
+        cluster.end(task_id)
+        return file
+
+    for task_id, array, file in (("t1", ("--each", "s=a.fq"), "logs/a.log"), ("t2", (), "logs/{s.}.log")):
+        with ThreadPoolExecutor(1) as node:
+            played = node.submit(play, task_id)
+            ran = shell("run", "-q", "--cwd", ".", "--stdout", "logs/{s.}.log", *array, "true")
+        assert played.result() == file
+        assert (ran.code, ran.out, ran.err) == (0, "", "err\n")
+        assert shell("logs", task_id).out == "out\n"
+
+
+def test_resume_submits_only_what_is_missing_and_fetches_all_files(shell: Shell, cluster: Cluster) -> None:
+    Path("data").write_text("old")
+    options = ("--name", "sweep", "--in", "data", "--out", "{x}.txt")
+    shell("run", "-d", *options, "--each", "x=a,b,c", "work >{x}.txt")
+    cluster.end("t1", files={"a.txt": b""})
+    cluster.end("t2", pb.TASK_STATE_FAILED)
+
+    # The new value changes the indexes of the others, and its blank changes the arguments of all tasks.
+    words = ("--resume", *options, "--each", "x=n w,a,b,c", "work >{x}.txt")
+    assert shell("run", "--dry-run", *words).out == "work >'n w'.txt\nwork >b.txt\n"
+    running = Later(shell, "run", *words)
+    cluster.end("t4", files={"n w.txt": b""})
+    cluster.end("t5", files={"b.txt": b""})
+    cluster.end("t3", files={"c.txt": b""})
+    ran = running.result()
+    assert (ran.code, ran.err.splitlines()[0]) == (0, "1 done, 1 on the way, 2 to run")
+    assert sorted(path.stem for path in Path().glob("*.txt")) == ["a", "b", "c", "n w"]
+    assert [task.array_index for task in cluster.tasks.values()] == [0, 1, 2, 0, 2]
+    assert shell("run", *words).err.startswith("4 done, 0 to run\n")
+
+    assert "another command line" in shell("run", "--dry-run", *words[:-1], "other >{x}.txt").err
+    Path("data").write_text("new")
+    assert "data differs" in shell("run", "--dry-run", *words).err
+
+
+def test_resume_runs_again_what_was_purged(shell: Shell, cluster: Cluster) -> None:
+    for task_id in ("t1", "t2"):
+        assert shell("run", "-d", "-q", "--resume", "--name", "one", "true").out == f"{task_id}\n"
+        cluster.end(task_id)
+        assert shell("task", "purge", task_id).code == 0
+
+
+@pytest.mark.parametrize("other", ["ab", "bc"])
+def test_two_resumes_at_once_submit_each_value_once(cluster: Cluster, other: str) -> None:
+    async def one(values: str) -> None:
+        submission = Submission("shell", ("{}",), name="sweep", array=ArrayRange.each(values))
+        async with AsyncClient(cluster.endpoints) as client:
+            await resume(Invocation(quiet=True), client, submission, "", None)
+
+    async def both() -> None:
+        await asyncio.gather(one("ab"), one(other))
+
+    asyncio.run(both())
+    assert sorted(commands(cluster)) == sorted({*"ab", *other})
