@@ -64,14 +64,14 @@ ROUTES: dict[type[model.Record], dict[str, str]] = {
         "backoff needs grace_ms cron zone stdout stderr": f"log digest {STORED} packed {SEEN}",
         "payload delay_ms complete_output path_parts": f"log digest {STORED} packed",
         "schedule_id scheduled_date_ms": f"log {STORED} packed {SEEN}",
-        "program payload_ref received": f"log {STORED} packed",
+        "program payload_ref received own_inputs": f"log {STORED} packed",
     },
     Task: {
         "id state job_id array_index request_id submitted_at_ms finished_at_ms attempts failures crashes result reason "
         "changed_index output_files values": f"{STORED} packed {SEEN}",
         "spec schedule": f"{STORED} packed {SEEN}",
         "not_before_ms after": f"{STORED} {SEEN}",
-        "returns": f"{STORED} packed",
+        "returns revivable replaced_by stands_in": f"{STORED} packed",
         "stored": STORED,
     },
     Attempt: {
@@ -85,7 +85,7 @@ ROUTES: dict[type[model.Record], dict[str, str]] = {
         "id name kind max_failures max_running first_task_id total pending running succeeded failed cancelled stopping "
         "submitted_at_ms finished_at_ms usage": f"{STORED} {SEEN}",
         "changed_index": f"{STORED} {SEEN}",
-        "forgotten uncreated returned": STORED,
+        "forgotten uncreated returned retrying repaired": STORED,
     },
     model.LargeArray: {"job_id request_id spec array after values_bytes released_at_ms": STORED},
     model.Node: {
@@ -100,7 +100,7 @@ ROUTES: dict[type[model.Record], dict[str, str]] = {
         "cordon_new_nodes": STORED,
     },
     model.RequestRecord: {
-        "request_id digest first_task_id count job_id expires_at_ms has_age": STORED,
+        "request_id digest first_task_id count job_id expires_at_ms has_age revived_count": STORED,
         "number": "",
     },
     model.BlobRecord: {"ref holders used_at_ms is_payload": STORED},
@@ -116,11 +116,11 @@ ROUTES: dict[type[model.Record], dict[str, str]] = {
 # created, and those that refer to other records.
 MOVED: dict[type[model.Record], str] = {
     Task: "id job_id state not_before_ms attempts failures crashes returns result reason finished_at_ms changed_index "
-    "after output_files stored schedule",
+    "after output_files stored schedule revivable replaced_by",
     Attempt: "number node slot incarnation token occupied_at_ms started_at_ms ended_at_ms outcome reason stopping "
     "usage extra_slots exit_status seal gpus silent",
     Job: "id first_task_id total pending running succeeded failed cancelled forgotten stopping finished_at_ms "
-    "changed_index uncreated returned usage",
+    "changed_index uncreated returned usage retrying repaired",
     model.Node: "name store_id incarnation role health eligibility executing changed_index reserved "
     "waiting added_slots ended_at_ms invitation dismissal stopped forget_at_ms",
 }

@@ -293,6 +293,7 @@ _SOURCES: dict[str, Source] = {
     "cluster up nodes": _fixed(),
     "ids": _work,
     "after": _work,
+    "after_each": _work,
     "task": _tasks,
     "job": _jobs,
     "job cancel ids": _jobs,

@@ -168,13 +168,15 @@ class AsyncClient(Caller, FileTransfers):
     async def retry(self, ident: str, *, failed_only: bool = False, request_id: str = "") -> m.Accepted:
         """Run an ended task again, as a new task, or the tasks of an ended array, as a new job.
 
+        Tasks of the same owner that were cancelled because of the failure come back, too (`Accepted.revived`).
+
         Args:
             ident: a task (``t17``) or a job (``j3``). The tasks of the new job have the same array indexes.
             failed_only: of a job, run only the tasks that failed or were cancelled. The others need not have ended.
 
         Raises:
             TaskNotFound, JobNotFound: the task or job does not exist, or the cluster has deleted its record.
-            Rejected: the task or job has not ended, or `failed_only` is True and no task has failed.
+            Rejected: it has not ended, a dependency of it has failed, or `failed_only` finds no failed task.
             RaftdError: the errors of `submit`.
         """
         item = pb.RetryItem(request_id=request_id or new_request_id(), failed_only=failed_only)

@@ -61,6 +61,10 @@ class Condition(StrEnum):
 
     OK = "ok"  # it must succeed; if it does not, the tasks that depend on it are cancelled
     ANY = "any"  # it may succeed, fail or be cancelled
+    FAILED = (
+        "failed"  # it must fail or be cancelled; if it succeeds, the tasks that depend on it are cancelled
+    )
+    EACH = "each"  # between two arrays: each task waits only until the one with the same index has succeeded
 
 
 class OutputStream(StrEnum):
@@ -207,6 +211,8 @@ class Accepted(Record):
         job_id: the job of an array or a graph; else empty.
         task_ids: the tasks of that job, in the order of their indices or positions.
         duplicate: whether this request id was accepted before. Then these are the ids of the first submission.
+        revived: of a retry, the new tasks for those that were cancelled because of the failure.
+        note: of a retry, why it has left out some tasks; else empty.
     """
 
     request_id: str
@@ -214,6 +220,8 @@ class Accepted(Record):
     job_id: str
     task_ids: tuple[str, ...]
     duplicate: bool
+    revived: tuple[str, ...] = ()
+    note: str = ""
 
 
 class Affected(Record):

@@ -183,7 +183,12 @@ def accepted(reply: pb.SubmitReply) -> m.Accepted | Exception:
     task_ids: tuple[str, ...] = ()
     if count := found.task_count:
         task_ids = tuple([f"t{number}" for number in range(found.first_task_id, found.first_task_id + count)])
-    return m.Accepted(reply.request_id, found.task_id, found.job_id, task_ids, found.duplicate)
+    revived: tuple[str, ...] = ()
+    if count := found.revived_count:
+        revived = tuple([f"t{found.first_revived_id + offset}" for offset in range(count)])
+    return m.Accepted(
+        reply.request_id, found.task_id, found.job_id, task_ids, found.duplicate, revived, found.note
+    )
 
 
 def accepted_or_raise(reply: pb.SubmitReply) -> m.Accepted:

@@ -170,7 +170,8 @@ def failures(found: Failures) -> Data:
 
 def accepted(found: Accepted) -> Data:
     """Return the id of the submitted task, or the id of the submitted job and the ids of its tasks."""
-    return record(found, task_id="") if found.job_id else record(found, job_id="", task_ids="")
+    unused = {"task_id": ""} if found.job_id else {"job_id": "", "task_ids": ""}
+    return record(found, **unused, revived="", note="")
 
 
 def affected(found: Affected, count: str) -> Data:

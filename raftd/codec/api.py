@@ -60,7 +60,7 @@ _JOB = Mirror(
     Job,
     pb.Job,
     names={"id": "job_id"},
-    only_record=["forgotten", "returned", "uncreated"],
+    only_record=["forgotten", "returned", "uncreated", "retrying", "repaired"],
     only_message=["graph", "title", "owner"],
 )
 _EXPLANATION = Mirror(
@@ -73,7 +73,7 @@ _EXPLANATION = Mirror(
 _SUBMISSION = Mirror(
     TaskSpec,
     pb.Submission,
-    only_record=["payload_ref", "received", "schedule_id", "scheduled_date_ms"],
+    only_record=["payload_ref", "received", "own_inputs", "schedule_id", "scheduled_date_ms"],
     only_message=["request_id", "request_age_ms", "array", "after"],
 )
 _ATTEMPT = Mirror(
@@ -103,6 +103,7 @@ _SPEC = Mirror(
         "program",
         "complete_output",
         "received",
+        "own_inputs",
         "path_parts",
     ],
     only_message=None,
@@ -111,7 +112,7 @@ _TASK = Mirror(
     Task,
     pb.Task,
     names={"id": "task_id"},
-    only_record=["spec", "attempts", "after", "returns", "stored"],
+    only_record=["spec", "attempts", "after", "returns", "stored", "revivable", "replaced_by", "stands_in"],
     only_message=[*_SPEC.paths, "env_names", "attempts", "waiting_for", "title", "hidden"],
 )
 
@@ -279,6 +280,9 @@ def encode_submit_reply(request_id: str, reply: Reply) -> pb.SubmitReply:
         raise TypeError(f"unexpected reply to a Submit: {reply!r}")
     accepted = message.accepted
     accepted.duplicate = reply.duplicate
+    if reply.revived_count or reply.note:
+        accepted.first_revived_id, accepted.revived_count = reply.task_ids.stop, reply.revived_count
+        accepted.note = reply.note
     if reply.job_id is None:
         accepted.task_id = task_name(reply.first_task_id)
     else:
@@ -327,7 +331,7 @@ def encode_task(task: Task, dates: Dates) -> pb.Task:
         attempts=[
             encode_attempt(one, dates, reserved=waits and one is task.current) for one in task.attempts
         ],
-        waiting_for=[_encode_dependency(one) for one in task.after],
+        waiting_for=[_encode_dependency(one) for one in task.after if not task.state.terminal],
     )
 
 

@@ -112,6 +112,10 @@ class _DependencyConditionEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_D
     """it must succeed; otherwise the task that waits for it is cancelled"""
     DEPENDENCY_CONDITION_ANY: _DependencyCondition.ValueType  # 2
     """it must end, in any way"""
+    DEPENDENCY_CONDITION_FAILED: _DependencyCondition.ValueType  # 3
+    """it must end without success; otherwise the task that waits is cancelled"""
+    DEPENDENCY_CONDITION_EACH: _DependencyCondition.ValueType  # 4
+    """between two arrays: the task with the same index must succeed"""
 
 class DependencyCondition(_DependencyCondition, metaclass=_DependencyConditionEnumTypeWrapper): ...
 
@@ -121,6 +125,10 @@ DEPENDENCY_CONDITION_OK: DependencyCondition.ValueType  # 1
 """it must succeed; otherwise the task that waits for it is cancelled"""
 DEPENDENCY_CONDITION_ANY: DependencyCondition.ValueType  # 2
 """it must end, in any way"""
+DEPENDENCY_CONDITION_FAILED: DependencyCondition.ValueType  # 3
+"""it must end without success; otherwise the task that waits is cancelled"""
+DEPENDENCY_CONDITION_EACH: DependencyCondition.ValueType  # 4
+"""between two arrays: the task with the same index must succeed"""
 Global___DependencyCondition: _TypeAlias = DependencyCondition  # noqa: Y015
 
 class _LogStream:
@@ -1071,6 +1079,9 @@ class Accepted(_message.Message):
     FIRST_TASK_ID_FIELD_NUMBER: _builtins.int
     TASK_COUNT_FIELD_NUMBER: _builtins.int
     DUPLICATE_FIELD_NUMBER: _builtins.int
+    FIRST_REVIVED_ID_FIELD_NUMBER: _builtins.int
+    REVIVED_COUNT_FIELD_NUMBER: _builtins.int
+    NOTE_FIELD_NUMBER: _builtins.int
     task_id: _builtins.str
     job_id: _builtins.str
     first_task_id: _builtins.int
@@ -1078,6 +1089,11 @@ class Accepted(_message.Message):
     task_count: _builtins.int
     duplicate: _builtins.bool
     """the cluster knew the request id: this repeats the first answer, and nothing was submitted"""
+    first_revived_id: _builtins.int
+    """of a retry: the new tasks for those that were cancelled because of the failure"""
+    revived_count: _builtins.int
+    note: _builtins.str
+    """of a retry: why it has left out some tasks"""
     def __init__(
         self,
         *,
@@ -1086,10 +1102,13 @@ class Accepted(_message.Message):
         first_task_id: _builtins.int = ...,
         task_count: _builtins.int = ...,
         duplicate: _builtins.bool = ...,
+        first_revived_id: _builtins.int = ...,
+        revived_count: _builtins.int = ...,
+        note: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["duplicate", b"duplicate", "first_task_id", b"first_task_id", "job_id", b"job_id", "task_count", b"task_count", "task_id", b"task_id"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["duplicate", b"duplicate", "first_revived_id", b"first_revived_id", "first_task_id", b"first_task_id", "job_id", b"job_id", "note", b"note", "revived_count", b"revived_count", "task_count", b"task_count", "task_id", b"task_id"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

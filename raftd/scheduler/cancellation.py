@@ -28,6 +28,9 @@ from raftd.scheduler.state import ApplyContext, State
 
 _WITHOUT_ATTEMPT = (TaskState.PENDING, TaskState.SCHEDULED)
 
+MAX_REVIVABLE = 1_000_000
+"""The maximum size of ``Indexes.revivable``. It does not count towards the queue, which would stay full for days."""
+
 _REASONS = {
     StopReason.CANCELLED: "cancelled",
     StopReason.TIMED_OUT: "its run timeout passed",
@@ -52,10 +55,20 @@ def cancel(ctx: ApplyContext, command: Cancel) -> Reply:
     task = find_task_or_job(ctx.state, command.task_id, command.job_id)
     if isinstance(task, Refused):
         return task
+    _keep_cancelled(ctx.state, task)
     if isinstance(task, Job):
         return Affected(stop_job(ctx, task, reason), None)
     state = TaskState.CANCELLED if task.state in _WITHOUT_ATTEMPT else task.state
     return Affected(int(_cancel(ctx, task, reason)), state)
+
+
+def _keep_cancelled(state: State, named: Task | Job) -> None:
+    """Make sure that no retry brings back these tasks, if a dependency has cancelled them before the user did."""
+    task_ids = named.task_ids if isinstance(named, Job) else range(named.id, named.id + 1)
+    found = state.tasks.summaries(task_ids) if state.indexes.revivable else ()
+    for task in [state.tasks[one.id] for one in found if one.state is TaskState.CANCELLED]:
+        if task.revivable:
+            state.amend_task(task, replace(task, revivable=False))
 
 
 def find_task_or_job(state: State, task_id: int | None, job_id: int | None) -> Task | Job | Refused:
@@ -135,11 +148,20 @@ def enforce_max_failures(ctx: ApplyContext, job: Job) -> None:
         stop_job(ctx, job, f"job j{job.id} has reached its limit of {job.max_failures} failed tasks")
 
 
-def end_pending(ctx: ApplyContext, task: Task, state: TaskState, reason: str) -> None:
-    """End a pending task or a schedule, which have no current attempt."""
-    ended = replace(
-        task, state=state, reason=reason, finished_at_ms=ctx.now_ms, changed_index=ctx.index, after=()
-    )
+def end_pending(
+    ctx: ApplyContext, task: Task, state: TaskState, reason: str, *, revivable: bool = False
+) -> None:
+    """End a pending task or a schedule, which have no current attempt. For ``revivable``, see ``Task``."""
+    if revivable and len(ctx.state.indexes.revivable) + len(task.after) > MAX_REVIVABLE:
+        revivable, reason = (
+            False,
+            f"{reason}; it needs a retry of its own, because too many tasks are cancelled",
+        )
+    ended = replace(task, state=state, reason=reason, finished_at_ms=ctx.now_ms, changed_index=ctx.index)
+    if state is TaskState.CANCELLED and ctx.state.format >= 5:
+        ended = replace(ended, revivable=revivable)
+    else:
+        ended = replace(ended, after=())
     ctx.state.replace_task(task, ended)
     ctx.task_changed(CHANGE_TO[state], ended, message=reason)
     ctx.count_in_job(task.job_id, TaskState.PENDING, state)

@@ -15,7 +15,7 @@ from typing import TypeAlias
 from msgspec.structs import replace
 
 from raftd.scheduler.cancellation import end_pending, stop_job
-from raftd.scheduler.dependencies import resolve_dependencies, turn_in_job
+from raftd.scheduler.dependencies import Resolution, resolve_dependencies, turn_in_job
 from raftd.scheduler.model import (
     MAX_TIME_MS,
     ArraySpec,
@@ -33,6 +33,9 @@ from raftd.scheduler.state import ApplyContext
 
 ArrayTask: TypeAlias = tuple[TaskSpec, int | None, tuple[Value, ...]]
 """The spec of a task, and its index and values in its array."""
+
+ResolvedTask: TypeAlias = tuple[ArrayTask, Resolution]
+"""A new task with dependencies of its own."""
 
 
 def add_task(
@@ -174,8 +177,24 @@ def add_array(
             stop_job(ctx, state.jobs[job_id], cancel_reason)
     elif cancel_reason:
         for task in added:
-            end_pending(ctx, task, TaskState.CANCELLED, cancel_reason)
+            end_pending(ctx, task, TaskState.CANCELLED, cancel_reason, revivable=True)
     return job_id
+
+
+def add_resolved(
+    ctx: ApplyContext, request_id: str, tasks: Sequence[ResolvedTask], job_id: int | None
+) -> None:
+    """Create tasks with the next ids. Those without a job keep their indexes, because their programs may read them."""
+    state = ctx.state
+    at_once = 0 if job_id is None else state.jobs[job_id].max_running
+    for position, ((spec, index, values), resolution) in enumerate(tasks):
+        turn = (turn_in_job(job_id),) if job_id is not None and 0 < at_once <= position else ()
+        after = ctx.shared((*resolution.unmet, *turn))
+        task = add_task(ctx, spec, request_id, state.next_task_id, job_id, index, after, values)
+        state.next_task_id += 1
+        if resolution.cancel_reason:
+            end_pending(ctx, task, TaskState.CANCELLED, resolution.cancel_reason, revivable=True)
+    ctx.ended += {(type(one), one.id): one for _, resolution in tasks for one in resolution.ended}.values()
 
 
 def add_tasks(
@@ -212,8 +231,10 @@ def create_next(ctx: ApplyContext, job: Job) -> Job:
         return job
     large = state.arrays[job.id]
     # A dependency without a record has ended well: otherwise, the first tasks would have been cancelled, and the job
-    # would be stopping.
+    # would be stopping. But if they still wait for it, its tasks are being retried, and they will be cancelled.
     known = [one for one in large.after if one.target in (state.jobs if one.job else state.tasks)]
+    if any(state.indexes.dependents_of(one.target, one.job) for one in {*large.after} - {*known}):
+        return job
     resolution = resolve_dependencies(state, known)
     assert not isinstance(resolution, Refused)  # it refuses only dependencies without a record
     if resolution.cancel_reason:

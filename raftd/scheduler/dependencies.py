@@ -1,7 +1,10 @@
 """Tasks that depend on other tasks or jobs: what a submission may depend on, and what happens when a dependency ends.
 
-The record of a task lists only dependencies that have not ended. The command that ends a task or job also removes it
-from the records of its dependents. The record of the ended task is deleted later. So every listed dependency exists.
+The record of a pending task lists only dependencies that have not ended. The command that ends a task or job also
+removes it from the records of its dependents. The record of the ended task is deleted later.
+
+For its dependents, a job consists of its tasks with retries in place of those that have not succeeded. So they can wait
+for a job that has ended itself. Only then can the record of a dependency be deleted before its dependents start.
 
 A task cannot wait for itself: a submission can only depend on tasks that exist already, and a graph with a cycle is
 refused. There is one exception. If an array has a ``max_running``, the tasks over this limit depend on their own job,
@@ -15,9 +18,9 @@ from dataclasses import dataclass
 
 from msgspec.structs import replace
 
-from raftd.scheduler.cancellation import end_pending
+from raftd.scheduler.cancellation import end_pending, stop_job
 from raftd.scheduler.indexes import dependency_key, task_of
-from raftd.scheduler.model import Condition, Dependency, Job, Task, TaskSpec, TaskState
+from raftd.scheduler.model import Condition, Dependency, Job, Task, TaskSpec, TaskState, Value
 from raftd.scheduler.replies import Refused, TaskChange
 from raftd.scheduler.returned_files import ReturnedFiles, refuse_source, sources_of
 from raftd.scheduler.state import ApplyContext, State
@@ -34,8 +37,8 @@ class Resolution:
     """The dependencies of a new task, compared with the current state.
 
     Attributes:
-        unmet: dependencies that have not ended, and those in ``ended``.
-        cancel_reason: why the task can never run, because a dependency did not succeed; or empty.
+        unmet: dependencies that have not ended or can never be met, and those in ``ended``.
+        cancel_reason: why the task can never run, because a dependency has ended in the wrong way; or empty.
         ended: tasks and jobs that have succeeded, and whose files the task still has to get. After the new task was
             created, add them to ``ApplyContext.ended``, as if they had just ended.
     """
@@ -45,14 +48,35 @@ class Resolution:
     ended: tuple[Task | Job, ...] = ()
 
 
+_NO_DEPENDENCIES = Resolution()
+
+
 def merge_duplicates(after: Sequence[Dependency]) -> tuple[Dependency, ...]:
-    """Merge dependencies on the same task or job. If any of them requires success, the merged one does, too."""
+    """Merge dependencies on the same task or job. If one of them requires a certain end, the merged one does, too."""
     found: dict[tuple[bool, int], Dependency] = {}
     for one in after:
         known = found.get((one.job, one.target))
-        if known is None or one.condition < known.condition:
+        if known is None or known.condition is Condition.ANY:
             found[one.job, one.target] = one
     return tuple(found.values())
+
+
+def refuse_conditions(after: Sequence[Dependency]) -> Refused | None:
+    """Return why one task cannot have dependencies with these conditions, or None."""
+    if any(one.condition is Condition.EACH for one in after):
+        return Refused(
+            "invalid_request",
+            "--after-each needs two arrays: the earlier job, and this one",
+            "--after instead",
+        )
+    to_fail = {(one.job, one.target) for one in after if one.condition is Condition.FAILED}
+    if any(one.condition is Condition.OK and (one.job, one.target) in to_fail for one in after):
+        return Refused(
+            "invalid_request",
+            "the task could never start: the same task or job must both fail and succeed",
+            "leave out one of the two; --in requires success, too",
+        )
+    return None
 
 
 def refuse_edges(state: State, count: int) -> Refused | None:
@@ -63,7 +87,10 @@ def refuse_edges(state: State, count: int) -> Refused | None:
             f"the tasks have {count} dependencies in total, the limit is {MAX_EDGES}",
             "submit one task that has these dependencies, and let the other tasks depend only on it",
         )
-    unmet, limit = len(state.indexes.dependents), _MAX_UNMET * state.settings.max_queue
+    unmet, limit = (
+        len(state.indexes.dependents),
+        _MAX_UNMET * state.settings.max_queue,
+    )
     if count and unmet + count > limit:
         return Refused(
             "queue_full",
@@ -88,6 +115,8 @@ def resolve_dependencies(
     ended: list[Task | Job] = []
     cancel_reason = ""
     sources = sources_of(inputs)
+    if (refusal := refuse_conditions((*after, *sources))) is not None:
+        return refusal
     for one in merge_duplicates((*after, *sources)):
         target = state.jobs.get(one.target) if one.job else state.tasks.get(one.target)
         if target is None:
@@ -116,12 +145,44 @@ def resolve_dependencies(
             return refusal
         if not _has_ended(target):
             unmet.append(one)
-        elif one.condition is Condition.OK and not _succeeded(target):
+        elif not _is_met(one.condition, target):
             cancel_reason = cancel_reason or _cancel_reason(target)
+            if state.format >= 5:
+                unmet.append(one)
         elif is_source:
             unmet.append(one)
             ended.append(target)
     return Resolution(tuple(unmet), cancel_reason, tuple(ended))
+
+
+def resolve_task(
+    state: State,
+    after: Sequence[Dependency],
+    spec: TaskSpec,
+    index: int | None = None,
+    values: Sequence[Value] = (),
+    returned: dict[tuple[bool, int], ReturnedFiles] | None = None,
+) -> Resolution | Refused:
+    """Return the dependencies of new tasks, or why they or the files that they get now are refused.
+
+    Args:
+        spec, index, values: those of the first of these tasks.
+        returned: the files of earlier tasks and jobs that were already read for other tasks of the same request. This
+            function adds those that it reads.
+    """
+    if not after and not spec.inputs:
+        return _NO_DEPENDENCIES
+    resolution = resolve_dependencies(state, after, spec.inputs)
+    if isinstance(resolution, Resolution):
+        returned = {} if returned is None else returned
+        for source in resolution.ended:
+            files = returned.setdefault((isinstance(source, Job), source.id), ReturnedFiles(state, source))
+            given = files.given_to(spec, index, values)
+            if isinstance(given, str):
+                if isinstance(source, Task):
+                    return Refused("blob_not_found", given, f"raftctl task info t{source.id}")
+                return Refused("blob_not_found", given, f"raftctl task list --job j{source.id}")
+    return resolution
 
 
 def update_dependents(ctx: ApplyContext) -> None:
@@ -130,15 +191,34 @@ def update_dependents(ctx: ApplyContext) -> None:
     This can end further tasks, which are appended to ``ctx.ended`` while the loop runs. Recursion would be too deep,
     because a chain of dependencies can be as long as the queue.
     """
+    _count_retries(ctx)
     for ended in ctx.ended:
-        _update_dependents_of(ctx, ended)
+        if isinstance(ended, Task) or _has_ended(ended := ctx.state.jobs[ended.id]):
+            _update_dependents_of(ctx, ended)
     ctx.ended.clear()
+
+
+def _count_retries(ctx: ApplyContext) -> None:
+    """Count the retries that have just ended in the jobs in which they stand in."""
+    state, retries, ctx.ended_retries = ctx.state, ctx.ended_retries, []
+    for task in retries:
+        for job in filter(None, map(state.jobs.get, task.stands_in)):
+            state.put_job(replace(job, retrying=job.retrying - 1, repaired=job.repaired + _succeeded(task)))
+    for job_id in dict.fromkeys([job_id for task in retries for job_id in task.stands_in]):
+        if job_id in state.jobs:
+            ctx.ended.append(state.jobs[job_id])
+            continue
+        reason = f"it depends on j{job_id}, whose record was deleted while its tasks were retried"
+        waiting = [state.tasks[task_id] for task_id in state.indexes.dependents_of(job_id, True)]
+        for task in waiting:
+            end_pending(ctx, task, TaskState.CANCELLED, reason)
+        for large_id in sorted({task.job_id or 0 for task in waiting} & state.arrays.keys()):
+            stop_job(ctx, state.jobs[large_id], reason)
 
 
 def _update_dependents_of(ctx: ApplyContext, ended: Task | Job) -> None:
     state = ctx.state
     job = isinstance(ended, Job)
-    fails = not _succeeded(ended)
     waited: tuple[Dependency, ...] = ()
     left: tuple[Dependency, ...] = ()
     condition = Condition.ANY
@@ -151,8 +231,8 @@ def _update_dependents_of(ctx: ApplyContext, ended: Task | Job) -> None:
             waited = task.after
             condition = next(one.condition for one in waited if one.target == ended.id and one.job == job)
             left = tuple([one for one in waited if one.target != ended.id or one.job != job])
-        if fails and condition is Condition.OK:
-            end_pending(ctx, task, TaskState.CANCELLED, _cancel_reason(ended))
+        if not _is_met(condition, ended):
+            end_pending(ctx, task, TaskState.CANCELLED, _cancel_reason(ended), revivable=True)
             continue
         spec = files.given_to(task.spec, task.array_index, task.values) if task.spec.inputs else task.spec
         if isinstance(spec, str):
@@ -214,16 +294,22 @@ def _drop_dependency(
 def _has_ended(target: Task | Job) -> bool:
     if isinstance(target, Task):
         return target.state.terminal
-    return not target.pending and not target.running
+    return not target.pending and not target.running and (not target.retrying or target.lacking_count > 0)
+
+
+def _is_met(condition: Condition, ended: Task | Job) -> bool:
+    return condition is Condition.ANY or _succeeded(ended) == (condition is Condition.OK)
 
 
 def _succeeded(target: Task | Job) -> bool:
     if isinstance(target, Task):
         return target.state is TaskState.SUCCEEDED
-    return target.succeeded == target.total
+    return target.succeeded + target.repaired == target.total
 
 
 def _cancel_reason(target: Task | Job) -> str:
+    if _succeeded(target):
+        return f"it runs only if {'t' if isinstance(target, Task) else 'j'}{target.id} fails, which has succeeded"
     if isinstance(target, Task):
         word = "failed" if target.state is TaskState.FAILED else "was cancelled"
         return f"it depends on t{target.id}, which {word}"

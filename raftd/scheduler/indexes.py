@@ -133,7 +133,7 @@ class InputSizes:
         if task.values or task.spec.received:
             self.memory_bytes += by * _own_bytes(task)
         self._count_digests(task.spec, by)
-        if task.job_id is not None and task.array_index is not None:
+        if task.job_id is not None and task.array_index is not None and not task.spec.own_inputs:
             before = self._arrays.pop(task.job_id, 0)
             if before + by:
                 self._arrays[task.job_id] = before + by
@@ -214,6 +214,7 @@ class Indexes:
         delayed: pending tasks whose ``not_before_ms`` is in the future, sorted by that time.
         dependents: pending tasks with unmet dependencies: one key for each dependency (``dependency_key``). These tasks
             are not in ``queue``, ``delayed`` or ``queue_deadlines``.
+        revivable: the same keys for cancelled tasks that a retry can bring back.
         queue_deadlines: the tasks of ``queue`` and ``delayed`` that have a queue timeout, sorted by the end of the
             timeout.
         run_deadlines: running tasks with a run timeout that have not been asked to stop, sorted by the end of the
@@ -252,6 +253,7 @@ class Indexes:
         "queue",
         "queue_deadlines",
         "reserving",
+        "revivable",
         "run_deadlines",
         "schedules",
         "unfinished_jobs",
@@ -263,6 +265,7 @@ class Indexes:
         self.classes: dict[str, dict[TaskClass, None]] = {}
         self.delayed: OrderedKeys[int] = OrderedKeys()
         self.dependents: OrderedKeys[int] = OrderedKeys()
+        self.revivable: OrderedKeys[int] = OrderedKeys()
         self.queue_deadlines: OrderedKeys[int] = OrderedKeys()
         self.run_deadlines: OrderedKeys[int] = OrderedKeys()
         self.ended: dict[TaskState, OrderedKeys[int]] = {state: OrderedKeys() for state in _ENDS}
@@ -340,6 +343,9 @@ class Indexes:
                 self.run_deadlines.add(task_key(deadline_ms, task.id))
         elif state.terminal:
             self.ended[state].add(task_key(task.finished_at_ms, task.id))
+            if task.revivable:
+                for one in task.after:
+                    self.revivable.add(dependency_key(one.target, one.job, task.id))
         elif task.schedule is not None:
             self.schedules.add(task_key(task.schedule.next_date_ms, task.id))
 
@@ -364,6 +370,9 @@ class Indexes:
                 self.run_deadlines.remove(task_key(deadline_ms, task.id))
         elif state.terminal:
             self.ended[state].remove(task_key(task.finished_at_ms, task.id))
+            if task.revivable:
+                for one in task.after:
+                    self.revivable.remove(dependency_key(one.target, one.job, task.id))
         elif task.schedule is not None:
             self.schedules.remove(task_key(task.schedule.next_date_ms, task.id))
 
@@ -399,10 +408,10 @@ class Indexes:
         else:
             del self.blob_users[key]
 
-    def dependents_of(self, target: int, job: bool) -> list[int]:
-        """Return the ids of the tasks that depend on a task or a job, in ascending order."""
+    def dependents_of(self, target: int, job: bool, *, revivable: bool = False) -> list[int]:
+        """Return the ids of the pending or the revivable tasks that depend on a task or a job, in ascending order."""
         low, high = dependency_key(target, job, 0), dependency_key(target, job, _ID_MASK)
-        return [task_of(key) for key in self.dependents.between(low, high)]
+        return [task_of(key) for key in (self.revivable if revivable else self.dependents).between(low, high)]
 
     def has_dependents(self, job: Job) -> bool:
         """Return whether tasks outside of a job depend on it.

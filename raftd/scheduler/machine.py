@@ -69,10 +69,11 @@ from raftd.scheduler.nodes import (
 )
 from raftd.scheduler.replies import Affected, ClusterChange, ComparisonDue, Effect, Reply
 from raftd.scheduler.retention import forget_old, purge
+from raftd.scheduler.retries import retry
 from raftd.scheduler.schedules import fire
 from raftd.scheduler.settings import set_settings, use_format
 from raftd.scheduler.state import ApplyContext, State
-from raftd.scheduler.submission import retry, set_priority, submit, submit_graph
+from raftd.scheduler.submission import set_priority, submit, submit_graph
 
 
 def _compare_states(ctx: ApplyContext, _command: CompareStates) -> ComparisonDue:

@@ -151,6 +151,10 @@ class Condition(IntEnum):
 
     OK = 1  # the other task or job must succeed; otherwise the dependent task is cancelled
     ANY = 2  # the other task or job must end, successfully or not
+    FAILED = 3  # it must end without success; otherwise the dependent task is cancelled
+    EACH = (
+        4  # only in the submission of an array: each task depends on one task of the other job (``partners``)
+    )
 
 
 class Placement(IntEnum):
@@ -291,6 +295,7 @@ class TaskSpec(SparseRecord):
         cron, zone: of a schedule, when it runs (``raftd.base.cron``).
         schedule_id, scheduled_date_ms: of a run, its schedule and its date in Unix milliseconds.
         stdout, stderr: files on the node that get the output of a program; empty for none.
+        own_inputs: its ``inputs`` name its partners, so the other tasks of its array do not share this spec.
     """
 
     kind: str
@@ -324,6 +329,7 @@ class TaskSpec(SparseRecord):
     scheduled_date_ms: int = 0
     stdout: str = ""
     stderr: str = ""
+    own_inputs: bool = False
 
 
 class Dependency(Record):
@@ -566,12 +572,16 @@ class Task(Record):
         result: result of the successful attempt, or what the last failed attempt reported about its error.
         reason: why the task failed or was cancelled.
         changed_index: log index of the last change.
-        after: dependencies that have not ended yet. A task with such dependencies is not in the queue.
+        after: dependencies that have not ended yet. A task with such dependencies is not in the queue. A
+            cancelled task keeps them, also the one that it was cancelled for.
         output_files: blobs with the files that it has returned, by name. They are kept as long as this record.
         values: its values for the parameters of its array (``ArraySpec.parameters``).
         stored: the digests of the blobs that the current attempt stores or has stored. No node deletes them, because
             the end of the attempt may refer to them, however late it is reported.
         schedule: None unless the task is or was a schedule.
+        revivable: it was cancelled because of a dependency, and a retry of this one brings it back (``retries``).
+        replaced_by: the retry that counts in its place, because it has not succeeded.
+        stands_in: the jobs of the earlier tasks that it has replaced.
     """
 
     id: TaskId
@@ -595,6 +605,9 @@ class Task(Record):
     values: tuple[Value, ...] = ()
     stored: tuple[str, ...] = ()
     schedule: Schedule | None = None
+    revivable: bool = False
+    replaced_by: TaskId | None = None
+    stands_in: tuple[int, ...] = ()
 
     @property
     def current(self) -> Attempt | None:
@@ -618,6 +631,8 @@ class Job(Record):
         returned: files of tasks whose records were deleted before the job has ended. They are kept until then, because
             later tasks may need them.
         usage: what the ended attempts of its tasks have used; None if that was measured for none of them.
+        retrying, repaired: how many of its failed and cancelled tasks were replaced by a retry that has not ended, or
+            that has succeeded.
     """
 
     id: JobId
@@ -640,6 +655,13 @@ class Job(Record):
     uncreated: int = 0
     returned: tuple[ReceivedFile, ...] = ()
     usage: Usage | None = None
+    retrying: int = 0
+    repaired: int = 0
+
+    @property
+    def lacking_count(self) -> int:
+        """How many tasks have ended without success, and have no retry that has succeeded or still can."""
+        return self.failed + self.cancelled - self.retrying - self.repaired
 
     @property
     def unfinished_count(self) -> int:
@@ -779,6 +801,7 @@ class RequestRecord(Record):
         number: position in the order of arrival, from 1; 0 until the record is in the table.
         has_age: whether the client states the age of the id with each request. If so, the record can be deleted when it
             expires: a repeated request is then refused because its id is too old.
+        revived_count: see ``Accepted``.
     """
 
     request_id: str
@@ -789,6 +812,7 @@ class RequestRecord(Record):
     expires_at_ms: int
     number: int = 0
     has_age: bool = False
+    revived_count: int = 0
 
 
 class BlobRecord(Record):

@@ -529,12 +529,14 @@ def _explain_pending(
 
 
 def _dependency(state: State, task: Task, one: Dependency) -> str:
-    must = "succeed" if one.condition is Condition.OK else "end"
+    must = {Condition.OK: "succeed", Condition.FAILED: "fail"}.get(one.condition, "end")
     if one.job:
         job = state.jobs.get(one.target)
         if job is not None and job.id == task.job_id:
             return f"its turn: j{job.id} runs at most {job.max_running} tasks at once"
-        left = 0 if job is None else job.pending + job.running
+        left = 0 if job is None else job.pending + job.running + job.retrying
+        if one.condition is Condition.FAILED:
+            return f"j{one.target} to end without success ({left} tasks have not ended)"
         return f"all tasks of j{one.target} to {must} ({left} have not ended)"
     target = state.tasks.get(one.target)
     return f"t{one.target} ({_word(target)}) to {must}"

@@ -59,12 +59,16 @@ class Accepted(Struct, frozen=True, gc=False):
 
     Attributes:
         duplicate: the request was accepted before; this is the same answer again.
+        revived_count: how many cancelled tasks a retry has brought back. Their ids follow ``task_ids``.
+        note: why it has not brought back others. A repeated answer does not contain this.
     """
 
     first_task_id: int
     count: int
     job_id: int | None = None
     duplicate: bool = False
+    revived_count: int = 0
+    note: str = ""
 
     @property
     def task_ids(self) -> range:

@@ -132,7 +132,7 @@ def answer_known(ctx: ApplyContext, command: Identified) -> Accepted | Refused |
                 f"request id {chosen!r} was used for another request",
                 "use a new request id, or repeat the first request unchanged",
             )
-        return Accepted(known.first_task_id, known.count, known.job_id, duplicate=True)
+        return Accepted(known.first_task_id, known.count, known.job_id, True, known.revived_count)
     if command.created_ms and ctx.now_ms - command.created_ms > settings.request_retention_ms:
         return Refused(
             "request_expired",
@@ -151,6 +151,7 @@ def record_request(
     first_task_id: int,
     count: int,
     job_id: int | None = None,
+    revived_count: int = 0,
 ) -> Accepted:
     """Record which tasks an accepted request created, and return its answer."""
     ctx.state.requests.add(
@@ -164,6 +165,7 @@ def record_request(
             # retention time, so ``answer_known`` refuses the request.
             expires_at_ms=ctx.now_ms + ctx.state.settings.request_retention_ms,
             has_age=command.created_ms > 0,
+            revived_count=revived_count,
         )
     )
-    return Accepted(first_task_id, count, job_id)
+    return Accepted(first_task_id, count, job_id, False, revived_count)

@@ -165,6 +165,19 @@ def with_task_ids(spec: TaskSpec, first_task_id: int) -> TaskSpec:
     return replace(spec, inputs=tuple(inputs))
 
 
+def with_sources(spec: TaskSpec, others: Mapping[Dependency, int]) -> TaskSpec:
+    """Return a spec that takes its files from the tasks with these ids, in place of these tasks and jobs."""
+    if not spec.inputs:
+        return spec
+    inputs = [
+        f"t{others[found[0]]}{''.join(text.partition(':')[1:])}"
+        if (found := split_input(text)) and found[0] in others
+        else text
+        for text in spec.inputs
+    ]
+    return spec if tuple(inputs) == spec.inputs else replace(spec, inputs=tuple(inputs))
+
+
 def files_of(task: Task) -> dict[str, str]:
     """Return the digests of all files that a task gets, by name: those of its submitter and those of earlier tasks.
 
@@ -278,8 +291,17 @@ class ReturnedFiles:
             yield from returned_by(self._source)
             return
         yield from self._source.returned
+        repaired = 0
         for task in filter(None, map(self._state.tasks.get, self._source.task_ids)):
-            yield from returned_by(task)
+            if task.replaced_by is None:
+                yield from returned_by(task)
+            elif (retry := self._state.in_place_of(task.replaced_by)) is not None:
+                repaired += 1
+                yield from returned_by(retry)
+        if repaired < self._source.repaired:
+            raise _Unusable(
+                f"the records of retried tasks of {self._name} were deleted, and with them their files"
+            )
 
     @cached_property
     def _by_name(self) -> dict[str, list[ReceivedFile]]:

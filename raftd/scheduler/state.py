@@ -265,6 +265,19 @@ class State:
                     self.indexes.use_blob(key)
                 self._release_blobs(before)
 
+    def amend_task(self, old: Task, new: Task) -> None:
+        """Replace the record of a task by one with the same state, spec and blobs."""
+        self.indexes.remove_task(old)
+        self.tasks.put(new.id, new)
+        self.indexes.add_task(new)
+
+    def in_place_of(self, task_id: int) -> Task | None:
+        """Return a task, or the newest retry that has replaced it. None if one of these records was deleted."""
+        task = self.tasks.get(task_id)
+        while task is not None and task.replaced_by is not None:
+            task = self.tasks.get(task.replaced_by)
+        return task
+
     def remove_dependency(self, new: Task, target: int, job: bool) -> None:
         """Replace the record of a pending task by ``new``, which no longer depends on the task or job ``target``."""
         self.tasks.put(new.id, new)
@@ -293,6 +306,7 @@ class State:
 
     def forget_job(self, job: Job) -> None:
         """Delete the record of a job."""
+        self._release_blobs([blob_key(one.digest) for one in job.returned])
         self.jobs.remove(job.id)
         self.indexes.unfinished_jobs.pop(job.id, None)
 
@@ -474,6 +488,7 @@ class ApplyContext:
         effects: what the commands have changed so far. The module ``raftd.scheduler.replies`` defines the types.
         ended: tasks and jobs that have just ended. Their dependents are updated later
             (``dependencies.update_dependents``).
+        ended_retries: those of these tasks that stand in for tasks of jobs.
         slots: the slots of the nodes that commands have read or changed (``attempts.write_slots``).
         replies: the replies to the previous commands of the entry.
         by: who has sent the current command, for its effects; empty if the cluster itself did.
@@ -486,6 +501,7 @@ class ApplyContext:
         "created_count",
         "effects",
         "ended",
+        "ended_retries",
         "index",
         "now_ms",
         "random_u64",
@@ -503,6 +519,7 @@ class ApplyContext:
         self.by = ""
         self.effects: list[Effect] = []
         self.ended: list[Task | Job] = []
+        self.ended_retries: list[Task] = []
         self.replies: list[Reply] = []
         self.slots: dict[str, NodeSlots] = {}
         self._job_changes: dict[int, list[int]] = {}
@@ -511,7 +528,7 @@ class ApplyContext:
     @property
     def has_changes(self) -> bool:
         """Whether there are changes of slots, jobs or dependents that are not in the state yet."""
-        return bool(self.slots or self._job_changes or self.ended)
+        return bool(self.slots or self._job_changes or self.ended or self.ended_retries)
 
     def slots_of(self, node: Node) -> NodeSlots:
         """Return the slots of a node, to change them."""
@@ -528,8 +545,11 @@ class ApplyContext:
     def task_changed(self, change: TaskChange, task: Task, node: str = "", message: str = "") -> None:
         """Report that a task has changed, with a ``TaskChanged`` effect."""
         self.effects.append(TaskChanged(self.index, self.now_ms, change, task, node, message, self.by))
-        if task.state.terminal and self.state.indexes.dependents:
-            self.ended.append(task)
+        if task.state.terminal:
+            if self.state.indexes.dependents:
+                self.ended.append(task)
+            if task.stands_in:
+                self.ended_retries.append(task)
 
     def change_node(self, change: NodeChange, node: Node) -> None:
         """Add or replace the record of a node, and report the change."""

@@ -1,8 +1,4 @@
-"""Submit, SubmitGraph, Retry and SetPriority: accept a whole request, or refuse all of it.
-
-A retry is a new task with the spec of the old one. The record of an ended task does not become pending again, so a
-client that has seen the end of a task has seen its final state.
-"""
+"""Submit, SubmitGraph and SetPriority: accept a whole request, or refuse all of it."""
 
 from __future__ import annotations
 
@@ -14,14 +10,14 @@ from msgspec.structs import replace
 from raftd.scheduler.blob_records import record_holders, refuse_files
 from raftd.scheduler.cancellation import end_pending, find_task_or_job
 from raftd.scheduler.commands import GraphTask, Retry, SetPriority, Submit, SubmitGraph
-from raftd.scheduler.creation import ArrayTask, add_array, add_copies, add_job, add_task, add_tasks
+from raftd.scheduler.creation import ResolvedTask, add_array, add_copies, add_job, add_resolved, add_task
 from raftd.scheduler.dependencies import (
     Resolution,
     merge_duplicates,
+    refuse_conditions,
     refuse_edges,
-    resolve_dependencies,
+    resolve_task,
 )
-from raftd.scheduler.file_names import NOT_IN_BACKUP, SURROUNDINGS_VARIABLE
 from raftd.scheduler.limits import (
     refuse_array,
     refuse_dependencies,
@@ -36,17 +32,17 @@ from raftd.scheduler.limits import (
 )
 from raftd.scheduler.merging import can_merge, specs_of, split
 from raftd.scheduler.model import (
-    INLINE_PAYLOAD_BYTES,
     ArraySpec,
+    Condition,
     Dependency,
-    Job,
-    LargeArray,
     Task,
     TaskSpec,
     TaskState,
 )
-from raftd.scheduler.replies import Accepted, Affected, Merged, Refused, Reply, no_job, no_task
+from raftd.scheduler.partners import pair_up
+from raftd.scheduler.replies import Accepted, Affected, Merged, Refused, Reply
 from raftd.scheduler.request_ids import answer_known, record_request
+from raftd.scheduler.retries import refuse_retry_before_log
 from raftd.scheduler.returned_files import (
     ReturnedFiles,
     refuse_inputs_of,
@@ -58,7 +54,6 @@ from raftd.scheduler.returned_files import (
 from raftd.scheduler.schedules import refuse_schedule
 from raftd.scheduler.state import ApplyContext, State
 
-_NO_DEPENDENCIES = Resolution()
 _NOT_MERGED = Refused("invalid_request", "these submissions must be checked one by one")
 
 
@@ -75,12 +70,13 @@ def submit(ctx: ApplyContext, command: Submit) -> Reply:
 def _submit_all(ctx: ApplyContext, command: Submit) -> list[Accepted | Refused]:
     specs = specs_of(command)
     resolution = _check_submit(ctx, command, specs)
-    if command.variants and (isinstance(resolution, Refused) or resolution.cancel_reason):
+    if command.variants and (not isinstance(resolution, Resolution) or resolution.cancel_reason):
         return [reply for one in split(command) for reply in _submit_all(ctx, one)]  # some of them may fit
     if isinstance(resolution, Refused):
         return [answer_known(ctx, command) or resolution]
     if command.array is not None:
         return [answer_known(ctx, command) or _create_array(ctx, command, command.array, resolution)]
+    assert isinstance(resolution, Resolution)  # only arrays have partners
     replies: list[Accepted | Refused] = []
     new: list[tuple[TaskSpec, str]] = []
     for request, spec in zip(command.requests, specs, strict=True):
@@ -107,15 +103,21 @@ def _create_tasks(
         add_copies(ctx, task, new[1:])
     state.next_task_id += len(new)
     if resolution.cancel_reason:
-        end_pending(ctx, task, TaskState.CANCELLED, resolution.cancel_reason)
+        end_pending(ctx, task, TaskState.CANCELLED, resolution.cancel_reason, revivable=True)
     ctx.ended += resolution.ended
 
 
-def _create_array(ctx: ApplyContext, command: Submit, array: ArraySpec, resolution: Resolution) -> Accepted:
+def _create_array(
+    ctx: ApplyContext, command: Submit, array: ArraySpec, resolution: Resolution | list[ResolvedTask]
+) -> Accepted:
     spec, first_task_id = ctx.shared(command.spec), ctx.state.next_task_id
     _record_payload(ctx.state, spec, command.payload_holders)
-    job_id = add_array(ctx, command.request_id, spec, array, resolution.unmet, resolution.cancel_reason)
-    ctx.ended += resolution.ended
+    if isinstance(resolution, Resolution):
+        job_id = add_array(ctx, command.request_id, spec, array, resolution.unmet, resolution.cancel_reason)
+        ctx.ended += resolution.ended
+    else:
+        job_id = add_job(ctx, spec.name, spec.kind, array.max_failures, first_task_id, array.size)
+        add_resolved(ctx, command.request_id, resolution, job_id)
     return record_request(ctx, command, first_task_id, array.size, job_id)
 
 
@@ -125,45 +127,19 @@ def _record_payload(state: State, spec: TaskSpec, holders: tuple[str, ...]) -> N
         record_holders(state, spec.payload_ref, holders, is_payload=True)
 
 
-def _check_submit(ctx: ApplyContext, command: Submit, specs: Sequence[TaskSpec]) -> Resolution | Refused:
+def _check_submit(
+    ctx: ApplyContext, command: Submit, specs: Sequence[TaskSpec]
+) -> Resolution | list[ResolvedTask] | Refused:
     """Return the dependencies of the new tasks, or why not all submissions of a command can be accepted."""
     refusal = _refuse_submit(ctx.state, command, specs)
     if refusal is not None:
         return refusal
     spec, array = command.spec, command.array
-    first = (
-        (spec, None, ()) if array is None else (spec, array.first_index, array.values_at(array.first_index))
-    )
-    return _resolve(ctx.state, command.after, first)
-
-
-def _resolve(
-    state: State,
-    after: Sequence[Dependency],
-    first: ArrayTask,
-    returned: dict[tuple[bool, int], ReturnedFiles] | None = None,
-) -> Resolution | Refused:
-    """Return the dependencies of new tasks, or why they are refused.
-
-    Args:
-        first: the first of these tasks.
-        returned: the files of earlier tasks and jobs that were already read for other tasks of the same request. This
-            function adds those that it reads.
-    """
-    spec, index, values = first
-    if not after and not spec.inputs:
-        return _NO_DEPENDENCIES
-    resolution = resolve_dependencies(state, after, spec.inputs)
-    if isinstance(resolution, Resolution):
-        returned = {} if returned is None else returned
-        for source in resolution.ended:
-            files = returned.setdefault((isinstance(source, Job), source.id), ReturnedFiles(state, source))
-            given = files.given_to(spec, index, values)
-            if isinstance(given, str):
-                if isinstance(source, Task):
-                    return Refused("blob_not_found", given, f"raftctl task info t{source.id}")
-                return Refused("blob_not_found", given, f"raftctl task list --job j{source.id}")
-    return resolution
+    if array is None:
+        return resolve_task(ctx.state, command.after, spec)
+    if any(one.condition is Condition.EACH for one in command.after):
+        return pair_up(ctx.state, spec, array, command.after)
+    return resolve_task(ctx.state, command.after, spec, array.first_index, array.values_at(array.first_index))
 
 
 def _refuse_task(state: State, spec: TaskSpec) -> Refused | None:
@@ -304,6 +280,9 @@ def _refuse_tasks(state: State, tasks: Sequence[GraphTask]) -> Refused | None:
                     "invalid_request",
                     f"it depends on a task that is not in the graph: the positions are 0 to {len(tasks) - 1}",
                 )
+            refusal = refusal or refuse_conditions(
+                [Dependency(one.position, False, one.condition) for one in task.after]
+            )
             refusal = refusal or refuse_source_in_graph(task.spec, tasks)
         if refusal is not None:
             return _in_graph(position, refusal)
@@ -319,7 +298,7 @@ def _resolve_all(state: State, tasks: Sequence[GraphTask]) -> list[Resolution] |
     resolutions: list[Resolution] = []
     returned: dict[tuple[bool, int], ReturnedFiles] = {}
     for position, task in enumerate(tasks):
-        resolution = _resolve(state, task.after_others, (task.spec, None, ()), returned)
+        resolution = resolve_task(state, task.after_others, task.spec, returned=returned)
         if isinstance(resolution, Refused):
             return _in_graph(position, resolution)
         resolutions.append(resolution)
@@ -351,7 +330,7 @@ def _accept(ctx: ApplyContext, command: SubmitGraph, resolutions: Sequence[Resol
         )
     for new, resolution in zip(added, resolutions, strict=True):
         if resolution.cancel_reason:
-            end_pending(ctx, new, TaskState.CANCELLED, resolution.cancel_reason)
+            end_pending(ctx, new, TaskState.CANCELLED, resolution.cancel_reason, revivable=True)
         ctx.ended += resolution.ended
     return record_request(ctx, command, first_task_id, count, job_id)
 
@@ -368,173 +347,6 @@ def _cycle_words(tasks: Sequence[GraphTask], cycle: Sequence[int]) -> str:
 def _word(tasks: Sequence[GraphTask], position: int) -> str:
     name = tasks[position].spec.name
     return f"{position} ({name[:32]!r})" if name else str(position)
-
-
-def retry(ctx: ApplyContext, command: Retry) -> Reply:
-    """Submit an ended task, or the ended tasks of an array, again.
-
-    The new tasks have the same specs. They depend only on the tasks whose files they get. Those of an array form a new
-    job with the same indexes and limits.
-    """
-    answer = answer_known(ctx, command)
-    if answer is not None:
-        return answer
-    tasks = _check_retry(ctx, command)
-    if isinstance(tasks, Refused):
-        return tasks
-    resolution = _NO_DEPENDENCIES if isinstance(tasks, ArraySpec) else _resolve(ctx.state, (), tasks[0])
-    assert isinstance(resolution, Resolution)  # _check_retry has checked this
-    state, new_job_id = ctx.state, None
-    first_task_id = state.next_task_id
-    if isinstance(tasks, ArraySpec):
-        new_job_id = add_array(ctx, command.request_id, state.arrays[command.job_id or 0].spec, tasks)
-        return record_request(ctx, command, first_task_id, tasks.size, new_job_id)
-    if command.job_id is None:
-        # Keep the array index, because the program may read it. The new task does not belong to the job.
-        ((spec, array_index, values),) = tasks
-        after = resolution.unmet
-        add_task(ctx, spec, command.request_id, first_task_id, None, array_index, after, values)
-    else:
-        job = state.jobs[command.job_id]
-        new_job_id = add_job(
-            ctx, job.name, job.kind, job.max_failures, first_task_id, len(tasks), job.max_running
-        )
-        add_tasks(ctx, command.request_id, tasks, new_job_id, job.max_running, resolution.unmet)
-    state.next_task_id = first_task_id + len(tasks)
-    ctx.ended += resolution.ended
-    return record_request(ctx, command, first_task_id, len(tasks), new_job_id)
-
-
-def _check_retry(ctx: ApplyContext, command: Retry) -> list[ArrayTask] | ArraySpec | Refused:
-    """Return the new tasks, or why the retry is refused. For a large array, return the new array."""
-    state = ctx.state
-    large = state.arrays.get(command.job_id or 0)
-    if large is not None:
-        array = _ended_part(state, large, failed_only=command.failed_only)
-        if isinstance(array, Refused):
-            return array
-        return refuse_queue(state, array.size) or _refuse_old_inputs(state, (large.spec, None, ())) or array
-    if command.job_id is not None:
-        tasks = _find_ended(state, command.job_id, failed_only=command.failed_only)
-        if isinstance(tasks, Refused):
-            return tasks
-        found = [(ctx.shared(_without_received(one.spec)), one.array_index, one.values) for one in tasks]
-        return refuse_queue(state, len(tasks)) or _refuse_old_inputs(state, found[0]) or found
-    old = state.tasks.get(command.task_id)
-    if old is None:
-        return no_task(command.task_id)
-    if old.spec.cron:
-        return Refused(
-            "rejected",
-            f"t{old.id} is a schedule: only its runs can be retried",
-            f"submit it again, or retry its last run: raftctl task info t{old.id}",
-        )
-    if not old.state.terminal:
-        return Refused(
-            "rejected",
-            f"task t{old.id} is {old.state.public_state.name.lower()}: only an ended task can be retried",
-            f"raftctl wait t{old.id}, or raftctl cancel t{old.id}",
-            retryable=True,
-        )
-    again = _without_received(old.spec), old.array_index, old.values
-    return refuse_queue(state, 1) or _refuse_old_inputs(state, again) or [again]
-
-
-def _without_received(spec: TaskSpec) -> TaskSpec:
-    return replace(spec, received=()) if spec.received else spec
-
-
-def _refuse_old_inputs(state: State, task: ArrayTask) -> Refused | None:
-    """Return why an ended task cannot run again with the same inputs, or None."""
-    spec = task[0]
-    resolution = _resolve(state, (), task)
-    if isinstance(resolution, Refused):
-        return resolution
-    if resolution.cancel_reason:
-        return Refused(
-            "rejected",
-            f"the task cannot run again: {resolution.cancel_reason}",
-            "submit it with a file of a task that has succeeded: --in t17:model.bin",
-        )
-    if spec.payload_ref is not None and state.blob(spec.payload_ref.digest) is None:
-        return Refused(
-            "blob_not_found",
-            f"the input of the task was deleted when it had succeeded, because it has more than "
-            f"{INLINE_PAYLOAD_BYTES} bytes",
-            "submit the task again",
-        )
-    return (
-        refuse_files(state, spec.files)
-        or refuse_inputs(state, (spec,))
-        or refuse_named_limits(state, (spec,))
-    )
-
-
-def _ended_part(state: State, large: LargeArray, *, failed_only: bool) -> ArraySpec | Refused:
-    """Return the part of a large array that a retry submits again, or why it is refused."""
-    job = state.jobs[large.job_id]
-    if not failed_only and not job.finished_at_ms:
-        return _refuse_unfinished(job)
-    if not failed_only:
-        return large.array
-    indexes = [
-        one.array_index or 0
-        for one in state.tasks.summaries(job.task_ids)
-        if one.state.terminal and one.state is not TaskState.SUCCEEDED
-    ]
-    if job.stopping:
-        indexes += map(large.array.index_at, range(job.total - job.uncreated, job.total))
-    refusal = _refuse_incomplete(state, job, len(indexes), failed_only=True)
-    if refusal is not None:
-        return refusal
-    array = ArraySpec.of(indexes, max_failures=job.max_failures, max_running=job.max_running)
-    return replace(array, parameters=large.array.parameters)
-
-
-def _refuse_unfinished(job: Job) -> Refused:
-    return Refused(
-        "rejected",
-        f"j{job.id} has tasks that have not ended",
-        f"raftctl wait j{job.id}, or raftctl retry j{job.id} --failed",
-        retryable=True,
-    )
-
-
-def _refuse_incomplete(state: State, job: Job, count: int, *, failed_only: bool) -> Refused | None:
-    """Return why the tasks that were found for a retry are not all that it must submit again, or None."""
-    ended = job.failed + job.cancelled + (0 if failed_only else job.succeeded)
-    if count < ended:
-        # The record of a large array describes all of its tasks.
-        all_again = f"run all of its tasks again: raftctl retry j{job.id}"
-        others = f"submit the array again, or only tasks that still have records: raftctl task list --job j{job.id}"
-        return Refused(
-            "rejected",
-            f"the records of {ended - count} tasks that j{job.id} would run again were deleted",
-            all_again if job.id in state.arrays else others,
-        )
-    return None if ended else Refused("rejected", f"no task of j{job.id} has failed")
-
-
-def _find_ended(state: State, job_id: int, *, failed_only: bool) -> list[Task] | Refused:
-    """Return the tasks of an array that a retry submits again, or why it is refused."""
-    job = state.jobs.get(job_id)
-    if job is None:
-        return no_job(job_id)
-    if not job.kind:
-        return Refused(
-            "invalid_request",
-            f"j{job_id} is a graph: its tasks depend on each other and cannot be retried together",
-            "raftctl retry t1 t2, or submit the graph again",
-        )
-    if not failed_only and not job.finished_at_ms:
-        return _refuse_unfinished(job)
-    found = filter(None, map(state.tasks.get, job.task_ids))
-    tasks = [
-        task
-        for task in found
-        if task.state.terminal and not (failed_only and task.state is TaskState.SUCCEEDED)
-    ]
-    return _refuse_incomplete(state, job, len(tasks), failed_only=failed_only) or tasks
 
 
 def accepts_all(state: State, command: Submit) -> bool:
@@ -560,28 +372,8 @@ def refuse_new(state: State, command: Submit | SubmitGraph | Retry) -> Refused |
     elif isinstance(command, SubmitGraph):
         checked = _check_graph(ctx, replace(command, tasks=tuple(map(with_edges, command.tasks))))
     else:
-        checked = _refuse_retry_before_log(ctx, command)
+        checked = refuse_retry_before_log(ctx, command)
     return checked if isinstance(checked, Refused) else None
-
-
-def _refuse_retry_before_log(ctx: ApplyContext, command: Retry) -> Refused | None:
-    """Return why a retry is refused, also if the environment of its task was left out of a backup.
-
-    Only the leader checks the environment, before it proposes the command. The state machine must not, because a
-    log of 0.2.0 can contain such a command. This is safe: a task never loses its environment in a running cluster.
-    """
-    tasks = _check_retry(ctx, command)
-    if isinstance(tasks, Refused):
-        return tasks
-    spec = ctx.state.arrays[command.job_id or 0].spec if isinstance(tasks, ArraySpec) else tasks[0][0]
-    if (SURROUNDINGS_VARIABLE, NOT_IN_BACKUP) not in spec.env:
-        return None
-    what = f"t{command.task_id}" if command.job_id is None else f"j{command.job_id}"
-    return Refused(
-        "rejected",
-        f"{what} cannot run again: its environment is not in the backup from which this cluster was made",
-        "submit it again",
-    )
 
 
 def set_priority(ctx: ApplyContext, command: SetPriority) -> Reply:

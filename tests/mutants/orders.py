@@ -24,7 +24,7 @@ DEPENDENCIES_AND_QUEUE = (
     Mutant(
         "ignore a failed dependency",
         "a task is cancelled if its dependency does not succeed",
-        (Edit(DEPENDENCIES, "if fails and condition is Condition.OK:", "if False:"),),
+        (Edit(DEPENDENCIES, "if not _is_met(condition, ended):", "if False:"),),
         checks=WHERE,
         tests=DEPENDENCY_TESTS,
     ),
@@ -54,7 +54,7 @@ DEPENDENCIES_AND_QUEUE = (
         (
             Edit(
                 DEPENDENCIES,
-                "elif one.condition is Condition.OK and not _succeeded(target):",
+                "elif not _is_met(one.condition, target):",
                 "elif not _succeeded(target):",
             ),
         ),
@@ -328,7 +328,7 @@ OPERATIONS = (
     Mutant(
         "retry an unfinished task",
         "only ended tasks are retried",
-        (Edit("raftd/scheduler/submission.py", "if not old.state.terminal:", "if False:"),),
+        (Edit("raftd/scheduler/retries.py", "if not old.state.terminal:", "if False:"),),
         checks=WHERE,
         tests=PURGE_TESTS,
     ),

@@ -118,6 +118,7 @@ _NEEDS = (
 )
 _OFFERS = ((("gpus", "0,1"), ("mem", "4G")),) * 3 + ((("gpus", "1"), ("mem", "2G")), (("mem", "lots"),))
 
+_CONDITIONS = (*[Condition.OK, Condition.ANY] * 6, Condition.FAILED, Condition.FAILED, Condition.EACH)
 _ABSURD_SPECS: tuple[dict[str, Any], ...] = (
     {"kind": "unheard-of"},
     {"kind": ""},
@@ -398,7 +399,7 @@ class Historian:
             targets = [random.randrange(position) for _ in range(count)]
             if random.random() < 0.05:
                 targets.append(random.choice((position, position + 1, _U32)))
-            edges = tuple(GraphEdge(target, random.choice(tuple(Condition))) for target in targets)
+            edges = tuple(GraphEdge(target, random.choice(_CONDITIONS)) for target in targets)
             inputs = (f"#{random.randrange(position)}:a",) if position and random.random() < 0.2 else ()
             spec = TaskSpec(random.choice(("noop", "sleep")), retries=random.choice((0, 1)), inputs=inputs)
             if random.random() < 0.03:
@@ -422,7 +423,7 @@ class Historian:
         random = self._random
         found = []
         for _ in range(random.choice((0, 0, 0, 1, 2, 4))):
-            condition, job = random.choice(tuple(Condition)), random.random() < 0.3
+            condition, job = random.choice(_CONDITIONS), random.random() < 0.3
             if job:
                 target = random.choice((max(state.next_job_id - 1, 0), 1, 2, state.next_job_id))
             else:

@@ -54,6 +54,7 @@ def check(state: State) -> None:
     runs_in_turn(tasks)
     requests_indexed(state)
     dependencies_unmet(state, tasks)
+    retries_counted(state, tasks)
     indexes_derived(state, tasks)
     members_unique(state)
     members_stand(state)
@@ -340,7 +341,8 @@ def jobs_limited(state: State, tasks: Tasks) -> None:
     turns = Counter(
         task.job_id
         for task in tasks.values()
-        if any(one.job and one.target == task.job_id for one in task.after)
+        if task.state is TaskState.PENDING
+        and any(one.job and one.target == task.job_id for one in task.after)
     )
     for job in state.jobs.values():
         open_count, waiting = job.unfinished_count - turns[job.id], turns[job.id]
@@ -380,19 +382,25 @@ def requests_indexed(state: State) -> None:
 
 
 def dependencies_unmet(state: State, tasks: Tasks) -> None:
-    """DependenciesUnmet: only pending tasks have dependencies, each on a different task or job that has not ended."""
+    """DependenciesUnmet: the dependencies of a pending task are different tasks and jobs that have not ended.
+
+    Of the other tasks, only cancelled ones have dependencies.
+    """
     for task in tasks.values():
         _require(
-            not task.after or task.state is TaskState.PENDING,
+            not task.after or task.state in (TaskState.PENDING, TaskState.CANCELLED),
             "DependenciesUnmet",
             "t{} waits: {}",
             task.id,
             task,
         )
-        for one in task.after:
+        for one in task.after if task.state is TaskState.PENDING else ():
             if one.job:
                 job = state.jobs.get(one.target)
                 lasts = job is not None and bool(job.pending or job.running)
+                lasts |= any(
+                    one.target in other.stands_in and not other.state.terminal for other in tasks.values()
+                )
             else:
                 target = tasks.get(one.target)
                 lasts = target is not None and not target.state.terminal
@@ -401,6 +409,22 @@ def dependencies_unmet(state: State, tasks: Tasks) -> None:
         _require(
             len(wanted) == len(task.after), "DependenciesUnmet", "t{} waits twice: {}", task.id, task.after
         )
+
+
+def retries_counted(state: State, tasks: Tasks) -> None:
+    """RetriesCounted: a retry replaces one task without success, and jobs count the retries that stand in."""
+    replaced = [task for task in tasks.values() if task.replaced_by is not None]
+    for task in replaced:
+        is_right = task.state in (TaskState.FAILED, TaskState.CANCELLED) and not task.revivable
+        _require(is_right, "RetriesCounted", "{} was replaced", task)
+    is_once = len({task.replaced_by for task in replaced}) == len(replaced)
+    _require(is_once, "RetriesCounted", "a retry has replaced two of {}", replaced)
+    retrying = Counter(
+        job_id for task in tasks.values() if not task.state.terminal for job_id in task.stands_in
+    )
+    for job in state.jobs.values():
+        is_right = job.retrying == retrying[job.id] and job.lacking_count >= 0
+        _require(is_right, "RetriesCounted", "{} has {} retries", job, retrying[job.id])
 
 
 def indexes_derived(state: State, tasks: Tasks) -> None:
@@ -420,6 +444,7 @@ def indexes_derived(state: State, tasks: Tasks) -> None:
         "dependents",
         "queue_deadlines",
         "reserving",
+        "revivable",
         "run_deadlines",
         "schedules",
         "unready",

@@ -88,7 +88,7 @@ def test_a_task_is_cancelled_if_its_dependency_does_not_succeed(how: str, word: 
         world.cancel(first)
     doomed = world.task(needs.first_task_id)
     assert (doomed.state, doomed.reason) == (C, f"it depends on t{first}, which {word}")
-    assert doomed.after == ()
+    assert doomed.after == (ok(first),)
     assert world.task(waits.first_task_id).state is P
     assert world.queue() == [waits.first_task_id]
 

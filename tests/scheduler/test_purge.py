@@ -1,6 +1,7 @@
 """Tests of deleting the records of ended tasks (Purge), and of submitting failed tasks again (Retry)."""
 
 import pytest
+from msgspec.structs import replace
 
 from raftd.scheduler import retention
 from raftd.scheduler.commands import Purge
@@ -128,7 +129,7 @@ def test_a_retry_creates_a_new_task(how: TaskState) -> None:
     new = world.task(2)
     assert (new.spec, new.request_id, new.attempts) == (spec, "b", ())
     assert new.not_before_ms == world.now_ms + 50
-    assert world.task(old) == before
+    assert world.task(old) == replace(before, replaced_by=None if how is S else 2)
 
 
 def test_a_retry_of_an_array_task_does_not_change_the_job() -> None:

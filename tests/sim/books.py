@@ -106,7 +106,8 @@ class _Job:
     left: int
     limited: bool
     ended_ms: int = 0
-    succeeded: bool = True
+    retries: list[_Task] = field(default_factory=list)
+    """The tasks that stand in for its failed ones. If there are any, its dependents may or may not be cancelled."""
 
 
 @dataclass(slots=True)
@@ -230,7 +231,7 @@ class Books:
     def _changed(self, effect: TaskChanged, expired: set[int]) -> None:
         now = effect.task
         if effect.change is TaskChange.SUBMITTED:
-            self._tasks[now.id] = _Task(now.id, now.spec, self._now_ms)
+            self._tasks[now.id] = _Task(now.id, now.spec, self._now_ms, now.after)
             return
         task = self._tasks[now.id]
         if (now.failures, now.crashes, now.returns) != task.costs:
@@ -282,6 +283,8 @@ class Books:
     def _command(self, command: Command, reply: Reply, replies: Sequence[Reply], state: State) -> None:
         if isinstance(command, Submit | SubmitGraph | Retry):
             self._submission(command, reply)
+            if isinstance(command, Retry) and isinstance(reply, Accepted) and not reply.duplicate:
+                self._retried(reply, state)
         elif isinstance(command, Occupy | OccupyNew):
             if isinstance(reply, Occupied):
                 self._placed(command, reply, replies)
@@ -345,7 +348,16 @@ class Books:
         old = self._tasks[command.task_id]
         if not old.state.terminal or old.purged:
             raise Broken("TasksConserved", f"t{old.id} was resubmitted although it is {old.state.name}")
-        return False, [(old.spec, ())]
+        return False, [(old.spec, self._tasks[reply.first_task_id].after)]
+
+    def _retried(self, reply: Accepted, state: State) -> None:
+        """Record the tasks that a retry has brought back. tests/scheduler checks which ones these must be."""
+        for task_id in range(reply.first_task_id, reply.task_ids.stop + reply.revived_count):
+            task = self._tasks[task_id]
+            if task_id not in reply.task_ids:
+                self._made(task_id, task.spec, task.after, None)
+            for job_id in record.stands_in if (record := state.tasks.get(task_id)) else ():
+                self._jobs[job_id].retries.append(task)
 
     def _made(self, task_id: int, spec: TaskSpec, after: tuple[Dependency, ...], job_id: int | None) -> None:
         task = self._tasks[task_id]
@@ -457,12 +469,11 @@ class Books:
             job = None if task.job_id is None else self._jobs[task.job_id]
             if job is not None:
                 job.left -= 1
-                job.succeeded &= task.state is TaskState.SUCCEEDED
                 if not job.left and task.job_id is not None:
                     job.ended_ms = self._now_ms
                     self._look_at_dependents(True, task.job_id)
         for task in self._affected.values():
-            if self._cannot_run(task):
+            if self._cannot_run(task) and not self._waits_for_retries(task):
                 if task.state is not TaskState.CANCELLED:
                     raise Broken(
                         "DependenciesHold", f"t{task.id} is {task.state.name}, but a dependency has failed"
@@ -480,8 +491,11 @@ class Books:
             for command, _ in answered
         )
         limited = task.job_id is not None and self._jobs[task.job_id].limited
-        if not asked and not limited and not self._cannot_run(task):
+        if not asked and not limited and not self._cannot_run(task) and not self._waits_for_retries(task):
             raise Broken("DependenciesHold", f"t{task.id} was cancelled without a reason")
+
+    def _waits_for_retries(self, task: _Task) -> bool:
+        return any(one.job and self._jobs[one.target].retries for one in task.after)
 
     def _cannot_run(self, task: _Task) -> bool:
         return any(
@@ -495,7 +509,9 @@ class Books:
 
     def _has_succeeded(self, one: Dependency) -> bool:
         if one.job:
-            return self._jobs[one.target].succeeded
+            job = self._jobs[one.target]
+            tasks = (*map(self._tasks.__getitem__, job.task_ids), *job.retries)
+            return sum(task.state is TaskState.SUCCEEDED for task in tasks) == len(job.task_ids)
         return self._tasks[one.target].state is TaskState.SUCCEEDED
 
     def _is_forgotten(self, one: Dependency) -> bool:

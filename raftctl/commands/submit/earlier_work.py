@@ -4,7 +4,7 @@ import contextlib
 import re
 from collections.abc import Iterable
 
-from raftctl.cli.ids import UnknownName, named
+from raftctl.cli.ids import UnknownName, Want, named
 from raftctl.client.async_client import AsyncClient
 from raftctl.client.models import Condition, Dependency
 from raftctl.errors import UsageError
@@ -18,45 +18,63 @@ class EarlierWork:
 
     def __init__(self, client: AsyncClient) -> None:
         self._client = client
-        self._found: dict[str, list[str]] = {}
+        self._found: dict[tuple[str, Want], list[str]] = {}
 
-    async def dependencies(self, texts: Iterable[str]) -> tuple[Dependency, ...]:
+    async def dependencies(self, texts: Iterable[str], each: Iterable[str] = ()) -> tuple[Dependency, ...]:
         """Read values of ``--after``, such as ``map``, ``t1,t4:any`` (both may fail) and ``t1:any,t4`` (only t1).
 
+        Args:
+            each: values of ``--after-each``.
+
         Raises:
             UnknownName: no task or job has such a name.
         """
-        parts = [split_condition(part) for text in texts for part in re.split(r"(?<=:ok),|(?<=:any),", text)]
-        return tuple(
-            [Dependency(ident, condition) for word, condition in parts for ident in await self._ids(word)]
-        )
+        parts = [
+            split_condition(part)
+            for text in texts
+            for part in re.split(r"(?<=:ok),|(?<=:any),|(?<=:failed),", text)
+        ]
+        parts += [(word, Condition.EACH) for word in each]
+        found = []
+        for word, condition in parts:
+            # These two conditions need the job. A list of its tasks and their retries would mean something else.
+            want = Want.ORIGINAL if condition in (Condition.EACH, Condition.FAILED) else Want.CURRENT
+            found += [Dependency(ident, condition) for ident in await self._ids(word, want)]
+        return tuple(found)
 
-    async def files(self, text: str) -> list[str]:
+    async def files(self, text: str, after: Iterable[Dependency]) -> list[str]:
         """Return the `Submission.inputs` for ``map:*.csv``, or for ``map``, which means all files of these tasks.
 
+        Args:
+            after: the dependencies of the submission.
+
         Raises:
             UnknownName: no task or job has such a name.
         """
+        partners = {one.id for one in after if one.condition is Condition.EACH}
         # A name can contain colons, too. So try the text before each colon, and the whole text.
         first, *others = [found.start() for found in re.finditer(r":|\Z", text)]
         for end in (first, *others):
             with contextlib.suppress(UnknownName):
-                return [ident + text[end:] for ident in await self._ids(text[:end])]
+                ids = await self._ids(text[:end], Want.ORIGINAL) if partners else []
+                if partners.isdisjoint(ids):
+                    ids = await self._ids(text[:end], Want.CURRENT)
+                return [ident + text[end:] for ident in ids]
         raise UnknownName(text[:first])
 
-    async def _ids(self, word: str) -> list[str]:
-        if word not in self._found:
-            self._found[word] = await named(self._client, [word])
-        return self._found[word]
+    async def _ids(self, word: str, want: Want) -> list[str]:
+        if (word, want) not in self._found:
+            self._found[word, want] = await named(self._client, [word], want)
+        return self._found[word, want]
 
 
 def split_condition(text: str) -> tuple[str, Condition]:
-    """Separate ``:ok`` or ``:any`` from the tasks that a dependency names."""
+    """Separate ``:ok``, ``:any`` or ``:failed`` from the tasks that a dependency names."""
     word, colon, condition = text.rpartition(":")
-    if colon and condition in ("ok", "any"):
+    if colon and condition in ("ok", "any", "failed"):
         return word, Condition(condition)
     if re.fullmatch(r"[tj]\d+|last", word):  # otherwise, the colon can be part of a name
         raise UsageError(
-            f"{text}: the condition of a dependency is ok or any, not {condition!r}", f"{word}:any"
+            f"{text}: the condition of a dependency is ok, any or failed, not {condition!r}", f"{word}:any"
         )
     return text, Condition.OK

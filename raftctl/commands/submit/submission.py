@@ -62,7 +62,7 @@ async def new_submission(
         gpus=options.gpus,
         limits=limits(options.limit or ()),
         grace_ms=grace_ms(options.grace),
-        after=await earlier.dependencies(options.after or ()),
+        after=await earlier.dependencies(options.after or (), options.after_each or ()),
         array=array_for(asked, options, args),
         request_id=options.request_id or new_request_id(),
         outputs=tuple(options.outputs or ()),

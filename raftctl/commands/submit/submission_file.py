@@ -53,6 +53,7 @@ class _Written(Struct):
     grace: str = ""
     mem: str | int = ""
     after: tuple[_Word, ...] = ()
+    after_each: tuple[str, ...] = ()
     array: str | int | list[str | int] | None = None
     each: (
         Annotated[list[Any], Meta(min_length=1)] | dict[str, Annotated[list[Any], Meta(min_length=1)]] | None
@@ -179,12 +180,13 @@ async def _task(document: Any, positions: Mapping[str, int], earlier: EarlierWor
             )
         else:
             others.append(text)
+    after = await earlier.dependencies(others, written.after_each)
     for text in plain.inputs:
         word, colon, pattern = text.partition(":")
         if word in positions:
             inputs.append(f"#{positions[word]}{colon}{pattern}")
         else:
-            inputs += [text] if text.startswith("#") else await earlier.files(text)
+            inputs += [text] if text.startswith("#") else await earlier.files(text, after)
     submission = replace(
         plain,
         args=tuple(map(_text, written.args)),
@@ -197,7 +199,7 @@ async def _task(document: Any, positions: Mapping[str, int], earlier: EarlierWor
         delay_ms=duration_ms(written.delay),
         grace_ms=grace_ms(written.grace),
         mem=str(written.mem),
-        after=await earlier.dependencies(others),
+        after=after,
         inputs=tuple(inputs),
         array=_array(written),
         request_id=written.request_id,

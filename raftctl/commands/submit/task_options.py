@@ -43,7 +43,14 @@ class TaskOptions(Record, kw_only=True):
         _option(
             "--after",
             "TASK[:any]",
-            "Start when these have succeeded (t1,t4 or j2, a name, last); with :any, when they have ended.",
+            "Start when these have succeeded (t1,t4 or j2, a name, last); with :any, when they have ended; with "
+            ":failed, if they have not succeeded.",
+        ),
+    ] = None
+    after_each: Annotated[
+        list[str] | None,
+        _option(
+            "--after-each", "JOB", "Each task waits only for the task of this array with the same index."
         ),
     ] = None
     retries: Annotated[int, _option("--retries", "N", "Run the task again if it fails, up to N times.")] = 0

@@ -198,6 +198,8 @@ async def retry(
     Each task becomes a new task. The tasks of a job become one new job, with the same array indexes. They get the same
     input files and environment as before. If you have changed a file that you sent with --in, submit again instead.
 
+    Your tasks that were cancelled because of the failure come back, too. Their names then mean the new tasks.
+
     Examples:
       raftctl retry j1 --failed && raftctl wait last
     """
@@ -209,16 +211,31 @@ async def retry(
     try:
         for ident in chosen:
             accepted[ident] = await client.retry(ident, failed_only=failed)
+            if note := accepted[ident].note:
+                output.say(asked, f"note: {note}")
     finally:
         if accepted:  # also after an error or Ctrl-C, so that the user does not submit these tasks twice
             output.emit(
                 asked,
                 output.one_or_all(
-                    [views.data.accepted(new) | {"retry_of": old} for old, new in accepted.items()]
+                    [
+                        views.data.accepted(new) | {"retry_of": old, "revived": list(new.revived)}
+                        for old, new in accepted.items()
+                    ]
                 ),
-                [new.job_id or new.task_id for new in accepted.values()],
-                lambda: "\n".join(f"{submitted_text(new)}; {old} again" for old, new in accepted.items()),
+                [ident for new in accepted.values() for ident in (new.job_id or new.task_id, *new.revived)],
+                lambda: "\n".join(_retried_text(old, new) for old, new in accepted.items()),
             )
+
+
+def _retried_text(old: str, new: Accepted) -> str:
+    text = f"{submitted_text(new)}; {old} again"
+    if not new.revived:
+        return text
+    first, *others = new.revived
+    return (
+        f"{text}\nsubmitted {first}{f'-{others[-1]}' if others else ''}; what was cancelled because of {old}"
+    )
 
 
 @app.command()

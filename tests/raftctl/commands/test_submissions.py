@@ -130,7 +130,7 @@ def test_a_graph_names_its_own_tasks_and_others(tmp_path: Path) -> None:
         ('{"kind": "noop", "retries": true}', "key retries: expected int, got bool"),
         ('{"kind": "noop", "env": []}', "key env: expected object, got array"),
         ('{"kind": "noop", "delay": "soon"}', "submission 1: 'soon' is not a duration"),
-        ('{"kind": "noop", "after": ["t1:maybe"]}', "ok or any"),
+        ('{"kind": "noop", "after": ["t1:maybe"]}', "ok, any or failed"),
         ('{"kind": "noop", "array": "9-0"}', "is not a list of indexes"),
         ('{"tasks": []}', "key tasks: expected array of length >= 1"),
         ('{"tasks": [{"kind": "noop"}], "job": 1}', "work.json: unknown key 'job'"),

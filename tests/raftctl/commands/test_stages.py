@@ -1,0 +1,64 @@
+"""Three samples through three stages, with stand-ins for the programs."""
+
+import io
+import json
+import sys
+from pathlib import Path
+
+import pytest
+
+from raftd.errors import ExitCode
+from raftd.pb import scheduler_pb2 as pb
+from tests.raftctl.commands.conftest import Shell
+from tests.raftctl.harness.cluster import Cluster
+
+
+@pytest.fixture(autouse=True)
+def _empty_surroundings(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setattr(sys, "stdin", io.TextIOWrapper(io.BytesIO()))
+
+
+def stage(shell: Shell, name: str, *options: str) -> None:
+    ran = shell("run", "-d", "--name", name, "--each", "s=a,b,c", "--out", "*", *options, "tool", "{s}")
+    assert ran.code == 0, ran.err
+
+
+def test_one_retry_completes_the_sample_that_failed_in_the_first_stage(
+    shell: Shell, cluster: Cluster
+) -> None:
+    stage(shell, "map")
+    stage(shell, "sort", "--after-each", "map", "--in", "map:{s}.out")
+    stage(shell, "count", "--after-each", "sort", "--in", "sort")
+    shell("run", "-d", "--after", "count:failed", "alarm")
+    cluster.end("t2", pb.TASK_STATE_FAILED)
+    for number, sample in zip((1, 4, 7, 3, 6, 9), "aaaccc", strict=True):
+        cluster.end(f"t{number}", files={f"{sample}.out": b"x"})
+    cluster.end("t10")
+    assert shell("wait", "count").code == ExitCode.TASK_FAILED
+
+    assert shell("retry", "t2", "-q").out.split() == ["t11", "t12", "t13"]
+    for task_id in ("t11", "t12", "t13"):
+        cluster.end(task_id, files={"b.out": b"x"})
+    assert [task["task_id"] for task in shell("wait", "count", "-o", "json").value] == ["t7", "t13", "t9"]
+    assert shell("wait", "map", "sort", "count").code == 0
+
+    stage(shell, "later", "--after-each", "count", "--in", "count:{s}.out")
+    assert [list(cluster.tasks[f"t{number}"].inputs) for number in (14, 15)] == [["t7:a.out"], ["t13:b.out"]]
+
+
+def test_a_file_has_the_same_dependencies_and_retry_names_what_comes_back(
+    shell: Shell, cluster: Cluster
+) -> None:
+    stage(shell, "map")
+    Path("next.json").write_text(
+        json.dumps({"kind": "noop", "each": {"s": ["a", "b"]}, "after_each": ["map"]})
+    )
+    ran = shell("submit", "--file", "next.json")
+    assert (ran.code, len(cluster.tasks)) == (ExitCode.USAGE, 3)
+    assert "j1 has 3 tasks" in ran.err
+    Path("next.json").write_text(json.dumps({"kind": "noop", "array": "0-2", "after_each": ["map"]}))
+    assert shell("submit", "--file", "next.json").code == 0
+    for task_id in ("t1", "t2"):
+        cluster.end(task_id, pb.TASK_STATE_FAILED)
+    assert "t9-t10" in shell("retry", "map", "--failed").out
