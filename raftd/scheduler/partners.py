@@ -77,13 +77,19 @@ def _partners(state: State, job_id: int, array: ArraySpec, owner: str) -> list[i
         return Refused(
             "invalid_request", f"--after-each needs an array, and j{job_id} is a graph", "--after instead"
         )
-    if job.total != array.size:
+    task_ids: Sequence[int] = job.task_ids
+    if (
+        array.partial and job.total <= state.settings.max_array
+    ):  # --resume has left out the tasks that are done
+        indexes = set(array.indexes)
+        task_ids = [one.id for one in state.tasks.summaries(job.task_ids) if one.array_index in indexes]
+    if len(task_ids) != array.size:
         message = (
             f"--after-each needs the same length: j{job_id} has {job.total} tasks, this one {array.size}"
         )
         return Refused("invalid_request", message, _SAME_TASKS)
     found = []
-    for task_id, index in zip(job.task_ids, array.indexes, strict=True):
+    for task_id, index in zip(task_ids, array.indexes, strict=True):
         partner = state.in_place_of(task_id)
         if partner is None:
             message = f"--after-each needs the records of all tasks of j{job_id}, and t{task_id} or its retry has none"

@@ -126,6 +126,11 @@ def test_arrays_that_do_not_match_are_refused(array: ArraySpec | None, after: De
     world.add(each(1), array=ArraySpec.each({"other": "xyz"}))
 
 
+def test_rows_and_the_missing_part_of_an_array_find_their_partners(world: Pipeline) -> None:
+    world.add(array=ArraySpec.each({"sample": "abc", "reads": "xyz"}, zipped=("sample", "reads")))
+    assert world.task(world.add(each(1), array=SAMPLES.only([2]))).after == (Dependency(3),)
+
+
 def test_a_refusal_does_not_show_the_values_of_another_owner(world: Pipeline) -> None:
     world.add(array=ArraySpec.each({"key": ["secret"]}), owner="ada")
     assert "secret" not in world.why(world.command(each(1), array=ArraySpec.each({"key": "x"}), owner="bob"))
