@@ -3,8 +3,11 @@
 from __future__ import annotations
 
 import os
+import re
 import resource
-from itertools import islice
+from contextlib import suppress
+from pathlib import Path
+from tempfile import TemporaryDirectory
 from typing import NamedTuple
 
 _LIMITS = {
@@ -13,6 +16,12 @@ _LIMITS = {
     # Slots use RLIMIT_RTTIME themselves.
     if name.startswith("RLIMIT_") and name != "RLIMIT_RTTIME"
 }
+
+_STATUS = "/proc/self/status"  # only Linux has it
+_UMASK = re.compile(rb"^Umask:\s*(\d+)", re.MULTILINE)
+
+_open_status: dict[int, int] = {}
+"""The descriptor of `_STATUS`, which each call of a function reads. By process id: a fork must open its own file."""
 
 
 class ProcessLimits(NamedTuple):
@@ -32,20 +41,34 @@ def process_limits() -> ProcessLimits:
     return ProcessLimits(_umask(), {name: resource.getrlimit(number) for name, number in _LIMITS.items()})
 
 
-class _Latest:
-    """The umask that was found last."""
-
-    umask = 0o077
-
-
 def _umask() -> int:
-    """Return the umask. ``os.umask`` returns it only if it sets another one, so set the latest, and then the found one.
+    """Return the umask without changing it.
 
-    Usually they are equal, and nothing changes. Reading ``/proc/self/status`` instead would release the interpreter's
-    lock three times for each call of a function, and a loop of ``submit`` would need half as much CPU time again.
+    ``os.umask`` returns it, too, but sets a new one. Until the old one is set again, other threads would create files
+    with wrong permissions.
     """
-    masks = [_Latest.umask]
-    # The second step gets the result of the first. No Python code runs between them, and so no other Python thread.
-    masks.extend(map(os.umask, islice(masks, 2)))
-    _Latest.umask = masks[1]
-    return masks[1]
+    pid = os.getpid()
+    if (status := _open_status.get(pid)) is not None and (umask := _umask_in(status)) is not None:
+        return umask
+    with suppress(FileNotFoundError):
+        # Do not close the earlier descriptor: the program has closed it, and its number may belong to another file now.
+        status = os.open(_STATUS, os.O_RDONLY)
+        if (umask := _umask_in(status)) is not None:
+            _open_status[pid] = status
+            return umask
+        os.close(status)
+    with TemporaryDirectory(prefix="raftctl-") as directory:
+        new = os.open(Path(directory, "file"), os.O_CREAT | os.O_WRONLY, 0o777)
+        try:
+            return 0o777 & ~os.fstat(new).st_mode
+        finally:
+            os.close(new)
+
+
+def _umask_in(status: int) -> int | None:
+    """Return the umask in an open file; None if it has none, or was closed."""
+    try:
+        found = _UMASK.search(os.pread(status, 4096, 0))
+    except OSError:
+        return None
+    return None if found is None else int(found[1], 8)

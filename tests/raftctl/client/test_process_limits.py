@@ -4,10 +4,13 @@ from __future__ import annotations
 
 import os
 import resource
+import subprocess
+import sys
 from collections.abc import Iterator
 
 import pytest
 
+from raftctl.client.program import process_limits as module
 from raftctl.client.program.process_limits import process_limits
 
 
@@ -33,8 +36,32 @@ def test_changes_are_noticed() -> None:
         resource.setrlimit(resource.RLIMIT_CORE, (soft, hard))
 
 
-def test_finding_the_umask_does_not_change_it() -> None:
-    process_limits()
+def test_the_umask_is_found_without_the_files_of_linux(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(module, "_STATUS", "/nowhere")
+    monkeypatch.setattr(module, "_open_status", {})
     os.umask(0o026)
     assert process_limits().umask == 0o026
-    assert os.umask(0o022) == 0o026
+
+
+def test_the_umask_is_never_set_and_is_found_in_a_fork_and_after_files_were_closed() -> None:
+    program = """
+import os
+from raftctl.client.program.process_limits import process_limits
+set_umask, os.umask = os.umask, None  # other threads would create files with the wrong one
+def show(umask):
+    set_umask(umask)
+    print(oct(process_limits().umask), flush=True)
+show(0o021)
+if not os.fork():
+    show(0o023)
+    os._exit(0)
+os.wait()
+os.closerange(3, 100)
+show(0o024)
+os.closerange(3, 100)
+other = os.open(os.devnull, os.O_RDONLY)
+show(0o025)
+os.close(other)
+"""
+    shown = subprocess.check_output([sys.executable, "-c", program], text=True)
+    assert shown.split() == ["0o21", "0o23", "0o24", "0o25"]
