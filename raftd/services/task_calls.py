@@ -330,14 +330,16 @@ class SchedulerService(AttemptCalls, SchedulerServicer):
                     if is_last:
                         kept = tuple(change for change in page.changes if change.index <= last_index)
                         page = replace(page, changes=kept)
+                    has_sent = False
                     for response in self._watchers.responses(page, watched, self._member.state.dates):
+                        has_sent = True
                         yield response
                     if is_last:
                         return
-                    if has_more:
+                    if has_more or last_index:
                         # A watch that starts at an old index has many pages. They must not delay other calls.
                         await asyncio.sleep(0)
-                    elif page.changes or page.gap:
+                    elif has_sent:
                         await self._watchers.pause()
                     else:
                         next_index = max(next_index, await follower.changed())

@@ -593,6 +593,27 @@ def test_a_change_wakes_only_the_clients_that_wait_for_it(tmp_path: Path) -> Non
     run(scenario())
 
 
+def test_a_watch_pauses_only_after_a_message(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Otherwise the changes of other tasks delay those that it waits for, and can push them out of the history."""
+    monkeypatch.setattr(watchers, "PAUSE_S", 3600)
+    monkeypatch.setattr(watchers, "MAX_PAUSE_S", 3600)
+
+    async def scenario() -> None:
+        async with served_cluster(tmp_path, 1) as served:
+            leader, executor = await ready(served)
+            await executor.detach()
+            await submit(leader, a_task("other"))
+            request = pb.WatchRequest(task_ids=["t2"], from_index=1)
+            watch = leader.stub.Watch(request, timeout=10)
+            await watch.read()
+            await submit(leader, a_task("awaited"))
+            (response,) = await changes_of(watch, 1)
+            assert response.changes[0].task.task_id == "t2"
+            watch.cancel()
+
+    run(scenario())
+
+
 def test_a_change_is_encoded_once_for_all_who_watch(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     encoded: list[Changed] = []
 
