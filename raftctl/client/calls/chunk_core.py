@@ -10,6 +10,7 @@ Slow calls are often neighbours in the input. So calls are dealt to `WIDTH` chun
 from __future__ import annotations
 
 import math
+import sys
 from collections import deque
 from collections.abc import Sequence
 from typing import Generic, TypeVar
@@ -44,7 +45,8 @@ class ChunkCore(Generic[C]):
         self.is_complete = False
         self.due_s = math.inf
         self._is_fixed = size is not None
-        self._size = size or 1
+        self._size = self._best_size = size or 1
+        self._max_size = sys.maxsize  # twice what a chunk could run, for example because of large results
         self._max_open = max_open
         self._width = 1 if self._is_fixed else min(WIDTH, max_open)
         self._window = max_open if self._is_fixed else self._width
@@ -99,8 +101,10 @@ class ChunkCore(Generic[C]):
         self.waiting.extendleft(reversed(rest))
         if not self._is_fixed:
             self._call_s.append(max(took_s / ran_count, CHUNK_S / MAX_SIZE))
-            self._size = max(1, int(CHUNK_S / min(self._call_s)))
-            if self._size > 1:
+            self._best_size = max(1, int(CHUNK_S / min(self._call_s)))
+            if self._best_size > 1:
                 # Let the first calls end. Otherwise, some slots would get two chunks while others soon have none.
                 self._window = 1 if self._is_measuring and self._open else min(WINDOW, self._max_open)
+        self._max_size = 2 * ran_count if rest else max(self._max_size, 2 * ran_count)
+        self._size = min(self._best_size, self._max_size)
         self._is_measuring &= self._open > 0

@@ -124,3 +124,19 @@ def test_the_calls_of_a_chunk_that_has_crashed_go_out_singly(size: int | None) -
     assert len(chunk) > 1
     core.on_ended(0, 0.0, chunk)
     assert core.take(HOLD_S, is_reached=True) == [[call] for call in chunk]
+
+
+@pytest.mark.parametrize("size", [None, 1000])
+def test_calls_with_large_results_are_not_sent_again_and_again(size: int | None) -> None:
+    """A chunk stops when its results are large: here after it has run 4 of the calls below 5,000."""
+    core = core_with(20_000, size)
+    sent: list[list[int]] = []
+    while chunks := core.take(0.0, is_reached=True):
+        for chunk in chunks:
+            large = [position for position, call in enumerate(chunk) if call < 5000]
+            ran_count = large[3] + 1 if len(large) > 3 else len(chunk)
+            core.on_ended(ran_count, QUICK_S, chunk[ran_count:])
+        sent += chunks
+    assert not core.waiting
+    assert sum(map(len, sent)) < 3 * 20_000
+    assert len(sent) < 2 * 5000 / 4, "chunks grow again"
