@@ -212,7 +212,7 @@ class Member:
             leader_reads=WireCalls(wire, self.store_id),
         )
         self.parts = RealMember(
-            config=Settings(Path(self.name), tick_ms=1_000),  # so that no peer counts as silent
+            config=Settings(Path(self.name), slots=1, tick_ms=1_000),  # so that no peer counts as silent
             local=simulated_node(CLUSTER_ID, self.store_id, self.name),
             node=self.node,
             applier=self.applier,

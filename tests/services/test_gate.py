@@ -28,6 +28,12 @@ async def error_code(call: Awaitable[object]) -> str:
     return (await failure_of(call))[1]["raftd-error"]
 
 
+async def read_all(call: Any) -> None:
+    """Read a stream to its end. Its status arrives only after all of its messages."""
+    while await call.read():
+        pass
+
+
 def submission(request_id: str) -> pb.SubmitRequest:
     return pb.SubmitRequest(submissions=[pb.Submission(kind="noop", request_id=request_id)])
 
@@ -85,7 +91,7 @@ def test_a_follower_that_has_missed_the_withdrawal_changes_nothing(tmp_path: Pat
                 served.cluster.wire.heal()
                 assert await error_code(stub.Get(pb.GetRequest(task_id="t1"))) == "unauthenticated"
                 assert await error_code(stream.read()) == "unauthenticated", "an idle stream ends, too"
-                assert await watch.code() is grpc.StatusCode.UNAUTHENTICATED
+                assert await error_code(read_all(watch)) == "unauthenticated"
             assert len(leader.member.state.tasks) == 1
 
     run(scenario())

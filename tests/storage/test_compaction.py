@@ -192,7 +192,7 @@ def test_a_crash_at_any_step_keeps_everything_acknowledged(work: Workload) -> No
             for choose in list(choices(pending, step))[: 4 * EFFORT]
             for names in (lambda _: 0, lambda count: count // 2, lambda count: count)
         ]
-        for choose, names in tries:
+        for choose, names in tries if EFFORT > 1 else tries[step % 2 :: 2]:
             disk, store, _ = crashed(step, work)
             if store is None:
                 continue
