@@ -35,6 +35,7 @@ def test_memory_and_gpus_are_shown_only_if_tasks_ask_for_them(shell: Shell, clus
 @pytest.mark.cluster(3, labels=OFFERS)
 def test_the_note_for_a_task_that_is_too_large_names_the_largest_node(shell: Shell) -> None:
     shell("node", "label", "n2", "mem=16G")
+    assert "1 GPU" in shell("node", "label", "n3", "gpus=3").out
     shell("node", "label", "n3", "gpus=0,1,2")
     said = shell("submit", "noop", "--mem", "32G").err
     assert "it needs 32G of memory; the largest node, n2, has 16G" in said
