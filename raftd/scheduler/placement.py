@@ -15,13 +15,12 @@ from collections import Counter
 from collections.abc import Iterable, Iterator, Mapping
 from collections.abc import Set as AbstractSet
 from dataclasses import dataclass
-from functools import cached_property
 from heapq import heappop, heappush, merge
 
 from msgspec.structs import replace
 
 from raftd.scheduler.indexes import TaskClass, load_of
-from raftd.scheduler.model import Needs, Node, Placement, Task
+from raftd.scheduler.model import Needs, Node, Placement, Task, TaskSpec
 from raftd.scheduler.room import Room, can_run, room_of, waiting_among
 from raftd.scheduler.state import State
 
@@ -29,7 +28,6 @@ Place = tuple[str, int, int, tuple[int, ...]]
 """Node name, incarnation, slot and extra slots, in the order of the fields of Occupy."""
 
 _NO_NEEDS = Needs()
-_MEMORY = ""  # no limit has this name
 
 
 @dataclass(frozen=True, slots=True)
@@ -168,12 +166,10 @@ class Ranking:
         self._kept_slots: dict[str, int] = {}
         self._rooms: dict[str, Room] = {}
         self._more_limited: Counter[str] = Counter()
-        self._new_shares: set[tuple[str, str]] = set()
         self._without_room, self._without_hold = _Failures(), _Failures()
         for task, name in placing:
             if task.spec.needs is not None and name in state.nodes:
                 self._use(name, task.spec.needs)
-                self._new_shares.update(_shares(task.spec.owner, task.spec.needs))
 
     def take(
         self, wanted: TaskClass, avoided: AbstractSet[str] = frozenset(), most_nodes: float = math.inf
@@ -195,7 +191,6 @@ class Ranking:
         self.touched.append(name)
         if wanted.needs is not None:
             self._use(name, wanted.needs)
-            self._new_shares.update(_shares(wanted.owner, wanted.needs))
         return name, self._state.nodes[name].incarnation, slots[0], tuple(slots[1:])
 
     def hold(self, wanted: TaskClass, task_id: int) -> Held | None:
@@ -205,9 +200,9 @@ class Ranking:
         one. Later tasks get only what the node has beyond the needs of this task. So the node frees more of what
         it needs with each task that ends there, until it can start.
 
-        So that few resources are idle, a plan does this for only one task of each sort (``_sort``), and not for a task
-        that no node could ever run. It does not do it if the task needs what a waiting task has (``Node.waiting``):
-        that one ends only after its children, which may need what is kept.
+        So that few resources are idle, a plan does this for only one task of each sort (``sort_of``), and not for a
+        task that no node could ever run. It does not do it if the task needs what a waiting task has
+        (``Node.waiting``): that one ends only after its children, which may need what is kept.
 
         Returns:
             What is kept; None if nothing is.
@@ -216,7 +211,7 @@ class Ranking:
         is_at_limit = self.is_at_limit(wanted)
         if is_at_limit and len(needs.limits) == 1:
             return None  # it gets the next turn of its limit anyway
-        sort = "limits" if is_at_limit else _sort(wanted)
+        sort = "limits" if is_at_limit else sort_of(wanted)
         if sort in self.held or wanted in self._without_hold or self._waiting_tasks_fill_a_limit(needs):
             return None
         fitting = [
@@ -246,28 +241,19 @@ class Ranking:
         limits, more = self._state.indexes.limits, self._more_limited
         return [name for name, most in needs.limits if len(limits[name].running) + more[name] >= most]
 
-    def is_shut_out(self, wanted: TaskClass) -> bool:
-        """Return whether a task without room lacks a limit or memory of which its owner has nothing.
+    def lack(self, wanted: TaskClass) -> str:
+        """Return what a task without room waits for: the name of a limit, or else its sort."""
+        return min(self._reached_limits(wanted.needs or _NO_NEEDS), default=sort_of(wanted))
 
-        Turns go by slots. So if its owner occupies many, other owners could take this limit or memory for ever.
-        """
-        if wanted.needs is None or wanted in self._without_hold:
-            return False
-        lacking = self._reached_limits(wanted.needs)
-        without_memory = replace(wanted, needs=Needs(milli_gpus=wanted.needs.milli_gpus))
-        if not lacking and self._best(without_memory, math.inf):
-            lacking = [_MEMORY]
-        shares = {(wanted.owner, name) for name in lacking}
-        if not shares or shares & self._new_shares or shares & self._running_shares:
-            return False
-        if not (fits := any(self._fits(node, wanted) for node in self._known(wanted))):
-            self._without_hold.add(wanted)
-        return fits
+    def has_spare_slot(self, wanted: TaskClass) -> bool:
+        """Return whether there is room for a task of this kind that needs nothing but one slot."""
+        return self._best(replace(wanted, require=(), slots=1, needs=None), math.inf) is not None
 
-    @cached_property
-    def _running_shares(self) -> set[tuple[str, str]]:
-        specs = [self._state.tasks[one].spec for node in self._state.nodes.values() for one in node.occupants]
-        return {share for spec in specs if spec.needs for share in _shares(spec.owner, spec.needs)}
+    def could_run(self, wanted: TaskClass) -> bool:
+        """Return whether a node could run a task of this class if it ran nothing else."""
+        return wanted not in self._without_hold and any(
+            self._fits(one, wanted) for one in self._known(wanted)
+        )
 
     def spare_slots(self, name: str) -> int:
         """Return how many free slots of a node are not kept for a task. It is negative if such a task lacks slots."""
@@ -375,14 +361,9 @@ class Ranking:
         return free[: max(0, node.slots_free - len({*taken, *mine}))] if node.added_slots else free
 
 
-def _shares(owner: str, needs: Needs) -> list[tuple[str, str]]:
-    """Return the owner of a task together with each of its limits, and with ``_MEMORY`` if it needs some."""
-    return [(owner, name) for name, amount in (*needs.limits, (_MEMORY, needs.memory_mib)) if amount]
-
-
-def _sort(wanted: TaskClass) -> str:
-    """Return what is hardest to get for a task that needs more than one free slot."""
+def sort_of(wanted: TaskClass | TaskSpec) -> str:
+    """Return what is hardest to get for a task, apart from its limits."""
     needs = wanted.needs or _NO_NEEDS
     if needs.milli_gpus or needs.memory_mib:
         return "GPUs" if needs.milli_gpus else "memory"
-    return "slots" if wanted.slots > 1 else "limits"
+    return "slots" if wanted.slots > 1 else "one slot"

@@ -46,7 +46,7 @@ from raftd.scheduler.model import (
 from raftd.scheduler.placement import Held, Ranking
 from raftd.scheduler.reservations import ReservableSlots
 from raftd.scheduler.state import State
-from raftd.scheduler.turns import MAX_LOOKS, LastPlan, Turns, queues_to_plan
+from raftd.scheduler.turns import MAX_LOOKS, LastPlan, Passed, Turns, queues_to_plan
 
 MAX_COMMANDS = 512
 """The maximum number of commands of one plan. The next plan continues with the rest."""
@@ -241,7 +241,7 @@ def held_now(view: PlanningView, observations: Observations, now_ms: int) -> lis
     return list(ranking.held.values())
 
 
-def _try_placements(view: PlanningView, ranking: Ranking, now_ms: int, limit: int) -> list[Command]:
+def _try_placements(view: PlanningView, ranking: Ranking, now_ms: int, limit: int) -> list[Occupy]:
     """Return the tasks that a plan would start now. Change nothing but ``ranking``."""
     trial = PlanningView(view.state, view.in_flight, None, copy(view.last))
     return _placements(trial, ranking, now_ms, limit, frozenset())
@@ -361,11 +361,11 @@ def _pending(state: State, task_ids: Iterable[int]) -> Iterator[Task]:
 
 def _placements(
     view: PlanningView, ranking: Ranking, now_ms: int, limit: int, expiring: AbstractSet[int]
-) -> list[Command]:
+) -> list[Occupy]:
     state, in_flight, reservable, last = view.state, view.in_flight, view.reservable, view.last
     if reservable is not None:
         reservable.begin_plan(state, in_flight.reserved, in_flight.stopping, ranking.excluded, now_ms)
-    commands: list[Command] = []
+    commands: list[Occupy] = []
     due = due_tasks(state, now_ms, limit + len(in_flight.tasks))
     if limit <= 0:
         return commands
@@ -375,6 +375,7 @@ def _placements(
     turns = Turns(state, queues, skipped, _pending(state, in_flight.nodes), last)
     reserving: set[TaskClass] = set()
     without_room: list[TaskClass] = []
+    passed = Passed(state, ranking)
     wasted, looks = dict.fromkeys(turns.slots.used, 0), 0
     for task, wanted in turns:
         if wasted[wanted.owner] > MAX_LOOKS:
@@ -385,8 +386,8 @@ def _placements(
             if reservation := reservable.take(wanted):
                 command = Occupy(task.id, *reservation, reserve=True)
         elif command is None:
-            if turns.largest_owners and ranking.is_shut_out(wanted):
-                turns.put_first(task)
+            if turns.largest_owners:
+                passed.add(task, wanted)
             _make_way(ranking, reservable, task, wanted, has_most=wanted.owner in turns.largest_owners)
         before, looks = looks, ranking.looks + (0 if reservable is None else reservable.looks)
         wasted[wanted.owner] += looks - before - (0 if command is None else _LOOKS_FOR_A_PLACEMENT)
@@ -403,8 +404,11 @@ def _placements(
     )
     last.number += not last.passed
     last.wasted_looks = _LOOKS_FOR_A_CLASS * len(queues) + sum(wasted.values())
-    holders = [one.task_id for one in ranking.held.values() if one.is_partial or one.task_id in last.holders]
-    last.holders = (*holders, *[task.id for task in turns.first.values()])
+    if turns.largest_owners:
+        started = _pending(state, [*in_flight.nodes, *[command.task_id for command in commands]])
+        last.holders = passed.holders(_pending(state, last.holders), {task.id: task for task in started})
+    else:
+        last.holders = [one.task_id for one in ranking.held.values() if one.is_partial]
     return commands
 
 

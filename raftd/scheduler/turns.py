@@ -7,7 +7,7 @@ come in the order of the queue.
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from collections.abc import Set as AbstractSet
 from dataclasses import dataclass, field
 from heapq import heapify, heappop, heapreplace
@@ -15,6 +15,7 @@ from itertools import chain, islice
 
 from raftd.scheduler.indexes import TaskClass, class_of, task_of
 from raftd.scheduler.model import Task, TaskSpec, TaskState
+from raftd.scheduler.placement import Ranking, sort_of
 from raftd.scheduler.state import State
 
 MAX_CLASSES = 1_000
@@ -29,9 +30,7 @@ class LastPlan:
     """What a leader remembers from one plan to the next. A new leader begins without it.
 
     Attributes:
-        holders: ids of the tasks for which a part of what they need is kept free. They come before all other tasks.
-            Otherwise each task that ends there would make its owner the next one, who would take that part. Then
-            follow the tasks of ``Turns.put_first``.
+        holders: ids of the tasks that keep their turns (``Passed``). They come before all others, in this order.
         slot_turns, gpu_turns: for the owners who wait, the number of their last turn. Without this, the owner with
             the oldest tasks would always get the only GPU of a cluster.
         number: how many plans have looked at all of their classes.
@@ -39,7 +38,7 @@ class LastPlan:
         wasted_looks: about how many classes and nodes the last plan has looked at without placing a task.
     """
 
-    holders: tuple[int, ...] = ()
+    holders: Sequence[int] = ()
     slot_turns: dict[str, int] = field(default_factory=dict)
     gpu_turns: dict[str, int] = field(default_factory=dict)
     number: int = 0
@@ -135,7 +134,6 @@ class Turns:
 
     Attributes:
         largest_owners: if several owners wait, those of them who occupy the most slots when the plan begins.
-        first: the tasks of ``put_first``.
     """
 
     def __init__(
@@ -155,7 +153,6 @@ class Turns:
         self.slots = _Owners(heads, heads, last.slot_turns)
         self.gpus = _Owners(filter(_milli_gpus, heads), heads, last.gpu_turns)
         self._holders: dict[TaskClass, None] = {}  # the task that is first in such a class now gets the turn
-        self.first: dict[object, Task] = {}
         self.largest_owners: set[str] = set()
         if len(self.slots.used) > 1:
             for task in filter(None, map(state.tasks.get, last.holders)):
@@ -176,11 +173,6 @@ class Turns:
         if milli_gpus := _milli_gpus(wanted):
             self.gpus.give(wanted.owner, milli_gpus)
         self._advance(wanted)
-
-    def put_first(self, task: Task) -> None:
-        """Let a task come first in the next plan, unless an earlier one of its owner has the same limits."""
-        key = task.spec.owner, task.spec.needs and task.spec.needs.limits
-        self.first[key] = min(self.first.get(key, task), task, key=self._state.indexes.queue_key)
 
     def _next_class(self) -> TaskClass | None:
         if len(self._heads) == 1:  # the usual case, which needs no heaps
@@ -209,6 +201,57 @@ class Turns:
                 self.slots.used[owner] += slots
             if owner in self.gpus.used:
                 self.gpus.used[owner] += milli_gpus
+
+
+class Passed:
+    """The tasks that have no room in their turn. Some of them keep this turn until they start.
+
+    A task keeps it if a part of what it needs is kept free. Otherwise each task that ends there would make its owner
+    the next one, who would take that part.
+
+    It also keeps it if its owner could have had a slot, or has got one for a later task. Otherwise the owner's other
+    tasks could for ever be the reason why other owners come first. So that shares stay fair, this holds for one task
+    of an owner for each ``Ranking.lack``, and not while an older task of this owner has that.
+    """
+
+    def __init__(self, state: State, ranking: Ranking) -> None:
+        self._state, self._ranking = state, ranking
+        self._tasks: list[tuple[Task, TaskClass, str, bool]] = []
+
+    def add(self, task: Task, wanted: TaskClass) -> None:
+        """Note a task in its turn, before anything is kept free for it."""
+        self._tasks.append((task, wanted, self._ranking.lack(wanted), self._ranking.has_spare_slot(wanted)))
+
+    def holders(self, before: Iterable[Task], started: Mapping[int, Task]) -> list[int]:
+        """Return the next ``LastPlan.holders``, from the present ones and the tasks that are being placed, by id."""
+        order, ranking = self._state.indexes.queue_key, self._ranking
+        keeping = {class_of(task.spec) for task in before if task.id not in started}
+        keeping |= {held.wanted for held in ranking.held.values() if held.is_partial}
+        latest = {task.spec.owner: task for task in started.values()}
+        oldest = None
+        first: dict[tuple[str, str], Task] = {}
+        for task, wanted, lack, had_slot in self._tasks:
+            key = wanted.owner, lack
+            if wanted not in keeping and key not in first:
+                if not had_slot and order(latest.get(wanted.owner, task)) <= order(task):
+                    continue
+                oldest = self._oldest(started) if oldest is None else oldest
+                if oldest.get(key, task.id) < task.id:
+                    continue
+            if (key not in first or order(task) < order(first[key])) and ranking.could_run(wanted):
+                first[key] = task
+        return [task.id for task in first.values()]
+
+    def _oldest(self, started: Iterable[int]) -> dict[tuple[str, str], int]:
+        """Return the oldest task that runs or starts, by its owner and by its sort and each of its limits."""
+        oldest = {}
+        running = [node.occupants for node in self._state.nodes.values()]
+        newest = max(task.id for task, *_ in self._tasks)  # later ones do not count, and they can be many
+        for task_id in sorted([one for one in chain(started, *running) if one < newest], reverse=True):
+            spec = self._state.tasks[task_id].spec
+            for name in (sort_of(spec), *dict(spec.needs.limits if spec.needs else ())):
+                oldest[spec.owner, name] = task_id
+        return oldest
 
 
 def _milli_gpus(of: TaskClass | TaskSpec) -> int:

@@ -105,6 +105,41 @@ def test_an_owner_with_many_slots_still_gets_a_limit_or_memory(mine: Needs, othe
     assert "ben" in slots_of(world)
 
 
+@pytest.mark.parametrize("wanted", [needs(gpus=1), needs(mem=4), needs(db=2)])
+def test_an_owner_who_has_half_does_not_get_the_rest_although_slots_are_free(wanted: Needs) -> None:
+    leader = Leader(world := cluster(slots=8))
+    submit(world, "anna", 4, needs=wanted)
+    submit(world, "ben", 4, needs=wanted)
+    for _ in range(4):
+        leader.place()
+        assert slots_of(world) == {"anna": 1, "ben": 1}
+        leader.end(max(running(world)), 0)
+
+
+def test_needs_give_no_slot_beyond_the_share() -> None:
+    leader = Leader(world := cluster())
+    submit(world, "anna", 3)
+    leader.place()
+    world.submit(owner="anna", needs=needs(mem=1))
+    submit(world, "ben", 4)
+    leader.place()
+    end_oldest(leader)
+    assert slots_of(world) == {"anna": 2, "ben": 2}
+
+
+def test_the_turns_for_gpus_do_not_let_later_tasks_overtake_for_ever() -> None:
+    leader = Leader(world := cluster(slots=2))
+    submit(world, "anna", 1)
+    submit(world, "ben", 9, needs=needs(gpus=2))
+    leader.place()
+    older = world.submit(owner="anna", needs=needs(mem=1))
+    submit(world, "anna", 9, needs=needs(gpus=2))
+    for _ in range(2):
+        leader.end(max(running(world)), 0)
+        leader.place()
+    assert older in running(world)
+
+
 def test_what_is_kept_for_a_large_task_stays_so_whoever_is_next() -> None:
     leader = Leader(world := cluster(slots=6))
     submit(world, "anna", 3)
