@@ -151,6 +151,7 @@ class Dashboard:
         """
         refusals: list[RaftdError] = []
         new: list[str] = []
+        revived_count = 0
         for one in await _ids(request):
             try:
                 accepted = await self._client.retry(one, failed_only=is_job(one))
@@ -161,11 +162,12 @@ class Dashboard:
             else:
                 new.append(accepted.job_id or accepted.task_id)
                 self._lists.retried[one] = new[-1]
+                revived_count += len(accepted.revived)
         if refusals and new:
             raise InvalidRequest(f"only {len(new):,} were submitted again: {refusals[0].message}")
         if refusals:
             raise refusals[0]
-        return JSONResponse({"ids": new})
+        return JSONResponse({"ids": new, "revived": revived_count})
 
     async def _change_node(self, request: Request) -> Response:
         name, action = request.path_params["name"], request.path_params["action"]

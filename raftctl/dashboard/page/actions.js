@@ -70,7 +70,10 @@ export async function cancel(ids) {
 
 /** Submit tasks and jobs again, and pass the id of the first new one to `open`. Return what to tell the user. */
 export async function retry(ids, open = () => {}) {
-  const made = (await inBatches('/retry', ids)).flatMap(answer => answer.ids)
+  const answers = await inBatches('/retry', ids)
+  const made = answers.flatMap(answer => answer.ids)
+  const revived = answers.reduce((sum, answer) => sum + answer.revived, 0)
+  const end = revived ? `, with ${tasks(revived)} that the failure had cancelled.` : '.'
   open(made[0])
-  return ids.length === 1 ? [`${ids[0]} runs again as `, link(made[0]), '.'] : [`Submitted ${tasks(made.length)} again.`]
+  return ids.length === 1 ? [`${ids[0]} runs again as `, link(made[0]), end] : [`Submitted ${tasks(made.length)} again${end}`]
 }

@@ -184,7 +184,7 @@ def test_the_list_has_all_tasks_and_groups_their_failures(cluster: Cluster) -> N
             found = (await browser.get(f"/tasks?{query}")).value
             assert ([row["number"] for row in found["tasks"]], found["more"]) == (expected, more), query
         assert (await browser.get("/failures")).value["groups"] == [{"reason": "cannot read …", "count": 2}]
-        assert (await browser.post("/retry", ["t2"])).value == {"ids": ["t6"]}
+        assert (await browser.post("/retry", ["t2"])).value == {"ids": ["t6"], "revived": 0}
         assert (await browser.get("/tasks/t2")).value["retried"] == "t6"
         assert (await browser.get("/selection?state=failed")).value["ids"] == ["t3"], "t2 would run twice"
 
