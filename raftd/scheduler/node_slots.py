@@ -141,9 +141,9 @@ class NodeSlots:
         while len(self.executing) > needed and self.executing[-1] is None and not self.reserved[-1]:
             self.executing.pop()
             self.reserved.pop()
-            self.ended_at_ms.pop()
         while len(self.executing) < needed:
             self.executing.append(None)
             self.reserved.append([])
-            self.ended_at_ms.append(0)
+        # Keep the times of removed slots: if one is added again, its next attempt must begin after the last one.
+        self.ended_at_ms += [0] * (needed - len(self.ended_at_ms))
         return len(self.executing) - self.node.slots

@@ -161,3 +161,19 @@ def test_an_entry_that_ends_a_waiting_task_does_not_start_two_others() -> None:
         OccupyNew(2, 0, "n1", 1, 1),
     )
     assert [isinstance(reply, Refused) for reply in outcome.replies] == [False, False, False, False, True]
+
+
+def test_attempts_on_an_added_slot_never_overlap_although_it_was_removed_between_them() -> None:
+    world = World(["n1"])
+    outer = world.submit()
+    world.place()
+    began_ms, runs = world.now_ms, []
+    for _ in range(2):
+        world.wait(outer)
+        inner = world.submit()
+        world.place()
+        world.now_ms += 100
+        world.end(inner, started_at_ms=began_ms)  # a late message makes the leader compute a wrong start
+        world.wait()
+        runs.append(world.task(inner).attempts[-1])
+    assert runs[0].ended_at_ms <= runs[1].started_at_ms
