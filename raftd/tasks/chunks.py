@@ -7,6 +7,7 @@ Both report how long their calls took, so that the client can choose the size of
 from __future__ import annotations
 
 import os
+import sys
 import time
 from collections.abc import Callable, Sequence
 from typing import Any
@@ -36,7 +37,8 @@ def run_chunk(
     Args:
         rows: the pickled arguments of each call.
         is_fixed: whether the user has chosen the size. Then there is no time limit, and the calls share one copy of the
-            function, as in a process pool. Otherwise each gets its own, so that results do not depend on the chunks.
+            function, as in a process pool. Otherwise results must not depend on the chunks: each call gets its own
+            copy, and the chunk stops after a call that has changed its `_surroundings`.
 
     Returns:
         For each call that ran, whether it succeeded, and its pickled result or exception. Then the seconds that they
@@ -48,7 +50,7 @@ def run_chunk(
 
     ends: list[tuple[bool, bytes]] = []
     pid, began_s, size_bytes = os.getpid(), time.monotonic(), 0
-    function = None
+    function, surroundings = None, _surroundings()
     for arguments in () if current_context().crashes else rows:
         try:
             if function is None or not is_fixed:
@@ -60,8 +62,17 @@ def run_chunk(
             hint = f"the output of this call and its chunk: raftctl logs {current_context().task_id}\n"
             ends.append((False, describe_exception(error, hint)[0]))
         size_bytes += len(ends[-1][1])
-        is_late = not is_fixed and time.monotonic() - began_s > LIMIT_S
+        is_over = not is_fixed and (time.monotonic() - began_s > LIMIT_S or _surroundings() != surroundings)
         # A child process that the function has forked must not run the other calls, too.
-        if is_late or size_bytes > RESULTS_BYTES or os.getpid() != pid:
+        if is_over or size_bytes > RESULTS_BYTES or os.getpid() != pid:
             break
     return ends, time.monotonic() - began_s
+
+
+def _surroundings() -> object:
+    """Return what a call may change, and what the interpreter restores only for the next task."""
+    try:
+        # os.environ.copy() would take several times as long as a short call.
+        return os.getcwd(), dict(getattr(os.environ, "_data", os.environ)), sys.stdout, sys.stderr
+    except OSError:  # the directory was deleted
+        return None

@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 import concurrent.futures
+import io
 import itertools
 import sys
 import threading
 from collections.abc import Iterator
 from functools import partial
+from pathlib import Path
 from typing import Any
 
 import pytest
@@ -117,6 +119,27 @@ def test_a_chunk_starts_no_call_after_its_time_and_gives_each_its_own_function(
     monkeypatch.setattr(chunks, "LIMIT_S", -1)
     assert run(is_fixed=False) == [0]
     assert run(is_fixed=True) == [0, 1, 2]
+
+
+@pytest.mark.usefixtures("slots")
+@pytest.mark.parametrize("changed", ["directory", "deleted directory", "environment", "stdout"])
+def test_no_call_inherits_the_surroundings_that_the_call_before_it_has_changed(
+    monkeypatch: pytest.MonkeyPatch, tmp_path: Path, changed: str
+) -> None:
+    def change(what: str) -> None:
+        if what.endswith("directory"):
+            monkeypatch.chdir(tmp_path)
+        if what == "deleted directory":
+            tmp_path.rmdir()
+        if what == "environment":
+            monkeypatch.setenv("CHANGED", "1")
+        if what == "stdout":
+            monkeypatch.setattr(sys, "stdout", io.StringIO())
+
+    monkeypatch.setattr(chunks, "LIMIT_S", DEADLINE_S)
+    rows = [dump_arguments((what,), by_name=False)[0] for what in ("nothing", changed, "nothing")]
+    ends, _ = chunks.run_chunk(lambda: (change, (), {}), rows, is_fixed=False)
+    assert [has_succeeded for has_succeeded, _ in ends] == [True, True]
 
 
 @pytest.mark.parametrize("how", ["timeout", "shutdown"])
