@@ -35,6 +35,11 @@ BATCH_SIZES = (1_000, 10_000)
 KILLS = 3
 MOST_GROWTH = 30
 """A burst has at most this many times as many operations as the one before it."""
+LEAST_COUNT = 1_500
+"""A burst has at least this many operations for each second that it must last.
+
+Some systems look for results only once a second. A small burst would measure this delay, and not their speed.
+"""
 
 Burst = Callable[[int], Awaitable[None]]
 
@@ -96,6 +101,7 @@ class Round:
     async def _rate(self, name: str, burst: Burst, count: int = 100) -> float:
         """Return the operations a second of the first of several growing bursts that lasts long enough."""
         await burst(count)  # some systems start their workers only with the first call
+        count = max(count, math.ceil(LEAST_COUNT * self._duration_s))
         while True:
             count_cpu = await self._cpu_meter(name)
             rate = await timing.burst(burst, count)
