@@ -11,11 +11,11 @@ import os
 import sys
 import threading
 import weakref
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Generator, Iterable, Iterator, Sequence
 from types import TracebackType
 from typing import TYPE_CHECKING, Any, ParamSpec, TypeVar
 
-from raftctl.client.calls.chunks import Chunks
+from raftctl.client.calls.chunks import Block, Chunks, each_call, each_result
 from raftctl.client.calls.driver import MAX_IN_FLIGHT, UNREACHABLE_TIMEOUT_S
 from raftctl.client.calls.futures import Future
 from raftctl.client.errors import ClientClosed, ClusterLost, RaftdError
@@ -156,14 +156,20 @@ class RaftExecutor(concurrent.futures.Executor):
         """
         if chunksize is not None and chunksize < 1:
             raise ValueError("chunksize must be >= 1.")
-        if chunksize and isinstance(further.get("buffersize"), int):
-            further["buffersize"] *= chunksize  # it counts chunks, as in a process pool
         with self._pool.caller.batch():
             # A subclass with its own `submit` must see each call, as in other executors.
             is_single = chunksize == 1 or type(self).submit is not RaftExecutor.submit
             chunks = None if is_single else self._pool.chunks(fn, chunksize)
             mapping = _Mapping(self, chunks, progress)
             try:
+                if (
+                    chunks is not None and chunksize and not progress
+                ):  # the progress line needs a future for each call
+                    blocks = chunks.blocks(zip(*iterables, strict=False), chunksize)
+                    mapping = _BlockMapping(self, chunks, is_recording=False)
+                    return each_result(mapping.kept_with(mapping.map(fn, blocks, timeout=timeout, **further)))
+                if chunksize and isinstance(further.get("buffersize"), int):
+                    further["buffersize"] *= chunksize  # it counts chunks, as in a process pool
                 results = mapping.kept_with(mapping.map(fn, *iterables, timeout=timeout, **further))
             finally:
                 if chunks is not None:
@@ -221,12 +227,26 @@ class _Mapping(concurrent.futures.Executor):
         futures, self._futures = self._futures or [], None
         return futures
 
-    def kept_with(self, results: Iterator[T]) -> Iterator[T]:
+    def kept_with(self, results: Iterator[T]) -> Generator[T]:
         """Yield the results of ``map``, and keep this object until then.
 
         With ``buffersize``, ``map`` submits calls while the caller iterates. It stops when its executor is deleted.
         """
         yield from results
+
+
+class _BlockMapping(_Mapping):
+    """Submits what `Chunks.blocks` yields."""
+
+    def submit(
+        self, fn: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs
+    ) -> concurrent.futures.Future[T]:
+        block: Any = args[0]
+        if self._chunks is None or not isinstance(block, Block):
+            return self._executor._pool.submit(fn, block, {})
+        self._executor._pool.admit(block)
+        self._chunks.add(block)
+        return block
 
 
 class _Pool:
@@ -266,7 +286,7 @@ class _Pool:
 
     def __str__(self) -> str:
         with self._changed:
-            futures = list(self._under_way)
+            futures = list(each_call(self._under_way))
         running = sum(future.running() for future in futures)
         end = ", broken" if self._broken else ", shut down" if self._shut else ""
         return f"{self._endpoints.title}: {running} running, {len(futures) - running} waiting{end}"
@@ -350,7 +370,8 @@ class _Pool:
         self._interrupted = True
         self.shut_down(cancel_futures=True)
         with self._changed:
-            running = [future.task_id for future in self._under_way if future.task_id and not future.done()]
+            calls = each_call(self._under_way)
+            running = [future.task_id for future in calls if future.task_id and not future.done()]
         tasks = list(dict.fromkeys(running))  # the calls of a chunk have the same task
         if running and not self._client_id:
             log.warning(

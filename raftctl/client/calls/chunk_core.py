@@ -86,6 +86,10 @@ class ChunkCore(Generic[C]):
             self._open += count
         return chunks
 
+    def on_sent(self) -> None:
+        """Count a chunk that did not come from `take`. Call `on_ended` for it, too."""
+        self._open += 1
+
     def on_ended(self, ran_count: int, took_s: float, rest: Sequence[C] = ()) -> None:
         """Handle the end of a task. If it reports on none of its calls, the rest goes out singly.
 

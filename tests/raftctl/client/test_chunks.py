@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import concurrent.futures
+import gc
 import io
 import itertools
 import sys
@@ -90,6 +91,17 @@ def test_each_call_of_a_chunk_has_its_own_result_or_exception(executor: RaftExec
         with pytest.raises(kind) as raised:
             next(results)
         assert cause in str(raised.value.__cause__)
+
+
+def test_a_chunk_of_a_chosen_size_needs_no_future_for_each_call(executor: RaftExecutor) -> None:
+    def count_futures() -> int:
+        return sum(issubclass(type(one), concurrent.futures.Future) for one in gc.get_objects())
+
+    before = count_futures()
+    results = executor.map(note, range(1000), chunksize=500)
+    assert count_futures() - before < 100
+    gate.set()
+    assert list(results) == list(range(1000))
 
 
 def test_futures_and_large_values_can_be_arguments(executor: RaftExecutor) -> None:
