@@ -41,6 +41,9 @@ LONGEST_PAUSE_S = 2.0
 OVERLOADED_PAUSE_S = 1.0  # about how long to send nothing after an overloaded leader has refused something
 IN_FLIGHT_BYTES = 4 * 1024**3  # with this many bytes in the cluster, further calls wait in this process
 WAIT_FOR_COUNT = 10_000  # one message can ask for the results of this many tasks
+LINGER_PER_CALL_S = 0.0001  # less than the cluster needs for a call, so it does not run out of work
+LONGEST_LINGER_S = 0.05
+TIMER_PRECISION_S = 0.001  # a shorter wait is left out, and a timer may be this much too early
 
 
 class Stage(IntEnum):
@@ -233,6 +236,8 @@ class CallCore:
         self._pause = GrowingPause(FIRST_PAUSE_S, LONGEST_PAUSE_S)
         self._send_calls_at_s = 0.0  # the queue was full: send no calls before this time
         self._send_at_s = 0.0  # the leader was overloaded: send nothing before this time
+        self._linger_from_s = -math.inf  # when the last calls were sent, if all fitted into the message
+        self._linger_until_s = -math.inf  # the time of the last `Wake` for lingering calls
         self._actions: list[Action] = []
 
     # --- questions ----------------------------------------------------------------------------------------------------
@@ -351,10 +356,30 @@ class CallCore:
             # that are submitted one by one cost little more than one task.
             if not self._asked:
                 self._asked = self._send(1, self._requests)
-            if now_s >= self._send_calls_at_s:
-                calls = self._send(0, self._stored, self._calls)
-                self._sent.update((call.request_id, call) for call in calls)
+            if (self._calls or self._stored) and now_s >= self._send_calls_at_s and not self._linger(now_s):
+                self._send_calls(now_s)
         return self._take_actions()
+
+    def _linger(self, now_s: float) -> bool:
+        """Return whether the queued calls wait for further ones. If so, make sure that a `Wake` ends the wait.
+
+        Each message becomes an entry of the log, which costs as much as several calls. So the more calls the cluster
+        already has, the longer is the time between two messages.
+        """
+        until_s = self._linger_from_s + min(self._in_cluster_count * LINGER_PER_CALL_S, LONGEST_LINGER_S)
+        soon_s = now_s + TIMER_PRECISION_S
+        if until_s <= soon_s:
+            return False
+        if self._linger_until_s <= soon_s:
+            self._linger_until_s = until_s
+            self._do(Wake(until_s))
+        return True
+
+    def _send_calls(self, now_s: float) -> None:
+        if calls := self._send(0, self._stored, self._calls):
+            self._sent.update((call.request_id, call) for call in calls)
+            has_more = (self._calls or self._stored) and not self._is_full
+            self._linger_from_s = -math.inf if has_more else now_s
 
     def _send(self, number: int, *queues: deque[Submitted]) -> list[Submitted]:
         """Send as many calls or requests as fit into one message with this number. Return them.

@@ -13,6 +13,7 @@ from hypothesis import strategies as st
 from raftctl.client import errors
 from raftctl.client.calls.core import (
     FIRST_PAUSE_S,
+    LONGEST_LINGER_S,
     OVERLOADED_PAUSE_S,
     Action,
     Answer,
@@ -26,6 +27,7 @@ from raftctl.client.calls.core import (
     Send,
     Stage,
     Store,
+    Wake,
 )
 from raftctl.client.calls.futures import Future
 from raftctl.client.calls.requests import BATCH_BYTES
@@ -215,6 +217,54 @@ def test_large_calls_do_not_share_a_message() -> None:
     calls = [world.call(payload=bytes(BATCH_BYTES // 2)) for _ in range(3)]
     world.connect()
     assert world.take_sent() == [[call.request_id] for call in calls]
+
+
+def busy_world() -> World:
+    """Return a client that has just sent a thousand calls."""
+    world = World(max_in_flight=10_000)
+    for _ in range(1_000):
+        world.call()
+    world.connect()
+    assert sum(map(len, world.take_sent())) == 1_000, "full messages do not wait"
+    return world
+
+
+def test_the_first_calls_of_a_burst_are_sent_at_once() -> None:
+    world = World(max_in_flight=10_000)
+    world.connect()
+    for _ in range(10):
+        call = world.call()
+        world.send()
+        assert world.take_sent() == [[call.request_id]]
+
+
+def test_calls_wait_for_each_other_while_the_cluster_has_many() -> None:
+    world = busy_world()
+    for early_s in (0, 0.0005, 0):  # a timer can be a little too early
+        calls = []
+        for _ in range(3):
+            calls.append(world.call())
+            world.send()
+        calls[0].future.cancel()
+        world.take(world.core.cancel(calls[0].future))
+        assert world.take_sent() == []
+        assert world.take_done() == [Wake(world.now_s + LONGEST_LINGER_S)]
+        world.now_s += LONGEST_LINGER_S - early_s
+        world.send()
+        assert world.take_sent() == [[call.request_id for call in calls[1:]]]
+
+
+def test_a_call_does_not_wait_after_a_pause_or_when_the_others_have_ended() -> None:
+    world = busy_world()
+    world.now_s += LONGEST_LINGER_S
+    call = world.call()
+    world.send()
+    assert world.take_sent() == [[call.request_id]]
+    ends = [ended(one.request_id) for one in world.core.calls]
+    call = world.call()
+    world.send()
+    world.receive(pb.RunResponse(ended=ends))
+    assert world.take_sent() == [[call.request_id]]
 
 
 # --- requests ---------------------------------------------------------------------------------------------------------
