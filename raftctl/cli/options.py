@@ -240,7 +240,7 @@ def _option(*names: str, help: str, metavar: str | None = None, multiple: bool =
 
 def global_parameters() -> list[TyperOption]:
     """Return new parameters to add to a command. Their values go to `Invocation`, not to the command's function."""
-    formats = "Output format: table, wide, json or name; for task list, also csv."
+    formats = "table, wide, json or name; for task list also csv."
     return [
         _option("--cluster", "-c", metavar="NAME", help="Use this local cluster."),
         _option("--join-file", metavar="FILE", help="Use the cluster that this file belongs to."),

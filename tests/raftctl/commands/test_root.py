@@ -205,9 +205,9 @@ def test_arguments_that_look_like_options_of_submit(
     assert err.endswith(f"\ntry: raftctl {instead}\n")
 
 
-def test_the_output_of_a_program_goes_to_a_file_as_in_a_shell(capsys: pytest.CaptureFixture[str]) -> None:
+def test_a_file_after_the_output_option_gets_a_hint(capsys: pytest.CaptureFixture[str]) -> None:
     _, _, err = said(capsys, "run", "-o", "out.txt", "ls")
-    assert "\ntry: raftctl run PROGRAM > FILE, " in err
+    assert "\ntry: raftctl run --stdout FILE PROGRAM, " in err
 
 
 def test_the_cluster_is_chosen_in_the_documented_order(
