@@ -180,6 +180,7 @@ def test_a_node_is_found_after_its_address_has_changed(
     made.run("submit", "noop", "--wait")
 
 
+@pytest.mark.nightly
 def test_tasks_run_after_the_address_of_the_leader_has_changed(
     cluster: ClusterFactory, by_hand: RunByHand, tmp_path: Path
 ) -> None:

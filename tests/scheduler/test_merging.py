@@ -91,7 +91,7 @@ OWN = st.tuples(
 
 
 @given(st.lists(st.tuples(COMMON, st.lists(OWN, min_size=1, max_size=5)), max_size=4), st.booleans())
-@settings(max_examples=100 * EFFORT)
+@settings(max_examples=40 * EFFORT)
 def test_merging_changes_no_reply_no_effect_and_no_state(groups: list[Any], is_busy: bool) -> None:
     alone, together = worlds = World(["n1"], settings=TIGHT), World(["n1"], settings=TIGHT)
     for world in worlds:

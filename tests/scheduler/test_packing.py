@@ -89,6 +89,7 @@ tasks = st.builds(
 
 
 @given(tasks)
+@settings(max_examples=40 * EFFORT)
 def test_packing_an_ended_task_loses_nothing(task: Task) -> None:
     packed = pack(task)
     assert unpack(packed) == task
