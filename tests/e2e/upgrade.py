@@ -20,7 +20,7 @@ from tests.support import wait_until
 
 pytestmark = pytest.mark.timeout(900)
 
-ROLLING_FROM = "8586d17cd7232eda9effee89848be73739d28f52"
+ROLLING_FROM = "f1cb1485faf8a19e8405b552eaf032b5de284662"
 """The oldest commit whose nodes can be in one cluster with those of this version."""
 
 FUNCTIONS = """
