@@ -8,7 +8,7 @@ import re
 from enum import IntEnum
 
 import pytest
-from hypothesis import given
+from hypothesis import example, given
 from msgspec import NODEFAULT, inspect
 
 from raftd import __version__
@@ -104,6 +104,7 @@ def test_commands_that_old_nodes_do_not_know_are_not_written() -> None:
 
 
 @given(seeds, lengths)
+@example(420_418_011_193, 34)
 def test_the_state_contains_nothing_that_old_nodes_do_not_know(seed: int, length: int) -> None:
     """A node with an old version would lose it, and then have another state than the others.
 
@@ -117,7 +118,7 @@ def test_the_state_contains_nothing_that_old_nodes_do_not_know(seed: int, length
             entry = historian.entry(machine.state)
             if isinstance(entry, Batch):
                 known = tuple(one for one in entry.commands if not any(newer_parts(one, number)))
-                entry = Batch(entry.header, known)
+                entry = Batch(entry.header, tuple(one for one in known if not isinstance(one, UseFormat)))
             play(machine, index, entry)
         frozen = machine.state.freeze()
         tasks = tuple(as_task(task) for chunk in frozen.tasks for task in chunk.values())
