@@ -71,7 +71,8 @@ ROUTES: dict[type[model.Record], dict[str, str]] = {
         "changed_index output_files values": f"{STORED} packed {SEEN}",
         "spec schedule": f"{STORED} packed {SEEN}",
         "not_before_ms after": f"{STORED} {SEEN}",
-        "returns revivable replaced_by stands_in": f"{STORED} packed",
+        "returns revivable stands_in keeps_files": f"{STORED} packed",
+        "replaced_by": f"{STORED} packed {SEEN}",
         "stored": STORED,
     },
     Attempt: {
@@ -116,7 +117,7 @@ ROUTES: dict[type[model.Record], dict[str, str]] = {
 # created, and those that refer to other records.
 MOVED: dict[type[model.Record], str] = {
     Task: "id job_id state not_before_ms attempts failures crashes returns result reason finished_at_ms changed_index "
-    "after output_files stored schedule revivable replaced_by",
+    "after output_files stored schedule revivable replaced_by keeps_files",
     Attempt: "number node slot incarnation token occupied_at_ms started_at_ms ended_at_ms outcome reason stopping "
     "usage extra_slots exit_status seal gpus silent",
     Job: "id first_task_id total pending running succeeded failed cancelled forgotten stopping finished_at_ms "

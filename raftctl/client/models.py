@@ -347,6 +347,7 @@ class Task(Answer):
         needs: what it needs besides slots, or None.
         schedule: None unless it was submitted with `cron`.
         schedule_id, scheduled_at_ms: if it is a run of a schedule, that schedule and the date for which it runs.
+        replaced_by: if it has not succeeded, the retry that counts in its place.
         read: how fresh this answer is; None for the task of a `Change`.
     """
 
@@ -394,6 +395,7 @@ class Task(Answer):
     scheduled_at_ms: int | None = None
     stdout: str = ""
     stderr: str = ""
+    replaced_by: str | None = None
     read: ReadInfo | None = None
 
     @property

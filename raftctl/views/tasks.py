@@ -133,6 +133,7 @@ def detail(task: Task, now: int) -> Group:
         ("state", style.state(str(task.state))),
         ("reason", Text(printable(task.reason), style="red") if task.reason else None),
         ("note", None if note in task.reason else note),
+        ("retried as", task.replaced_by),
         ("cron", f"{task.cron}  ({task.zone or 'UTC'})" if task.cron else None),
         ("next date", next_date(task) or None),
         ("last run", last_run(task) or None),

@@ -112,7 +112,7 @@ _TASK = Mirror(
     Task,
     pb.Task,
     names={"id": "task_id"},
-    only_record=["spec", "attempts", "after", "returns", "stored", "revivable", "replaced_by", "stands_in"],
+    only_record=["spec", "attempts", "after", "returns", "stored", "revivable", "stands_in", "keeps_files"],
     only_message=[*_SPEC.paths, "env_names", "attempts", "waiting_for", "title", "hidden"],
 )
 

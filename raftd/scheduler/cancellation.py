@@ -159,9 +159,9 @@ def end_pending(
         )
     ended = replace(task, state=state, reason=reason, finished_at_ms=ctx.now_ms, changed_index=ctx.index)
     if state is TaskState.CANCELLED and ctx.state.format >= 5:
-        ended = replace(ended, revivable=revivable)
+        ended = replace(ended, revivable=revivable, keeps_files=revivable)
     else:
-        ended = replace(ended, after=())
+        ended = replace(ended, after=(), keeps_files=ctx.state.format >= 5)
     ctx.state.replace_task(task, ended)
     ctx.task_changed(CHANGE_TO[state], ended, message=reason)
     ctx.count_in_job(task.job_id, TaskState.PENDING, state)

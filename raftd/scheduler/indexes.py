@@ -529,14 +529,14 @@ def results_of(task: Task) -> list[int]:
 def blobs_of(task: Task) -> list[int]:
     """Return the keys of the blobs that a task needs: result, output files and, until it has ended, input files.
 
-    The payload is needed until the task has succeeded, because a failed task can be submitted again. A running task
-    also needs the blobs that its attempt has stored.
+    A failed task can be submitted again, so it still needs its payload and its input files. A running task also needs
+    the blobs that its attempt has stored.
     """
     spec, has_ended = task.spec, task.state.terminal
     keys = results_of(task) if has_ended else [blob_key(one.digest) for one in spec.received]
     keys += map(blob_key, task.stored)
     for name, digest in spec.files:
-        if name == SURROUNDINGS or not has_ended:
+        if name == SURROUNDINGS or not has_ended or task.keeps_files:
             keys.append(blob_key(digest))
     if spec.payload_ref is not None and task.state is not TaskState.SUCCEEDED:
         keys.append(blob_key(spec.payload_ref.digest))

@@ -582,6 +582,7 @@ class Task(Record):
         revivable: it was cancelled because of a dependency, and a retry of this one brings it back (``retries``).
         replaced_by: the retry that counts in its place, because it has not succeeded.
         stands_in: the jobs of the earlier tasks that it has replaced.
+        keeps_files: it has failed, or is or was revivable. So it keeps its input files for a retry.
     """
 
     id: TaskId
@@ -608,6 +609,7 @@ class Task(Record):
     revivable: bool = False
     replaced_by: TaskId | None = None
     stands_in: tuple[int, ...] = ()
+    keeps_files: bool = False
 
     @property
     def current(self) -> Attempt | None:

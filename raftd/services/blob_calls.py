@@ -294,7 +294,7 @@ class BlobsService(MemberService, BlobsServicer):
             if count := users.get(blob_key(digest)):
                 raise Rejected(
                     f"{count} tasks and names refer to blob {digest[:12]}",
-                    try_="remove its names, or wait until the tasks have ended",
+                    try_="remove its names, or wait until the tasks have ended, and purge those that have failed",
                 )
         # All in one entry: if this node lost the leadership between two entries, the next leader would get the whole
         # request again.

@@ -9,7 +9,7 @@ import pytest
 from msgspec.structs import replace
 
 from raftd.scheduler import cancellation, retries
-from raftd.scheduler.commands import Command, GraphEdge, GraphTask, Purge, Submit
+from raftd.scheduler.commands import Command, ForgetBlobs, GraphEdge, GraphTask, Purge, RecordBlob, Submit
 from raftd.scheduler.model import (
     ArraySpec,
     AttemptOutcome,
@@ -20,7 +20,7 @@ from raftd.scheduler.model import (
     TaskSpec,
     TaskState,
 )
-from raftd.scheduler.replies import Accepted, Refused
+from raftd.scheduler.replies import Accepted, Affected, Refused
 from raftd.scheduler.returned_files import files_of
 from raftd.scheduler.state import State
 from tests.scheduler import invariants
@@ -227,6 +227,19 @@ def test_tasks_that_come_back_keep_the_limit_of_their_array(world: Pipeline) -> 
     world.succeed(world.retry(1).first_task_id)
     world.place()
     assert sorted(world.executing().values()) == [6, 7]
+
+
+def test_a_retry_on_the_next_day_still_has_the_input_files(world: Pipeline) -> None:
+    refs = [BlobRef(letter * 64, 1) for letter in "abc"]
+    for ref in refs:
+        world.do(RecordBlob(ref, ("n1",)))
+    first, second, unwanted = [(("data", ref.digest),) for ref in refs]
+    world.add(Dependency(world.add(files=first)), files=second)
+    world.cancel(world.add(files=unwanted))
+    world.fail(1)
+    world.now_ms += 24 * 3_600_000
+    assert world.do(ForgetBlobs(tuple(ref.digest for ref in refs))) == Affected(1, None)
+    assert world.retry(1).revived_count == 1
 
 
 def test_a_deleted_record_never_counts_as_a_success() -> None:
