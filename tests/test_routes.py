@@ -86,7 +86,7 @@ ROUTES: dict[type[model.Record], dict[str, str]] = {
         "id name kind max_failures max_running first_task_id total pending running succeeded failed cancelled stopping "
         "submitted_at_ms finished_at_ms usage": f"{STORED} {SEEN}",
         "changed_index": f"{STORED} {SEEN}",
-        "forgotten uncreated returned retrying repaired": STORED,
+        "forgotten uncreated returned retrying repaired reused": STORED,
     },
     model.LargeArray: {"job_id request_id spec array after values_bytes released_at_ms": STORED},
     model.Node: {
@@ -121,7 +121,7 @@ MOVED: dict[type[model.Record], str] = {
     Attempt: "number node slot incarnation token occupied_at_ms started_at_ms ended_at_ms outcome reason stopping "
     "usage extra_slots exit_status seal gpus silent",
     Job: "id first_task_id total pending running succeeded failed cancelled forgotten stopping finished_at_ms "
-    "changed_index uncreated returned usage retrying repaired",
+    "changed_index uncreated returned usage retrying repaired reused",
     model.Node: "name store_id incarnation role health eligibility executing changed_index reserved "
     "waiting added_slots ended_at_ms invitation dismissal stopped forget_at_ms",
 }
@@ -131,6 +131,7 @@ PARTS = {
     model.FencingToken,
     model.BlobRef,
     model.ReceivedFile,
+    model.ReusedTask,
     model.ArraySpec,
     model.Backoff,
     model.Needs,

@@ -97,7 +97,8 @@ class AsyncClient(Caller, FileTransfers):
 
     def _note(self, accepted: m.Accepted) -> m.Accepted:
         """Note what was submitted last: the first submission at once, the others when the client is closed."""
-        self.calls.latest = latest = accepted.task_id or accepted.task_ids[0], accepted.request_id
+        revived = f",{accepted.revived[0]}-{accepted.revived[-1]}" if accepted.revived else ""
+        self.calls.latest = latest = (accepted.task_id or accepted.task_ids[0]) + revived, accepted.request_id
         if self._noted == ("", ""):
             self._noted = latest
             last.note(self.place, *latest)
@@ -328,6 +329,12 @@ class AsyncClient(Caller, FileTransfers):
             JobNotFound: there is no such job, or the cluster has forgotten it.
         """
         return (await self._job_at(job_id, stale=stale))[0]
+
+    async def reused_tasks(self, job_id: str, *, stale: bool = False) -> dict[str, int | None]:
+        """Return the earlier tasks that a job of ``--resume`` or of a retry reuses, with their indexes in it."""
+        request = pb.GetJobRequest(job_id=job_id, options=pb.ReadOptions(stale=stale), with_reused=True)
+        answer = await self._sender.call(lambda s: s.scheduler.GetJob, request)
+        return {one.task_id: one.index if one.HasField("index") else None for one in answer.reused}
 
     async def _job_at(self, job_id: str, *, stale: bool = False) -> tuple[m.Job, int]:
         request = pb.GetJobRequest(job_id=job_id, options=pb.ReadOptions(stale=stale))

@@ -188,6 +188,7 @@ class Client(Caller, _Blocking[AsyncClient]):
     task = _waiting(AsyncClient.task)
     tasks = _iterating(AsyncClient.tasks)
     job = _waiting(AsyncClient.job)
+    reused_tasks = _waiting(AsyncClient.reused_tasks)
     jobs = _iterating(AsyncClient.jobs)
     explain = _waiting(AsyncClient.explain)
     demand = _waiting(AsyncClient.demand)

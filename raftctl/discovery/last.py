@@ -31,6 +31,7 @@ def note(cluster: str, task_id: str, request_id: str) -> None:
 
     Args:
         cluster: the name or the address of the cluster.
+        task_id: for a retry that has brought back tasks, also their range: ``t11,t12-t13``.
     """
     with contextlib.suppress(OSError, CliError):  # the task was accepted, so the command must not fail
         file = _file(cluster)

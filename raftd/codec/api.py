@@ -28,6 +28,7 @@ from raftd.scheduler.model import (
     FencingToken,
     Job,
     Node,
+    ReusedTask,
     Schedule,
     Task,
     TaskSpec,
@@ -53,6 +54,7 @@ TOKEN = Mirror(FencingToken, pb.FencingToken)
 BLOB = Mirror(BlobRef, pb.BlobRef)
 OFFER = Mirror(Offer, pb.GetDemandRequest)
 DEMAND = Mirror(Demand, pb.GetDemandResponse)
+REUSED = Mirror(ReusedTask, pb.ReusedTask)
 _ARRAY = Mirror(ArraySpec, pb.Array)
 _EDGE = Mirror(GraphEdge, pb.GraphEdge)
 _REFUSAL = Mirror(Refused, pb.Refusal)
@@ -60,7 +62,7 @@ _JOB = Mirror(
     Job,
     pb.Job,
     names={"id": "job_id"},
-    only_record=["forgotten", "returned", "uncreated", "retrying", "repaired"],
+    only_record=["forgotten", "returned", "uncreated", "retrying", "repaired", "reused"],
     only_message=["graph", "title", "owner"],
 )
 _EXPLANATION = Mirror(

@@ -233,6 +233,7 @@ class Array(_message.Message):
     MAX_RUNNING_FIELD_NUMBER: _builtins.int
     PARAMETERS_FIELD_NUMBER: _builtins.int
     PARTIAL_FIELD_NUMBER: _builtins.int
+    REUSED_FIELD_NUMBER: _builtins.int
     first_index: _builtins.int
     last_index: _builtins.int
     """inclusive"""
@@ -250,6 +251,10 @@ class Array(_message.Message):
     def parameters(self) -> _containers.RepeatedCompositeFieldContainer[Global___Parameter]:
         """If there are any, the array has one task for each combination of their values, and its indexes count from 0."""
 
+    @_builtins.property
+    def reused(self) -> _containers.RepeatedCompositeFieldContainer[Global___ReusedTask]:
+        """Earlier tasks of the same owner for the other indexes. Tasks that depend on the job also need these."""
+
     def __init__(
         self,
         *,
@@ -260,14 +265,40 @@ class Array(_message.Message):
         max_running: _builtins.int = ...,
         parameters: _abc.Iterable[Global___Parameter] | None = ...,
         partial: _builtins.bool = ...,
+        reused: _abc.Iterable[Global___ReusedTask] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["first_index", b"first_index", "further_indexes", b"further_indexes", "last_index", b"last_index", "max_failures", b"max_failures", "max_running", b"max_running", "parameters", b"parameters", "partial", b"partial"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["first_index", b"first_index", "further_indexes", b"further_indexes", "last_index", b"last_index", "max_failures", b"max_failures", "max_running", b"max_running", "parameters", b"parameters", "partial", b"partial", "reused", b"reused"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___Array: _TypeAlias = Array  # noqa: Y015
+
+@_typing.final
+class ReusedTask(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    TASK_ID_FIELD_NUMBER: _builtins.int
+    INDEX_FIELD_NUMBER: _builtins.int
+    task_id: _builtins.str
+    index: _builtins.int
+    """in the new array; absent if the task has succeeded, and its record was deleted"""
+    def __init__(
+        self,
+        *,
+        task_id: _builtins.str = ...,
+        index: _builtins.int | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_index", b"_index", "index", b"index"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_index", b"_index", "index", b"index", "task_id", b"task_id"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    _WhichOneofReturnType__index: _TypeAlias = _typing.Literal["index"]  # noqa: Y015
+    _WhichOneofArgType__index: _TypeAlias = _typing.Literal["_index", b"_index"]  # noqa: Y015
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__index) -> _WhichOneofReturnType__index | None: ...
+
+Global___ReusedTask: _TypeAlias = ReusedTask  # noqa: Y015
 
 @_typing.final
 class Parameter(_message.Message):
@@ -2018,7 +2049,9 @@ class GetJobRequest(_message.Message):
 
     JOB_ID_FIELD_NUMBER: _builtins.int
     OPTIONS_FIELD_NUMBER: _builtins.int
+    WITH_REUSED_FIELD_NUMBER: _builtins.int
     job_id: _builtins.str
+    with_reused: _builtins.bool
     @_builtins.property
     def options(self) -> Global___ReadOptions: ...
     def __init__(
@@ -2026,10 +2059,11 @@ class GetJobRequest(_message.Message):
         *,
         job_id: _builtins.str = ...,
         options: Global___ReadOptions | None = ...,
+        with_reused: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["options", b"options"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["job_id", b"job_id", "options", b"options"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["job_id", b"job_id", "options", b"options", "with_reused", b"with_reused"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -2041,19 +2075,25 @@ class GetJobResponse(_message.Message):
 
     JOB_FIELD_NUMBER: _builtins.int
     READ_FIELD_NUMBER: _builtins.int
+    REUSED_FIELD_NUMBER: _builtins.int
     @_builtins.property
     def job(self) -> Global___Job: ...
     @_builtins.property
     def read(self) -> Global___ReadInfo: ...
+    @_builtins.property
+    def reused(self) -> _containers.RepeatedCompositeFieldContainer[Global___ReusedTask]:
+        """as in Array; only if the request asks for them"""
+
     def __init__(
         self,
         *,
         job: Global___Job | None = ...,
         read: Global___ReadInfo | None = ...,
+        reused: _abc.Iterable[Global___ReusedTask] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["job", b"job", "read", b"read"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["job", b"job", "read", b"read"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["job", b"job", "read", b"read", "reused", b"reused"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -3,8 +3,9 @@
 The record of a pending task lists only dependencies that have not ended. The command that ends a task or job also
 removes it from the records of its dependents. The record of the ended task is deleted later.
 
-For its dependents, a job consists of its tasks with retries in place of those that have not succeeded. So they can wait
-for a job that has ended itself. Only then can the record of a dependency be deleted before its dependents start.
+For its dependents, a job consists of its tasks and those that it reuses, with retries in place of those that have not
+succeeded. So they can wait for a job that has ended itself. Only then can the record of a dependency be deleted before
+its dependents start.
 
 A task cannot wait for itself: a submission can only depend on tasks that exist already, and a graph with a cycle is
 refused. There is one exception. If an array has a ``max_running``, the tasks over this limit depend on their own job,
@@ -304,7 +305,7 @@ def _is_met(condition: Condition, ended: Task | Job) -> bool:
 def _succeeded(target: Task | Job) -> bool:
     if isinstance(target, Task):
         return target.state is TaskState.SUCCEEDED
-    return target.succeeded + target.repaired == target.total
+    return target.succeeded + target.repaired == target.total + len(target.reused)
 
 
 def _cancel_reason(target: Task | Job) -> str:
@@ -313,6 +314,8 @@ def _cancel_reason(target: Task | Job) -> str:
     if isinstance(target, Task):
         word = "failed" if target.state is TaskState.FAILED else "was cancelled"
         return f"it depends on t{target.id}, which {word}"
+    if target.succeeded == target.total:
+        return f"it depends on j{target.id}, which reuses earlier tasks that did not succeed or were deleted"
     return (
         f"it depends on j{target.id}, which did not succeed: of {target.total} tasks {target.failed} failed "
         f"and {target.cancelled} were cancelled"

@@ -368,6 +368,21 @@ class Value(Record):
     text: str
 
 
+MAX_REUSED = 10_000
+"""How many earlier tasks a submission can reuse. One log entry reads all of their records."""
+
+
+class ReusedTask(Record):
+    """An earlier task that does the work of one index of a new array (``reuse``).
+
+    Attributes:
+        index: the index in the new array. None if the task has succeeded, and its record was deleted.
+    """
+
+    task_id: TaskId
+    index: int | None = None
+
+
 class ArraySpec(Record):
     """An array to submit: one task for each of these indexes.
 
@@ -379,6 +394,7 @@ class ArraySpec(Record):
         parameters: if there are any, the array has one task for each combination of their values, and the indexes count
             the combinations from 0. The values of the last parameter change fastest.
         partial: the indexes are only some of these combinations.
+        reused: earlier tasks of the same owner for the other indexes. Tasks that depend on the job also need these.
     """
 
     first_index: int
@@ -388,6 +404,7 @@ class ArraySpec(Record):
     max_running: int = 0
     parameters: tuple[Parameter, ...] = ()
     partial: bool = False
+    reused: tuple[ReusedTask, ...] = ()
 
     @classmethod
     def of(cls, indexes: Iterable[int], *, max_failures: int = 0, max_running: int = 0) -> Self:
@@ -581,7 +598,7 @@ class Task(Record):
         schedule: None unless the task is or was a schedule.
         revivable: it was cancelled because of a dependency, and a retry of this one brings it back (``retries``).
         replaced_by: the retry that counts in its place, because it has not succeeded.
-        stands_in: the jobs of the earlier tasks that it has replaced.
+        stands_in: the jobs that reuse it, and those of the earlier tasks that it has replaced.
         keeps_files: it has failed, or is or was revivable. So it keeps its input files for a retry.
     """
 
@@ -634,7 +651,8 @@ class Job(Record):
             later tasks may need them.
         usage: what the ended attempts of its tasks have used; None if that was measured for none of them.
         retrying, repaired: how many of its failed and cancelled tasks were replaced by a retry that has not ended, or
-            that has succeeded.
+            that has succeeded. The tasks in ``reused`` count like such retries.
+        reused: see ``ArraySpec``.
     """
 
     id: JobId
@@ -659,11 +677,12 @@ class Job(Record):
     usage: Usage | None = None
     retrying: int = 0
     repaired: int = 0
+    reused: tuple[ReusedTask, ...] = ()
 
     @property
     def lacking_count(self) -> int:
         """How many tasks have ended without success, and have no retry that has succeeded or still can."""
-        return self.failed + self.cancelled - self.retrying - self.repaired
+        return self.failed + self.cancelled + len(self.reused) - self.retrying - self.repaired
 
     @property
     def unfinished_count(self) -> int:

@@ -16,6 +16,7 @@ from raftd.scheduler.limits import refuse_inputs, refuse_named_limits
 from raftd.scheduler.model import ArraySpec, Condition, Dependency, Needs, Task, TaskSpec
 from raftd.scheduler.replies import Refused, no_job
 from raftd.scheduler.returned_files import ReturnedFiles, sources_of, with_sources
+from raftd.scheduler.reuse import whole_of
 from raftd.scheduler.state import State
 
 _SAME_TASKS = "give both arrays the same values in the same order, or use --after"
@@ -77,22 +78,21 @@ def _partners(state: State, job_id: int, array: ArraySpec, owner: str) -> list[i
         return Refused(
             "invalid_request", f"--after-each needs an array, and j{job_id} is a graph", "--after instead"
         )
-    task_ids: Sequence[int] = job.task_ids
-    if (
-        array.partial and job.total <= state.settings.max_array
-    ):  # --resume has left out the tasks that are done
-        indexes = set(array.indexes)
-        task_ids = [one.id for one in state.tasks.summaries(job.task_ids) if one.array_index in indexes]
-    if len(task_ids) != array.size:
-        message = (
-            f"--after-each needs the same length: j{job_id} has {job.total} tasks, this one {array.size}"
-        )
+    theirs, ours = job.total + len(job.reused), array.size + len(array.reused)
+    if theirs != ours or job.id in state.arrays:
+        rule = "the same length" if theirs != ours else f"at most {state.settings.max_array} tasks"
+        message = f"--after-each needs {rule}: j{job_id} has {theirs} tasks, this one {ours}"
         return Refused("invalid_request", message, _SAME_TASKS)
+    task_ids = {one.index: one.task_id for one in whole_of(state, job)}
     found = []
-    for task_id, index in zip(task_ids, array.indexes, strict=True):
-        partner = state.in_place_of(task_id)
+    for index in array.indexes:
+        if index not in task_ids and None not in task_ids:
+            return Refused("invalid_request", f"j{job_id} has no task with the index {index}", _SAME_TASKS)
+        partner = state.in_place_of(task_ids.get(index, 0))
         if partner is None:
-            message = f"--after-each needs the records of all tasks of j{job_id}, and t{task_id} or its retry has none"
+            message = (
+                f"--after-each needs the task of j{job_id} with the index {index}, whose record was deleted"
+            )
             return Refused("task_not_found", message, f"--after j{job_id}")
         if difference := _difference(partner, array, index, owner):
             return Refused(
@@ -104,8 +104,6 @@ def _partners(state: State, job_id: int, array: ArraySpec, owner: str) -> list[i
 
 def _difference(partner: Task, array: ArraySpec, index: int, owner: str) -> str:
     """Return how the task of an array with this index differs from its partner; empty if they match."""
-    if partner.array_index != index:
-        return f"t{partner.id} has the index {partner.array_index}, and its partner {index}"
     theirs = {value.name: value.text for value in partner.values}
     for value in array.values_at(index):
         if (text := theirs.get(value.name, value.text)) != value.text:

@@ -95,7 +95,7 @@ def _listed(array: ArraySpec) -> tuple[object, ...]:
     # A client may repeat a request after an upgrade. So an array that uses no newer field must get the same digest as
     # in the versions of raftd without these fields.
     fields = astuple(array)
-    if array.partial or any(one.zipped for one in array.parameters):
+    if array.partial or array.reused or any(one.zipped for one in array.parameters):
         return fields
     if array.parameters:
         return *fields[:5], [(one.name, one.values) for one in array.parameters]

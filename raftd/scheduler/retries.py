@@ -35,6 +35,7 @@ from raftd.scheduler.partners import with_at_once
 from raftd.scheduler.replies import Refused, Reply, no_job, no_task
 from raftd.scheduler.request_ids import answer_known, record_request
 from raftd.scheduler.returned_files import ReturnedFiles, sources_of, with_sources
+from raftd.scheduler.reuse import reuse, whole_of
 from raftd.scheduler.state import ApplyContext, State
 
 MAX_CREATED = 10_000
@@ -47,7 +48,8 @@ _UNSUCCESSFUL = (TaskState.FAILED, TaskState.CANCELLED)
 def retry(ctx: ApplyContext, command: Retry) -> Reply:
     """Submit an ended task, or the ended tasks of an array, again.
 
-    Those of an array form a new job with the same indexes and limits.
+    Those of an array form a new job with the same indexes and limits. Unless the array is large, this job reuses the
+    other tasks.
     """
     answer = answer_known(ctx, command)
     if answer is not None:
@@ -70,6 +72,8 @@ def retry(ctx: ApplyContext, command: Retry) -> Reply:
     if state.format >= 5:
         old_ids = range(command.task_id, command.task_id + 1) if job is None else job.task_ids
         new = {one.array_index: one.id for one in state.tasks.summaries(new_ids)}
+        if job is not None and job_id is not None and job.id not in state.arrays:
+            reuse(state, job_id, [one for one in whole_of(state, job) if one.index not in new])
         old = [one for one in state.tasks.summaries(old_ids) if one.state in _UNSUCCESSFUL]
         dependents = [
             task_id

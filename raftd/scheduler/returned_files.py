@@ -126,10 +126,10 @@ def refuse_source(state: State, source: Task | Job) -> Refused | None:
         )
     if isinstance(source, Task):
         return None
-    if source.total > MAX_TASKS:
+    if (total := source.total + len(source.reused)) > MAX_TASKS:
         return Refused(
             "invalid_request",
-            f"j{source.id} has {source.total} tasks; files can be taken from jobs with up to {MAX_TASKS}",
+            f"j{source.id} has {total} tasks; files can be taken from jobs with up to {MAX_TASKS}",
             f"name the tasks that return the files: t{source.first_task_id}:model.bin",
         )
     if source.forgotten:
@@ -298,9 +298,13 @@ class ReturnedFiles:
             elif (retry := self._state.in_place_of(task.replaced_by)) is not None:
                 repaired += 1
                 yield from returned_by(retry)
+        for one in self._source.reused:
+            if (earlier := self._state.in_place_of(one.task_id)) is not None:
+                repaired += 1
+                yield from returned_by(replace(earlier, array_index=one.index))
         if repaired < self._source.repaired:
             raise _Unusable(
-                f"the records of retried tasks of {self._name} were deleted, and with them their files"
+                f"the records of retried or reused tasks of {self._name} were deleted, and with them their files"
             )
 
     @cached_property

@@ -51,6 +51,7 @@ from raftd.scheduler.returned_files import (
     with_edges,
     with_task_ids,
 )
+from raftd.scheduler.reuse import refuse_reused, reuse
 from raftd.scheduler.schedules import refuse_schedule
 from raftd.scheduler.state import ApplyContext, State
 
@@ -118,6 +119,8 @@ def _create_array(
     else:
         job_id = add_job(ctx, spec.name, spec.kind, array.max_failures, first_task_id, array.size)
         add_resolved(ctx, command.request_id, resolution, job_id)
+    if array.reused:
+        reuse(ctx.state, job_id, array.reused)
     return record_request(ctx, command, first_task_id, array.size, job_id)
 
 
@@ -152,7 +155,9 @@ def _refuse_submit(state: State, command: Submit, specs: Sequence[TaskSpec]) -> 
     spec, settings = command.spec, state.settings
     refusal = _refuse_task(state, spec) or refuse_schedule(state, command)
     if refusal is None and command.array is not None:
-        refusal = refuse_array(command.array, spec, settings)
+        refusal = refuse_array(command.array, spec, settings) or refuse_reused(
+            state, command.array, spec.owner
+        )
     if refusal is None and command.variants:
         refusal = refuse_sizes(specs, settings) if can_merge(command) else _NOT_MERGED
     if refusal is not None:

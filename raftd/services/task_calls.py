@@ -15,6 +15,7 @@ from raftd import errors
 from raftd.codec.api import (
     DEMAND,
     OFFER,
+    REUSED,
     decode_purge,
     decode_states,
     encode_job,
@@ -202,7 +203,11 @@ class SchedulerService(AttemptCalls, SchedulerServicer):
         job = self._member.state.jobs.get(job_id)
         if job is None:
             raise JobNotFound(f"there is no job j{job_id}")
-        return pb.GetJobResponse(job=self._encode_job(job), read=self._view.read_info(request.options.stale))
+        return pb.GetJobResponse(
+            job=self._encode_job(job),
+            read=self._view.read_info(request.options.stale),
+            reused=map(REUSED.to_message, job.reused if request.with_reused else ()),
+        )
 
     def _encode_job(self, job: Job) -> pb.Job:
         state = self._member.state

@@ -16,6 +16,7 @@ from raftd.scheduler.model import (
     BlobRef,
     Condition,
     Dependency,
+    ReusedTask,
     Settings,
     TaskSpec,
     TaskState,
@@ -112,7 +113,7 @@ def test_a_task_that_waits_for_its_partner_does_not_use_up_a_turn(world: Pipelin
     [
         (ArraySpec.each({"sample": "ab"}), each(1), "j1 has 3 tasks, this one 2"),
         (ArraySpec.each({"sample": "acb"}), each(1), "{sample} is 'c' here and 'b' in t2"),
-        (ArraySpec(1, 3), each(1), "t1 has the index 0"),
+        (ArraySpec(1, 3), each(1), "no task with the index 3"),
         (ArraySpec(0, 4), each(1), "the limit is 4"),
         (None, each(1), "two arrays"),
         (SAMPLES, Dependency(1, False, Condition.EACH), "two arrays"),
@@ -128,7 +129,7 @@ def test_arrays_that_do_not_match_are_refused(array: ArraySpec | None, after: De
 
 def test_rows_and_the_missing_part_of_an_array_find_their_partners(world: Pipeline) -> None:
     world.add(array=ArraySpec.each({"sample": "abc", "reads": "xyz"}, zipped=("sample", "reads")))
-    assert world.task(world.add(each(1), array=SAMPLES.only([2]))).after == (Dependency(3),)
+    assert world.task(world.add(each(1), array=resumed("abc", a=1, b=2))).after == (Dependency(3),)
 
 
 def test_a_refusal_does_not_show_the_values_of_another_owner(world: Pipeline) -> None:
@@ -227,6 +228,58 @@ def test_tasks_that_come_back_keep_the_limit_of_their_array(world: Pipeline) -> 
     world.succeed(world.retry(1).first_task_id)
     world.place()
     assert sorted(world.executing().values()) == [6, 7]
+
+
+def resumed(values: str, **reused: int) -> ArraySpec:
+    """Return the array for these samples, without those for which an earlier task is given."""
+    missing = [index for index, sample in enumerate(values) if sample not in reused]
+    earlier = tuple(ReusedTask(task_id, values.index(sample)) for sample, task_id in reused.items())
+    return replace(ArraySpec.each({"sample": values}).only(missing), reused=earlier)
+
+
+def test_a_resumed_job_includes_the_earlier_tasks_for_those_that_depend_on_it(world: Pipeline) -> None:
+    world.stages(1)
+    world.succeed(1)
+    world.add(array=resumed("nac", a=1, c=3))
+    merge = world.add(inputs=("j2:out",))
+    last = world.add(each(2), array=resumed("nac", n=4), inputs=("j2:out",)) + 1
+    world.succeed(4)
+    assert (world.queue(), world.sources(last - 1)) == ([2, 3, last - 1], {"out": 1})
+    world.fail(3)
+    assert world.cancelled() == [merge, last]
+    assert world.retry(3) == Accepted(8, 1, revived_count=2)
+    world.succeed(8)
+    assert (world.sources(9), world.sources(10)) == ({"0/out": 4, "1/out": 1, "2/out": 8}, {"out": 8})
+
+
+def test_the_job_of_a_retry_includes_the_tasks_that_it_has_left_out(world: Pipeline) -> None:
+    world.stages(1)
+    world.succeed(1)
+    world.fail(2)
+    world.retry_failed(1)
+    world.fail(4)
+    world.retry_failed(2)
+    merge = world.add(inputs=("j3:out",))
+    world.succeed(5)
+    assert world.queue() == [3]
+    world.succeed(3)
+    assert world.sources(merge) == {"0/out": 1, "1/out": 5, "2/out": 3}
+
+
+def test_the_deleted_tasks_of_a_retried_job_have_succeeded_but_have_no_files(world: Pipeline) -> None:
+    world.stages(1)
+    world.succeed(1, 3)
+    world.fail(2)
+    world.do(Purge((1,)))
+    world.succeed(world.retry_failed(1).first_task_id)
+    assert world.add(whole(2)) in world.queue()
+    assert "deleted" in world.why(world.command(inputs=("j2:out",)))
+
+
+def test_only_own_tasks_with_records_can_be_reused(world: Pipeline) -> None:
+    world.add(array=SAMPLES, owner="ada")
+    for owner, reused in (("bob", {"a": 1}), ("ada", {"a": 9}), ("ada", {"a": 1, "b": 1})):
+        assert "cannot be reused" in world.why(world.command(array=resumed("abc", **reused), owner=owner))
 
 
 def test_a_retry_on_the_next_day_still_has_the_input_files(world: Pipeline) -> None:

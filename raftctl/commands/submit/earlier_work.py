@@ -38,7 +38,7 @@ class EarlierWork:
         found = []
         for word, condition in parts:
             # These two conditions need the job. A list of its tasks and their retries would mean something else.
-            want = Want.ORIGINAL if condition in (Condition.EACH, Condition.FAILED) else Want.CURRENT
+            want = Want.ORIGINAL if condition in (Condition.EACH, Condition.FAILED) else Want.DEPENDENCY
             found += [Dependency(ident, condition) for ident in await self._ids(word, want)]
         return tuple(found)
 
@@ -58,7 +58,7 @@ class EarlierWork:
             with contextlib.suppress(UnknownName):
                 ids = await self._ids(text[:end], Want.ORIGINAL) if partners else []
                 if partners.isdisjoint(ids):
-                    ids = await self._ids(text[:end], Want.CURRENT)
+                    ids = await self._ids(text[:end], Want.DEPENDENCY)
                 return [ident + text[end:] for ident in ids]
         raise UnknownName(text[:first])
 

@@ -12,13 +12,14 @@ from hashlib import sha256
 
 from msgspec.structs import replace
 
+from raftctl.base.identifiers import is_job, number_of
 from raftctl.base.text import printable
 from raftctl.cli import output
 from raftctl.cli.options import Invocation
 from raftctl.cli.running import task_group
 from raftctl.client.async_client import AsyncClient
 from raftctl.client.blobs.files import files_for, inputs_of
-from raftctl.client.models import Accepted, Submission, Task, TaskState, Value
+from raftctl.client.models import Accepted, Condition, Submission, Task, TaskState, Value
 from raftctl.client.placeholders import fill, used_in
 from raftctl.commands.submit.sending import RESUME_ID, for_waiting, print_ids, send
 from raftctl.commands.submit.shell_values import words_like
@@ -28,9 +29,12 @@ from raftctl.commands.waiting.printing import print_when_ended, refuse_incomplet
 from raftctl.commands.waiting.wait import exit_if_failed, wait_for
 from raftctl.errors import CliError
 from raftd.errors import RequestIdConflict
+from raftd.scheduler.model import MAX_REUSED, ReusedTask
 
 _USABLE = (TaskState.SUCCEEDED, TaskState.RUNNING, TaskState.PENDING)
 """The states of tasks that need not be submitted again, the best first."""
+
+Partners = Mapping[int | None, str]
 
 
 class Comparison:
@@ -39,14 +43,18 @@ class Comparison:
     Args:
         line: the command line in quotes that the user gave; empty if there is none.
         earlier: the tasks with the name and the owner of the submission, oldest first.
+        partners: for each job of ``--after-each``, the ids of its tasks by index.
 
     Attributes:
         done, awaited: the earlier tasks that have succeeded, and those that are on their way.
+        reused: both of these, with their indexes in the submission. If they are too many, only `awaited`.
         missing: the array indexes of the other tasks; None stands for a single task.
     """
 
-    def __init__(self, submission: Submission, line: str, earlier: Sequence[Task]) -> None:
-        self._submission, self._line, self.earlier = submission, line, earlier
+    def __init__(
+        self, submission: Submission, line: str, earlier: Sequence[Task], partners: Mapping[str, Partners]
+    ) -> None:
+        self._submission, self._line, self.earlier, self._partners = submission, line, earlier, partners
         array = submission.array
         texts = (
             *submission.args,
@@ -62,12 +70,14 @@ class Comparison:
         self._difference = (
             "the values differ" if earlier else "the cluster has no task of yours with this name"
         )
-        found = []
+        found: list[Task] = []
+        self.reused: list[ReusedTask] = []
         for task in (task for state in _USABLE for task in earlier if task.state is state):
             indexes = wanted.get(self._key(task.array_index, task.values), [])
             for index in indexes:  # a value can be there several times
                 if not (difference := self._compare(task, index)):
                     found.append(task)
+                    self.reused.append(ReusedTask(number_of(task.task_id), index))
                     indexes.remove(index)
                     break
                 self._difference = f"{task.task_id} {difference}"
@@ -75,6 +85,8 @@ class Comparison:
             self._difference = "all tasks with this name have failed or were cancelled"
         self.done = [task for task in found if task.state.terminal]
         self.awaited = [task for task in found if not task.state.terminal]
+        if len(found) > MAX_REUSED:
+            del self.reused[: len(self.done)]
         self.missing = sorted(
             (index for left in wanted.values() for index in left), key=lambda index: index or 0
         )
@@ -98,10 +110,11 @@ class Comparison:
         args = words_like(self._line, new.array, task.args) if self._line else new.args
         if (task.kind, task.args) != (new.kind, filled(args)):
             return f"has another command line: {shlex.join(task.args)}"
-        had, has = (
-            _inputs(task.files, task.inputs),
-            _inputs(files_for(new.files.items(), index), filled(new.inputs)),
-        )
+        sources = [
+            self._partners.get(source, {}).get(index, source) + colon + pattern
+            for source, colon, pattern in (text.partition(":") for text in filled(new.inputs))
+        ]
+        had, has = _inputs(task.files, task.inputs), _inputs(files_for(new.files.items(), index), sources)
         if changed := had ^ has:
             return f"has other --in files: {min(changed)[0]} differs"
         if lacking := set(filled(new.outputs)) - {
@@ -135,7 +148,23 @@ async def compare(client: AsyncClient, submission: Submission, line: str) -> Com
                 f"{job_id} is so large that some of its tasks cannot be compared yet",
                 f"raftctl wait {job_id}",
             )
-    return Comparison(submission, line, earlier)
+    jobs = [one.id for one in submission.after if one.condition is Condition.EACH and submission.inputs]
+    partners = {job_id: await _partners(client, job_id) for job_id in jobs if is_job(job_id)}
+    return Comparison(submission, line, earlier, partners)
+
+
+async def _partners(client: AsyncClient, job_id: str) -> Partners:
+    """Return the tasks from which ``--after-each`` takes files, as the cluster would choose them now."""
+    reused = await client.reused_tasks(job_id)
+    tasks = [task async for task in client.tasks(job_id=job_id)]
+    tasks += [task async for task in client.tasks(task_ids=list(reused))]
+    found = {}
+    for task in tasks:
+        index, newest = reused.get(task.task_id, task.array_index), task
+        while newest.replaced_by:
+            newest = await client.task(newest.replaced_by)
+        found[index] = newest.task_id
+    return found
 
 
 async def _submit_missing(
@@ -149,7 +178,9 @@ async def _submit_missing(
         request_id = (
             RESUME_ID + sha256(repr((owner, submission.name, newest, repeats)).encode()).hexdigest()[:32]
         )
-        array = submission.array and submission.array.only(index or 0 for index in found.missing)
+        array = submission.array and replace(
+            submission.array.only(index or 0 for index in found.missing), reused=tuple(found.reused)
+        )
         accepted: Accepted | None = None
         try:
             missing = replace(submission, array=array, request_id=request_id)
@@ -179,6 +210,10 @@ async def resume(
         submission = for_waiting(client, submission, follow=False)
     found, accepted = await _submit_missing(asked, client, submission, line)
     output.say(asked, found.summary())
+    if accepted is not None and len(found.reused) < len(found.done) + len(found.awaited):
+        output.say(
+            asked, f"note: over {MAX_REUSED} tasks exist, so `result` and --in leave out those that are done"
+        )
     submitted = [] if accepted is None else [(submission, accepted.task_id or accepted.task_ids[0])]
     if downloads is None:
         if accepted is None:

@@ -62,3 +62,55 @@ def test_a_file_has_the_same_dependencies_and_retry_names_what_comes_back(
     for task_id in ("t1", "t2"):
         cluster.end(task_id, pb.TASK_STATE_FAILED)
     assert "t9-t10" in shell("retry", "map", "--failed").out
+
+
+def test_last_includes_what_a_retry_has_brought_back(shell: Shell, cluster: Cluster) -> None:
+    shell("run", "-d", "first")
+    shell("run", "-d", "--after", "last", "second")
+    cluster.end("t1", pb.TASK_STATE_FAILED)
+    shell("retry", "t1")
+    cluster.end("t3")
+    cluster.end("t4", pb.TASK_STATE_FAILED)
+    assert shell("wait", "last").code == ExitCode.TASK_FAILED
+
+
+def test_a_pipeline_with_resume_can_be_typed_again(shell: Shell, cluster: Cluster) -> None:
+    def pipeline(samples: str) -> list[str]:
+        known, options = len(cluster.tasks), ("--each", f"s={samples}", "--out", "*")
+        for words in (
+            ("map", *options, "map", "{s}"),
+            ("sort", *options, "--after-each", "map", "--in", "map:{s}.out", "sort", "{s}"),
+            ("merge", "--in", "sort:*.out", "merge"),
+        ):
+            ran = shell("run", "-d", "--resume", "--name", *words)
+            assert ran.code == 0, ran.err
+        return [" ".join(task.args) for task in cluster.tasks.values()][known:]
+
+    def succeed(**samples: str) -> None:
+        for task_id, sample in samples.items():
+            cluster.end(task_id, files={f"{sample}.out": task_id.encode()})
+
+    pipeline("a,b,c")
+    succeed(t1="a", t4="a", t3="c")
+    cluster.end("t2", pb.TASK_STATE_FAILED)
+    cluster.end("t6", pb.TASK_STATE_FAILED)
+    assert pipeline("new,a,b,c") == ["map new", "map b", "sort new", "sort b", "sort c", "merge"]
+    assert list(cluster.tasks["t12"].inputs) == ["t3:c.out"]
+    succeed(t8="new", t10="new", t12="c")
+    cluster.end("t9", pb.TASK_STATE_FAILED)
+    assert shell("retry", "t9", "-q").out.split() == ["t14", "t15", "t16"]
+    assert pipeline("new,a,b,c") == []
+    succeed(t14="b", t15="b")
+    assert shell("result", "sort", "--into", "all").code == 0
+    assert sorted(path.read_text() for path in Path("all").iterdir()) == ["t10", "t12", "t15", "t4"]
+
+
+def test_the_name_of_a_resumed_job_includes_the_tasks_that_were_on_their_way(
+    shell: Shell, cluster: Cluster
+) -> None:
+    for array in ("1-2", "1-3"):
+        shell("run", "-d", "--resume", "--name", "sweep", "--array", array, "tool", "{}")
+    cluster.end("t1")
+    cluster.end("t3")
+    cluster.end("t2", pb.TASK_STATE_FAILED)
+    assert shell("wait", "sweep").code == ExitCode.TASK_FAILED
