@@ -32,7 +32,7 @@ from raftctl.commands.submit.sending import send
 from raftctl.commands.waiting.messages import after_submission, say_continues
 from raftctl.commands.waiting.progress import showing_progress
 from raftctl.errors import CliError, UsageError
-from raftd.errors import ExitCode
+from raftd.errors import ExitCode, InvalidRequest
 
 app = Commands()
 
@@ -121,12 +121,13 @@ async def render(
         return
     if bundle is not None:
         frame = replace(frame, scene=f"blob:{(await client.blob_put(bundle)).digest}")
-    job = await _submit(asked, client, frame, priority, request_id or new_request_id())
     try:
+        job = await _submit(asked, client, frame, priority, request_id or new_request_id())
         summary = await _finish(asked, client, job, file, began_s)
-    except TaskFailed as error:
-        # Mitsuba finds some faults only while it renders, for example a spectrum that RGB cannot express.
-        raise TaskFailed(error.message, if_refused or error.try_) from None
+    except (InvalidRequest, TaskFailed) as error:
+        # The cluster checks the size of the frame, and Mitsuba finds some faults only while it renders.
+        error.try_ = if_refused or error.try_
+        raise
     output.emit(asked, summary, [str(file)], lambda: ending(summary))
 
 
@@ -137,7 +138,7 @@ def _examine(
     try:
         elements = read_bundle(bundle)
     except BundleError as error:
-        raise UsageError(f"{scene}: {error}", other_way(scene, parameters)) from None
+        raise UsageError(f"{scene}: {error}", other_way(scene, parameters, error.elements)) from None
     size = _size(frame_of(elements), frame.width, frame.height, frame.samples)
     notes, unchanged = differences(elements), other_way(scene, parameters, elements)
     if unset := [name for name, value in zip(("width", "height", "samples"), size, strict=True) if not value]:
@@ -167,7 +168,7 @@ def _bundle(scene: Path, parameters: Mapping[str, str]) -> bytes:
         raise UsageError("SCENE is empty or a directory", "raftctl render SCENE.xml")
     try:
         return make_bundle(scene, parameters)
-    except BundleError as error:
+    except (BundleError, UsageError) as error:
         if scene.suffix == ".xml":
             raise UsageError(str(error), other_way(scene, parameters)) from None
         raise UsageError(

@@ -10,6 +10,7 @@ from pathlib import Path
 from xml.etree.ElementTree import Element
 
 _POLARIZING = frozenset({"circular", "measured_polarized", "polarizer", "pplastic", "retarder"})
+_POLARIZED_VARIANT = "scalar_spectral_polarized"
 _SPECTRA = frozenset({"blackbody", "irregular", "regular"})
 _UNCHANGED = frozenset({"width", "height", "sample_count", "file_format", "component_format"})
 """The settings that become options of the frame, and those that the suffix of the output file replaces."""
@@ -56,11 +57,12 @@ def other_way(scene: Path, parameters: Mapping[str, str], elements: Sequence[Ele
     """Return the advice on how to render a scene without changes, in the variant that its elements need."""
     # Always name a variant: by default Mitsuba chooses one that needs a GPU or a suitable version of LLVM.
     variant = "scalar_spectral" if _has_spectra(elements) else "scalar_rgb"
-    if _types(elements, _POLARIZING):
-        variant = "scalar_spectral_polarized"
+    if _types(elements, _POLARIZING | {"stokes"}):
+        variant = _POLARIZED_VARIANT
+    unknown = "" if elements else f" (if it has spectra or polarization, use -m {_POLARIZED_VARIANT})"
     defined = (f"-D{name}={value}" for name, value in parameters.items())
     words = ("raftctl", "run", "mitsuba", "-m", variant, *defined, str(scene))
-    return f"Mitsuba as a program renders the scene as it is: {shlex.join(words)}"
+    return f"Mitsuba as a program renders the scene as it is{unknown}: {shlex.join(words)}"
 
 
 def _types(elements: Sequence[Element], wanted: frozenset[str]) -> list[str]:

@@ -31,14 +31,22 @@ _UNSAFE = re.compile(r"[^A-Za-z0-9._-]+")
 
 
 class BundleError(ValueError):
-    """The scene cannot be packed. The message names the file or the line of XML that is the reason."""
+    """The scene cannot be packed. The message names the file or the line of XML that is the reason.
+
+    Attributes:
+        elements: those of the scene, if it could be read.
+    """
+
+    def __init__(self, message: str, elements: Sequence[ET.Element] = ()) -> None:
+        super().__init__(message)
+        self.elements = elements
 
 
 def make_bundle(scene: Path, parameters: Mapping[str, str] = _NO_PARAMETERS) -> bytes:
     """Pack a scene.
 
     Args:
-        scene: the XML file. Files are searched relative to the XML file that names them, then relative to `scene`.
+        scene: the XML file. Files are searched relative to it, as in Mitsuba, then relative to the file that names them.
         parameters: values that replace the ``<default>`` values in `scene`.
 
     Returns:
@@ -75,11 +83,14 @@ def read_bundle(packed: bytes) -> list[ET.Element]:
     Raises:
         BundleError: a node would refuse it.
     """
+    elements = []
     with tempfile.TemporaryDirectory(prefix="raftctl-scene-") as scratch:
         try:
-            return bundle.read_scene(bundle.unpack(io.BytesIO(packed), Path(scratch, "scene")))
+            elements = bundle.read_scene(bundle.unpack(io.BytesIO(packed), Path(scratch, "scene")))
+            bundle.check_scene(elements)
         except InvalidRequest as error:
-            raise BundleError(error.message + (error.try_ and f" ({error.try_})")) from None
+            raise BundleError(error.message + (error.try_ and f" ({error.try_})"), elements) from None
+    return elements
 
 
 def frame_of(elements: Sequence[ET.Element]) -> dict[str, int]:
@@ -153,7 +164,7 @@ def _find(name: str, document: Path, root: Path) -> Path:
         raise BundleError(
             f"{document}: {name!r} cannot be used as a file name: only a path without parameters is supported"
         )
-    for directory in (document.parent, root):
+    for directory in (root, document.parent):
         candidate = directory / name
         if candidate.is_file():
             return candidate

@@ -20,6 +20,7 @@ import stat
 import xml.etree.ElementTree as ET
 import zipfile
 import zlib
+from collections.abc import Sequence
 from importlib.machinery import PathFinder
 from pathlib import Path, PurePosixPath
 from typing import BinaryIO, Final
@@ -160,8 +161,8 @@ def _extract(bundle: zipfile.ZipFile, entry: zipfile.ZipInfo, into: Path, budget
 
 
 def read_scene(directory: Path) -> list[ET.Element]:
-    """Check the XML of an unpacked bundle, and return its elements as Mitsuba reads them. Raises like ``prepare``."""
-    return _checked(directory).elements
+    """Return the elements of an unpacked bundle as Mitsuba reads them, for ``check_scene``. Raises like ``prepare``."""
+    return _Documents(directory.resolve()).elements
 
 
 def prepare(directory: Path, width: int, height: int, block_size: int) -> Path:
@@ -179,7 +180,8 @@ def prepare(directory: Path, width: int, height: int, block_size: int) -> Path:
         InvalidRequest: the XML is malformed, refers to a file outside of the bundle or to a plugin that Mitsuba does
             not ship, or cannot be rendered in tiles.
     """
-    documents = _checked(directory)
+    documents = _Documents(directory.resolve())
+    check_scene(documents.elements)
     for sensor in documents.find("sensor"):
         _fit_sensor(sensor, width, height)
     root = documents.trees[documents.fitted / ROOT_NAME]
@@ -191,22 +193,20 @@ def prepare(directory: Path, width: int, height: int, block_size: int) -> Path:
     return documents.fitted / ROOT_NAME
 
 
-def _checked(directory: Path) -> _Documents:
-    documents = _Documents(directory.resolve())
-    documents.read(ROOT_NAME)
+def check_scene(elements: Sequence[ET.Element]) -> None:
+    """Raise InvalidRequest if a scene needs a plugin that Mitsuba does not ship, or cannot be rendered in tiles."""
     for tag, what, kinds in (("sensor", "a sensor", SENSORS), ("integrator", "an integrator", INTEGRATORS)):
-        for element in documents.find(tag):
-            if (kind := element.get("type", "")) not in kinds:
+        for element in elements:
+            if element.tag == tag and (kind := element.get("type", "")) not in kinds:
                 raise InvalidRequest(
                     f"{what} of type {kind!r} cannot be rendered in tiles", try_=_one_of(kinds)
                 )
-    for tree in documents.trees.values():
-        _check_plugins(tree)
-    if not documents.find("sensor"):
+    _check_plugins(elements)
+    tags = [element.tag for element in elements]
+    if "sensor" not in tags:
         raise InvalidRequest("the scene has no sensor (camera)")
-    if (count := len(documents.find("integrator"))) > 1:
+    if (count := tags.count("integrator")) > 1:
         raise InvalidRequest(f"the scene has {count} integrators instead of one")
-    return documents
 
 
 class _Documents:
@@ -232,6 +232,7 @@ class _Documents:
         # How much longer the XML may become when parameters are replaced. Without a limit, nested parameters could make
         # it grow exponentially.
         self._room_chars = MAX_XML_BYTES
+        self.read(ROOT_NAME)
 
     def find(self, tag: str) -> list[ET.Element]:
         """Return the elements with this tag."""
@@ -321,9 +322,9 @@ def _inside(root: Path, document: Path, name: str) -> Path:
     return target
 
 
-def _check_plugins(tree: ET.Element) -> None:
+def _check_plugins(elements: Sequence[ET.Element]) -> None:
     shipped = _shipped_plugins()
-    for element in tree.iter():
+    for element in elements:
         kind = element.get("type")
         if kind is not None and kind not in shipped:
             close = difflib.get_close_matches(kind[:80].casefold(), shipped, n=1)

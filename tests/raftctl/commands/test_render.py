@@ -8,6 +8,7 @@ from raftctl.commands.render.differences import differences
 from raftctl.commands.render.scenes import make_bundle, read_bundle
 from raftd.errors import ExitCode
 from raftd.pb import scheduler_pb2 as pb
+from raftd.tasks.render.bundle import MAX_UNPACKED_BYTES
 from tests.raftctl.commands.conftest import Shell
 from tests.raftctl.commands.test_work import Later
 from tests.raftctl.harness.cluster import Cluster
@@ -56,6 +57,15 @@ def test_each_change_of_a_scene_is_named(tmp_path: Path, old: str, new: str, nam
     assert named in line
 
 
+def test_an_included_file_names_files_relative_to_the_scene_as_in_mitsuba(tmp_path: Path) -> None:
+    (tmp_path / "parts").mkdir()
+    (tmp_path / "parts/light.xml").write_text('<scene><spectrum filename="a.spd"/></scene>')
+    (tmp_path / "parts/a.spd").write_text("beside the included file")
+    (tmp_path / "a.spd").write_text("beside the scene")
+    scene = written(tmp_path, "</scene>", '<include filename="parts/light.xml"/></scene>')
+    assert b"beside the scene" in make_bundle(scene)
+
+
 def test_the_command_prints_the_changes_and_the_other_way(
     shell: Shell, cluster: Cluster, tmp_path: Path
 ) -> None:
@@ -83,6 +93,9 @@ def test_the_command_prints_the_changes_and_the_other_way(
     ("old", "new", "named"),
     [
         ('"path"', '"aov"', "'aov'"),
+        ('"path"', '"stokes"', "mitsuba -m scalar_spectral_polarized"),
+        ('value="1"', 'value="100000"', "samples 100000"),
+        ('<bsdf type="$material"/>', '<string name="filename" value="big.ply"/>', "big.ply has more"),
         ('"perspective"', '"distant"', "'distant'"),
         ('"diffuse"', '"my_plugin"', "my_plugin"),
         ("</scene>", '<path value="."/></scene>', "<path>"),
@@ -91,6 +104,8 @@ def test_the_command_prints_the_changes_and_the_other_way(
 def test_a_refused_scene_is_not_submitted_and_the_other_way_is_named(
     shell: Shell, cluster: Cluster, tmp_path: Path, old: str, new: str, named: str
 ) -> None:
+    with (tmp_path / "big.ply").open("wb") as sparse:
+        sparse.truncate(MAX_UNPACKED_BYTES + 1)
     ran = shell("render", str(written(tmp_path, old, new)), "-o", str(tmp_path / "a.png"))
     assert ran.code == ExitCode.USAGE
     assert named in ran.err
