@@ -6,6 +6,7 @@ Only ``scripts/nightly`` runs this file, because it needs these two programs. It
 
 import os
 import subprocess
+from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
 from pathlib import Path
 
@@ -42,6 +43,11 @@ for frame in (1, {FRAMES}):
 bpy.ops.wm.save_as_mainfile(filepath=os.path.abspath("s.blend"), relative_remap=False)
 """
 
+GATE = """
+if sys.argv[-1] != "1":
+    os.system("until [ -e {} ]; do sleep 0.1; done")
+"""
+
 
 def run(directory: Path, *words: str) -> str:
     environment = os.environ | {"PWD": str(directory)}  # Blender looks for its files there
@@ -63,39 +69,38 @@ def test_an_animation_has_the_pixels_of_one_blender(cluster: ClusterFactory, tmp
 
     page = list(steps(ROOT / "docs" / "rendering.md"))
     [script] = [step for step in page if isinstance(step, File)]
-    submit, film, fetch, *again = (
-        replace(step, line=step.line.replace("250", str(FRAMES)))
-        for step in page[page.index(script) :]
-        if isinstance(step, Command)
-    )
-    # All frames but the first wait for a file, so that the leader is sure to have one when it is killed.
-    gate = f'until [ "$1" = 1 ] || [ -e {tmp_path}/killed ]; do sleep 0.1; done\n'
+    render, film = (step for step in page[page.index(script) :] if isinstance(step, Command))
     three = cluster(3, "--slots", "1", name="default")
-    follow([replace(script, content=gate + script.content), submit], three.home, tmp_path)
+
+    def render_up_to(last: int) -> None:
+        follow([replace(render, line=render.line.replace("250", str(last)))], three.home, tmp_path)
 
     def all_nodes_wait() -> bool:
         states = [task["state"] for task in three.tasks()]
         return (states.count("succeeded"), states.count("running")) == (1, 3)
 
-    wait_until(all_nodes_wait, 120, "the first frame is done, and each node has another one")
-    three.run("kill", three.leader())
-    (tmp_path / "killed").touch()
-    follow([film, fetch], three.home, tmp_path)
+    # All frames but the first wait for a file, so that the leader is sure to have one when it is killed.
+    (tmp_path / script.name).write_text(script.content + GATE.format(tmp_path / "killed"))
+    with ThreadPoolExecutor(1) as terminal:
+        rendering = terminal.submit(render_up_to, 4)
+        wait_until(all_nodes_wait, 120, "the first frame is done, and each node has another one")
+        three.run("kill", three.leader())
+        (tmp_path / "killed").touch()
+        rendering.result()
     assert any(len(task["attempts"]) > 1 for task in three.tasks())
-    assert pixels(tmp_path, "frames/f_%04d.png") == expected
-    assert len(pixels(tmp_path, "frames/film.mp4")) == FRAMES
+    assert pixels(tmp_path, "frames/f_%04d.png") == expected[:4]
 
-    for number in (2, 5):
-        (tmp_path / f"frames/f_{number:04}.png").unlink()
-    count = len(three.tasks())
-    follow(again, three.home, tmp_path)
-    assert len(three.tasks()) == count + 2
+    (tmp_path / "frames/f_0002.png").unlink()
+    render_up_to(FRAMES)
+    assert len(three.tasks()) == FRAMES
     assert pixels(tmp_path, "frames/f_%04d.png") == expected
+    follow([film], three.home, tmp_path)
+    assert len(pixels(tmp_path, "film.mp4")) == FRAMES
 
     (tmp_path / "tex/grid.png").rename(tmp_path / "tex/other.png")
-    follow([replace(submit, line=submit.line.replace(f"1-{FRAMES}", "1-1"))], three.home, tmp_path)
-    assert three.run("wait", "last", code=None).code != 0
-    assert "grid.png" in three.tasks("--state", "failed")[0]["reason"]
+    render_up_to(1)
+    [failed] = three.tasks("--state", "failed")
+    assert "grid.png" in failed["reason"]
 
     (ROOT / "build").mkdir(exist_ok=True)
     sheet = ("-vf", f"tile={FRAMES}x1", "-pix_fmt", "rgb24", str(ROOT / "build" / "blender.png"))

@@ -1,47 +1,43 @@
-"""Three samples through bwa and samtools. Only ``scripts/nightly`` runs this file, because it needs these programs."""
+"""The sample sheet of docs/recipes.md. Only ``scripts/nightly`` runs this file, because it needs bwa and samtools."""
 
+import os
+import subprocess
+from pathlib import Path
 from random import Random
 
-from raftd.errors import ExitCode
-from tests.e2e.conftest import patient_cluster
+import pytest
 
-READS = {"a": 10, "b": 20, "c": 30}
-STAGES = {
-    "map": ("--in=ref.fa", "--out={s}.sam", "bwa index ref.fa && bwa mem ref.fa $HOME/{s}.fq > {s}.sam"),
-    "sort": ("--after-each=map", "--in=map:{s}.sam", "--out={s}.bam", "samtools sort -o {s}.bam {s}.sam"),
-    "count": (
-        "--after-each=sort",
-        "--in=sort:{s}.bam",
-        "--out={s}.txt",
-        "samtools view -c -F4 {s}.bam > {s}.txt",
-    ),
-}
+from tests.e2e.conftest import ClusterFactory
+from tests.e2e.test_documents import follow, recipe
+
+READS = {"a.fq": 10, "b.fastq": 20, "c.fq": 30}
 
 
-def test_one_retry_completes_the_sample_whose_reads_were_missing() -> None:
+def test_one_retry_completes_the_sample_whose_reads_were_missing(
+    cluster: ClusterFactory, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     genome = "".join(Random(1).choices("ACGT", k=5000))
-    with patient_cluster(1) as cluster:
+    (tmp_path / "ref.fa").write_text(f">genome\n{genome}\n")
+    subprocess.run(["bwa", "index", "ref.fa"], cwd=tmp_path, check=True)
+    for name, count in READS.items():
+        reads = [f"@{at}\n{genome[at * 100 :][:100]}\n+\n{'I' * 100}\n" for at in range(count)]
+        (tmp_path / name).write_text("".join(reads))
+    (tmp_path / "mail").write_text("#!/bin/sh\necho sent >> mails\n")
+    (tmp_path / "mail").chmod(0o755)
+    monkeypatch.setenv("PATH", str(tmp_path), prepend=os.pathsep)
+    one = cluster(1, name="default")
 
-        def write_reads(sample: str) -> None:
-            reads = [f"@{at}\n{genome[at * 100 :][:100]}\n+\n{'I' * 100}\n" for at in range(READS[sample])]
-            (cluster.home / f"{sample}.fq").write_text("".join(reads))
+    *submit, wait, repair, retry, wait_again = recipe("A sample sheet")
+    follow(submit, one.home, tmp_path)
+    # Two more stages show that --in takes a file from the retry.
+    keep = ("--after-each=count", "--out={s}.txt", "cp", f"{tmp_path}/{{s}}.txt", ".")
+    one.run("run", "-d", "--name=keep", "--each=s=a,b,c", *keep)
+    one.run("run", "-d", "--name=all", "--in=keep:*.txt", "cat a.txt b.txt c.txt")
+    follow([wait], one.home, tmp_path)
+    assert sorted(path.name for path in tmp_path.glob("*.txt")) == ["a.txt", "c.txt"]
+    assert "b.fq" in (tmp_path / "logs/b.log").read_text()
 
-        def counts() -> dict[str, int]:
-            return {path.stem: int(path.read_text()) for path in (cluster.home / "counts").rglob("*.txt")}
-
-        (cluster.home / "ref.fa").write_text(f">genome\n{genome}\n")
-        write_reads("a")
-        write_reads("c")
-        for name, words in STAGES.items():
-            cluster.run("run", "-d", f"--name={name}", "--each=s=a,b,c", f"--env=HOME={cluster.home}", *words)
-        cluster.run("run", "-d", "--name=alarm", "--after=count:failed", "true")
-        cluster.run("run", "-d", "--name=all", "--in=count:*.txt", "cat a.txt b.txt c.txt")
-        cluster.run("wait", "count", code=ExitCode.TASK_FAILED)
-        cluster.run("wait", "alarm", "t7", "t9")
-
-        write_reads("b")
-        cluster.run("retry", "map", "--failed")
-        cluster.run("wait", "count", "all")
-        cluster.run("result", "count", "--into", "counts")
-        assert counts() == READS
-        assert cluster.run("logs", "all").stdout.split() == ["10", "20", "30"]
+    follow([repair, retry, wait_again], one.home, tmp_path)
+    one.run("wait", "count", "alarm", "all")
+    assert one.run("logs", "all").stdout.split() == ["10", "20", "30"]
+    assert (tmp_path / "mails").read_text() == "sent\n"

@@ -14,6 +14,7 @@ from typing import Any
 import pytest
 
 from tests.e2e.conftest import Cluster, lend, plain_cluster
+from tests.e2e.test_documents import Command, follow, recipe
 from tests.support import wait_until
 
 DEADLINE_S = 60
@@ -176,6 +177,17 @@ def test_a_workflow_survives_its_leader_and_names_the_job_that_failed(
     assert [task["name"] for task in three.tasks("--state", "failed")] == ["broken"]
     three.run("cluster", "start")  # the killed node may have the only copy of the output
     assert "the input is damaged" in logs_named_in(three, text)
+
+
+def test_the_recipe_for_snakemake_is_as_documented(
+    three: Cluster, work: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("PASSWORD", SECRET)
+    monkeypatch.setenv("XDG_CACHE_HOME", str(three.home))
+    (work / "go").touch()
+    follow([Command(f"export RAFTCTL_CLUSTER={three.name}", ""), *recipe("Snakemake")], three.home, work)
+    assert (work / "sum.txt").exists()
+    assert [task["state"] for task in three.tasks()] == ["succeeded"] * 3
 
 
 def test_ctrl_c_cancels_a_workflow(three: Cluster, work: Path, start: Start) -> None:

@@ -47,15 +47,23 @@ class Command:
     output: str
 
 
-def steps(page: Path) -> Iterator[File | Command]:
-    """Yield what the reader of a page does, in order."""
-    for name, language, content in _BLOCK.findall(page.read_text(encoding="utf-8")):
+def steps(page: Path, heading: str = "") -> Iterator[File | Command]:
+    """Yield what the reader of a page does, in order. With `heading`, read only that section."""
+    text = page.read_text(encoding="utf-8")
+    if heading:
+        text = text.split(f"\n## {heading}\n")[1].partition("\n## ")[0]
+    for name, language, content in _BLOCK.findall(text):
         if name:
             yield File(name, content)
         elif language == "console":
             for typed in re.split(r"^\$ ", content, flags=re.MULTILINE)[1:]:
-                line, _, output = typed.partition("\n")
+                line, _, output = typed.replace("\\\n", "").partition("\n")
                 yield Command(line, output)
+
+
+def recipe(heading: str) -> Iterator[File | Command]:
+    """Yield the steps of a section of docs/recipes.md."""
+    return steps(ROOT / "docs" / "recipes.md", heading)
 
 
 def without_varying(output: str) -> str:

@@ -46,7 +46,7 @@ def make_bundle(scene: Path, parameters: Mapping[str, str] = _NO_PARAMETERS) -> 
     """Pack a scene.
 
     Args:
-        scene: the XML file. Files are searched relative to it, as in Mitsuba, then relative to the file that names them.
+        scene: the XML file. Files are searched relative to it, as in Mitsuba, then beside the file that names them.
         parameters: values that replace the ``<default>`` values in `scene`.
 
     Returns:

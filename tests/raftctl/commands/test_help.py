@@ -68,7 +68,7 @@ def test_the_commands_in_the_documentation_exist(tmp_path: Path, monkeypatch: py
         for page in (ROOT / "README.md", *(ROOT / "docs").rglob("*.md"))
         for language, text in block.findall(page.read_text(encoding="utf-8"))
         if language in ("", "console")
-        for line in typed.findall(text)
+        for line in typed.findall(re.sub(r"\\\n *", "", text))
     ]
     assert len(checked) > 40
 

@@ -1,7 +1,8 @@
-"""Three samples through three stages, with stand-ins for the programs."""
+"""The sample sheet of docs/recipes.md: three samples through three stages, with stand-ins for the programs."""
 
 import io
 import json
+import shlex
 import sys
 from pathlib import Path
 
@@ -9,6 +10,7 @@ import pytest
 
 from raftd.errors import ExitCode
 from raftd.pb import scheduler_pb2 as pb
+from tests.e2e.test_documents import Command, File, recipe
 from tests.raftctl.commands.conftest import Shell
 from tests.raftctl.harness.cluster import Cluster
 
@@ -27,10 +29,16 @@ def stage(shell: Shell, name: str, *options: str) -> None:
 def test_one_retry_completes_the_sample_that_failed_in_the_first_stage(
     shell: Shell, cluster: Cluster
 ) -> None:
-    stage(shell, "map")
-    stage(shell, "sort", "--after-each", "map", "--in", "map:{s}.out")
-    stage(shell, "count", "--after-each", "sort", "--in", "sort")
-    shell("run", "-d", "--after", "count:failed", "alarm")
+    sheet, *commands = recipe("A sample sheet")
+    assert isinstance(sheet, File)
+    Path(sheet.name).write_text(sheet.content)
+    # Let the stages also pass files on, as they must on machines without a shared disk.
+    files = ("--out *", "--out * --in map:{sample}.out", "--out * --in sort", "")
+    for command, options in zip(commands, files, strict=False):
+        assert isinstance(command, Command)
+        words = shlex.split(command.line.replace("logs/", f"{Path.cwd()}/logs/"))
+        ran = shell("run", *options.split(), *words[2:])
+        assert ran.code == 0, ran.err
     cluster.end("t2", pb.TASK_STATE_FAILED)
     for number, sample in zip((1, 4, 7, 3, 6, 9), "aaaccc", strict=True):
         cluster.end(f"t{number}", files={f"{sample}.out": b"x"})
