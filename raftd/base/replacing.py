@@ -14,18 +14,23 @@ from pathlib import Path
 
 
 @contextmanager
-def replacing(path: Path, *, private: bool = False, durable: bool = False) -> Iterator[BufferedRandom]:
+def replacing(
+    path: Path, *, private: bool = False, executable: bool = False, durable: bool = False
+) -> Iterator[BufferedRandom]:
     """Open a new file that gets this name at the end of the ``with`` block. After an error it is deleted.
 
     Args:
-        private: whether only the owner can read the file. Otherwise the umask decides.
+        private: whether only the owner can read the file. Otherwise the umask decides, and others get no rights
+            that they did not have for the old file.
         durable: whether to wait until the file and its name would survive a loss of power.
 
     Raises:
         OSError: it names ``path``. Otherwise the error of a write would not say which disk is full.
     """
     partial = path.with_name(f".{path.name[:50]}.{os.urandom(4).hex()}.part")  # a name has 255 bytes
-    mode = 0o600 if private else 0o666
+    mode = 0o600 if private else 0o777 if executable else 0o666
+    with suppress(OSError):  # usually there is no old file
+        mode &= path.stat().st_mode | 0o700
     try:
         with open(partial, "x+b", opener=lambda name, flags: os.open(name, flags, mode)) as file:
             yield file

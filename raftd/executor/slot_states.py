@@ -81,7 +81,7 @@ class Report(Protocol):
     ended_at_ms: int
     sigterm: bool
     has_output: bool
-    output_files: dict[str, tuple[str, int]]
+    output_files: dict[str, tuple[str, int, bool]]
     exit_status: int | None
     killed: str
     usage: tuple[int, int] | None

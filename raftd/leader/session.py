@@ -291,7 +291,7 @@ def checked_end(end: AttemptEnded, state: State) -> AttemptEnded:
         record = state.blob(ref.digest) if ref.digest in stored else None
         if record is None:
             raise InvalidArguments(f"it has returned blob {ref.digest[:12]!r}, which it has not stored")
-        return record.ref  # with the real size
+        return replace(ref, size_bytes=record.ref.size_bytes)
 
     if reason := outputs_error(end.output_files):
         return _without_result(end, reason)

@@ -213,10 +213,12 @@ class BlobRef(Record):
 
     Attributes:
         digest: SHA-256, as 64 lower-case hex digits.
+        executable: only for a file that a task has returned: whether it is a program.
     """
 
     digest: str
     size_bytes: Annotated[int, Meta(ge=0)]
+    executable: bool = False
 
 
 class ReceivedFile(Record):

@@ -265,7 +265,7 @@ class EndReport(Frame, tag=21):
         only_status: the reason contains only the exit status, so raftd adds the last line of stderr.
         has_output: raftd has not read all output of this attempt. The slot waits for ``Continue``, because the pipes do
             not say where the output of the next attempt begins.
-        output_files: the digest and the size of each file that the task returns, by name. They are stored already.
+        output_files: the fields of a ``BlobRef`` for each file that the task returns, by name. They are stored already.
         exit_status: as in ``raftd.scheduler.model.Attempt``.
         traceback_bytes: as in ``raftd.tasks.context.TaskFailed``.
         killed: one line that names the processes that a program had left running, and that the slot has killed. raftd
@@ -285,7 +285,7 @@ class EndReport(Frame, tag=21):
     sigterm: bool = False
     only_status: bool = False
     has_output: bool = False
-    output_files: dict[str, tuple[str, int]] = {}
+    output_files: dict[str, tuple[str, int, bool]] = {}
     exit_status: int | None = None
     traceback_bytes: int | None = None
     killed: str = ""

@@ -43,6 +43,8 @@ FileState: TypeAlias = tuple[int, int, int, int]
 """The inode, the size and the times of a file. If a task writes the file, some of them change."""
 
 _COPY_BYTES = 1024 * 1024
+_INPUT_MODE = 0o700
+_PROGRAM_STARTS = (b"#!", b"\x7fELF", b"\xcf\xfa\xed\xfe")  # a script, Linux, macOS
 _SHOWN = 5
 _LISTED = 100
 """If more files match the patterns for output files, they are stored as one archive, and not as one blob each."""
@@ -249,10 +251,8 @@ def _extract(
     target.parent.mkdir(parents=True, exist_ok=True)
     source = tar.extractfile(member)
     assert source is not None, "a regular file"
-    with source, replacing(target) as file:
+    with source, replacing(target, executable=bool(member.mode & 0o100)) as file:
         shutil.copyfileobj(source, file, _COPY_BYTES)
-    if member.mode & 0o100:
-        target.chmod(target.stat().st_mode | 0o100)
     os.utime(target, (member.mtime, member.mtime))
 
 
@@ -350,8 +350,8 @@ class TaskFiles(Mapping[str, Path]):
         self._fetch, self._put, self._workdir = fetch, store, workdir
         self._inputs = {name.removesuffix("/"): (name, digest) for name, digest in inputs_of(files).items()}
         self._unpacked: dict[str, Path] = {}
-        self.outputs: dict[str, tuple[str, int]] = {}
-        """The digest and the size of each output file so far, by name."""
+        self.outputs: dict[str, tuple[str, int, bool]] = {}
+        """The digest and the size of each output file so far, and whether it is executable."""
         self._old: dict[Path, FileState] = {}
 
     def __getitem__(self, name: str) -> Path:
@@ -388,7 +388,7 @@ class TaskFiles(Mapping[str, Path]):
             else:
                 target.parent.mkdir(parents=True, exist_ok=True)
                 shutil.copyfile(source, target)
-                target.chmod(0o700)
+                target.chmod(_INPUT_MODE)
                 # Without a fraction, so that the time changes if the task writes the file within the same clock tick.
                 os.utime(target, (int(time.time()), int(time.time())))
 
@@ -445,5 +445,9 @@ class TaskFiles(Mapping[str, Path]):
             archive.unlink(missing_ok=True)
 
     def _store(self, source: Path, name: str) -> None:
-        size_bytes = source.stat().st_size
-        self.outputs[name] = (self._put(source), size_bytes)
+        found = source.stat()
+        is_executable = bool(found.st_mode & stat.S_IXUSR)
+        if stat.S_IMODE(found.st_mode) == _INPUT_MODE:  # maybe only because it is an input file, or a copy
+            with source.open("rb") as file:
+                is_executable = file.read(4).startswith(_PROGRAM_STARTS)
+        self.outputs[name] = (self._put(source), found.st_size, is_executable)

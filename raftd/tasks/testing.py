@@ -74,7 +74,7 @@ class LocalSlot:
             if kind.workdir:
                 os.chdir(context.workdir)
             result = kind.run(context, args)
-            self.output_files = {name: digest for name, (digest, _) in context.output_files.items()}
+            self.output_files = {name: digest for name, (digest, *_) in context.output_files.items()}
             return result
         finally:
             set_current_context(None)

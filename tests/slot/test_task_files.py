@@ -40,7 +40,13 @@ async def test_a_program_reads_and_returns_files(tmp_path: Path) -> None:
         end = await rig.run(sh(3, "touch b.png; exit 3", {}, "*.png"))
         assert (end.outcome, end.reason, end.output_files) == (AttemptOutcome.FAILED, "exit status 3", ())
 
-        end = await rig.run(sh(4, "cat x", {"x": "1" * 64}))
+        script = (
+            "cp in copy; touch plain own; chmod 755 own; umask 077; echo '#!' > private; chmod +x private"
+        )
+        end = await rig.run(sh(4, script, {"in": digests["input"]}, "*"))
+        assert [name for name, ref in end.output_files if ref.executable] == ["own", "private"]
+
+        end = await rig.run(sh(5, "cat x", {"x": "1" * 64}))
         assert (end.outcome, end.reason) == (
             AttemptOutcome.FAILED,
             f"OSError: blob {'1' * 64}: no blob {'1' * 64}",

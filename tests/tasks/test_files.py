@@ -171,7 +171,7 @@ def test_many_outputs_are_one_archive(tmp_path: Path) -> None:
     task = fill(tmp_path / "task", *names, "parts/a")
     files = files_of(slot := LocalSlot(tmp_path / "slot"), {})
     files.add_matching(["frame_*", "parts"], task)
-    [(name, (digest, size_bytes))] = files.outputs.items()
+    [(name, (digest, size_bytes, _))] = files.outputs.items()
     assert (name, size_bytes) == ("./", slot.fetch_blob(digest).stat().st_size)
     unpack(slot.fetch_blob(digest), tmp_path / "copy")
     assert sorted(files_below(tmp_path / "copy")) == [*names, "parts/a"]

@@ -124,20 +124,20 @@ class FileTransfers(BlobStore):
         for name, ref in sorted(task.output_files.items()):
             target = Path(directory, check_name(name))
             with naming_task(task.task_id):
-                await self._download(name, ref.digest, target, check or (lambda _: None))
+                await self._download(name, ref, target, check or (lambda _: None))
             written.append(target)
         return written
 
-    async def _download(self, name: str, digest: str, target: Path, check: Callable[[str], None]) -> None:
+    async def _download(self, name: str, ref: BlobRef, target: Path, check: Callable[[str], None]) -> None:
         if name.endswith("/"):
             with TemporaryDirectory(prefix="raftctl-") as temporary:
                 archive = Path(temporary, "archive.tar")
-                await self.blob_get_file(digest, archive)
+                await self.blob_get_file(ref.digest, archive)
                 await asyncio.to_thread(unpack, archive, target, lambda inner: check(str(Path(name, inner))))
         else:
             check(name)
             await asyncio.to_thread(os.makedirs, target.parent, exist_ok=True)
-            await self.blob_get_file(digest, target)
+            await self.blob_get_file(ref.digest, target, executable=ref.executable)
 
 
 @contextmanager

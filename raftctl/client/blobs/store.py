@@ -53,12 +53,13 @@ class BlobStore:
         await self._transfers.get(digest, received, limit_s, size_bytes)
         return received.getvalue()
 
-    async def blob_get_file(self, blob: str, path: str | Path) -> BlobRef:
+    async def blob_get_file(self, blob: str, path: str | Path, *, executable: bool = False) -> BlobRef:
         """Write a blob to a file, which appears only when it is complete and checked against its digest.
 
         Args:
             blob: its digest or name.
             path: the file; an existing one is replaced.
+            executable: whether the file can be run as a program.
 
         Raises:
             BlobNotFound: there is no such blob, or no node has it.
@@ -66,7 +67,7 @@ class BlobStore:
             OSError: the file cannot be written.
         """
         stat = await self.blob_stat(blob)
-        with replacing(Path(path)) as file:
+        with replacing(Path(path), executable=executable) as file:
             await self._transfers.get(stat.blob.digest, file, self._timeout_s, stat.blob.size_bytes)
         return stat.blob
 

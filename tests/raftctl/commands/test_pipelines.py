@@ -52,9 +52,14 @@ def test_the_files_of_each_task_arrive_when_it_has_succeeded(shell: Shell, clust
         "c.o": "last",
     }
 
+    Path("main.o").touch(0o600)
     with ThreadPoolExecutor(1) as node:  # a single program needs the main thread, for signals
-        node.submit(cluster.end, "t5", files={"main.o": b"code"})
-        assert (shell("run", "--out", "main.o", "cc").code, Path("main.o").read_text()) == (0, "code")
+        node.submit(cluster.end, "t5", files={"main.o": b"code", "a.out": b"#!"})
+        assert (shell("run", "--out", "*.o*", "cc").code, Path("main.o").read_text()) == (0, "code")
+    assert Path("main.o").stat().st_mode & 0o777 == 0o600, (
+        "a private file stays private, and is not a program"
+    )
+    assert Path("a.out").stat().st_mode & 0o100
 
 
 def test_only_names_that_a_pattern_covers_are_output_files() -> None:

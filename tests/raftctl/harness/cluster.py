@@ -453,7 +453,7 @@ class Cluster:
             state: succeeded or failed.
             inline: the result. As usual, it becomes a blob if it is large.
             blob: a result that becomes a blob in any case.
-            files: the files that the task returns, by name.
+            files: the files that the task returns, by name. Those that begin with ``#!`` are executable.
         """
         node, request = self.run(self._start(parse_id(task_id, "t")))
         report = EndReport(request.token, "succeeded", reason, exit_status=exit_status, usage=usage)
@@ -465,7 +465,8 @@ class Cluster:
             report.outcome = "failed"
             add_failure_result(report, blob or inline or b"", request, self.path)
         for name, data in files.items():
-            report.output_files[name] = self.run(node.blobs.put(data, request.task_id)).digest, len(data)
+            digest = self.run(node.blobs.put(data, request.task_id)).digest
+            report.output_files[name] = digest, len(data), data.startswith(b"#!")
         self.run(self._end(node, request.task_id, report))
 
     async def _end(self, node: Node, number: int, report: EndReport) -> None:
