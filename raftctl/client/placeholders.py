@@ -10,9 +10,20 @@ from collections.abc import Sequence
 from difflib import get_close_matches
 
 from raftctl.client.errors import InvalidRequest
+from raftd.scheduler.file_names import from_utf8
+from raftd.scheduler.model import MAX_KIND_CHARS
 from raftd.scheduler.values import PARTS, any_of, fill, placeholders
 
-__all__ = ["PARTS", "any_of", "fill", "refuse_mistakes", "unknown_in", "used_in"]
+__all__ = [
+    "MAX_KIND_CHARS",
+    "PARTS",
+    "any_of",
+    "fill",
+    "from_utf8",
+    "refuse_mistakes",
+    "unknown_in",
+    "used_in",
+]
 
 _OF_PARALLEL = r"""(?xs) (?<!\$) \{ (?:
       0?[#%] | \#\# | -?\d*[+./]+ | -\d+                           # {#} {%} {+/} {..} {2.} {-1}

@@ -89,10 +89,10 @@ def last_run(task: Task) -> str:
     return f"{task.schedule.last_run} for {date_text(task.schedule.last_run_at_ms, task.zone)}"
 
 
-def output_files(tasks: Sequence[Task]) -> str:
+def output_files(tasks: Sequence[Task], count: int = 0) -> str:
     """Return the number and the size of the files that tasks have returned: ``3 files (1.2 MiB)``."""
     sizes = [ref.size_bytes for task in tasks for ref in task.output_files.values()]
-    return f"{count_of(len(sizes), 'file')} ({size(sum(sizes))})"
+    return f"{count_of(count or len(sizes), 'file')} ({size(sum(sizes))})"
 
 
 def ending(task: Task) -> str:

@@ -37,9 +37,11 @@ class LogFiles:
     def copy(self) -> bool:
         """Copy a part of what the files have got since the last call. Return whether there was anything."""
         has_copied = False
-        for fd, offset in self._copied_bytes.items():
+        for fd, copied in self._copied_bytes.items():
+            # `echo >/dev/stderr` opens the file again, and empties it.
+            offset = copied if os.fstat(self.descriptors[fd]).st_size >= copied else 0
             if data := os.pread(self.descriptors[fd], _COPY_BYTES, offset):
-                self._copied_bytes[fd] += os.write(fd, data)
+                self._copied_bytes[fd] = offset + os.write(fd, data)
                 has_copied = True
         return has_copied
 

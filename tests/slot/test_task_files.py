@@ -3,10 +3,12 @@
 from pathlib import Path
 
 import cloudpickle
+import pytest
 from msgspec.structs import replace
 
 from raftd.scheduler.attach import Assignment
 from raftd.scheduler.model import AttemptOutcome, BlobRef
+from raftd.slot.log_files import LogFiles
 from raftd.tasks.builtin import PYTHON_VERSION
 from raftd.tasks.context import current_context
 from raftd.tasks.surroundings import Surroundings
@@ -102,3 +104,14 @@ async def test_the_output_of_a_program_goes_to_files_and_to_its_logs(tmp_path: P
         assert (end.outcome, "err/below" in end.reason) == (AttemptOutcome.FAILED, True)
         end = await rig.run(replace(sh(4, "true", {}), stderr="lost"))
         assert (end.outcome, "--cwd" in end.reason) == (AttemptOutcome.FAILED, True)
+
+
+def test_logs_go_on_after_a_program_has_emptied_its_file(
+    tmp_path: Path, capfd: pytest.CaptureFixture[str]
+) -> None:
+    with (tmp_path / "log").open("a+b") as file:
+        logs = LogFiles({1: file.fileno()})
+        for text in ("a long line\n", "short\n"):
+            (tmp_path / "log").write_text(text)
+            assert logs.copy()
+    assert capfd.readouterr().out == "a long line\nshort\n"

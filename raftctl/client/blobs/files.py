@@ -37,7 +37,6 @@ __all__ = [
     "FileTransfers",
     "check_pattern",
     "files_for",
-    "fill",
     "input_names",
     "inputs_of",
     "is_output",

@@ -249,6 +249,7 @@ class ProgramSurroundings:
 
     def __init__(self, state: Path | None, cluster: str, options: _Options = _DEFAULTS) -> None:
         self._state = state
+        self.is_local = state is not None
         self._cluster = cluster
         self._options = options
         self._seen: tuple[object, ...] | None = None
@@ -401,11 +402,10 @@ class ProgramSurroundings:
         )
         if options.kind not in PROGRAM_KINDS:
             return Surroundings(env=own, with_node_env=True, further_env=tuple(further))
-        is_local = self._state is not None
-        env = _environment(options.inherit_env, everything=is_local)
-        if is_local and self._cluster:
+        env = _environment(options.inherit_env, everything=self.is_local)
+        if self.is_local and self._cluster:
             env[b"RAFTCTL_CLUSTER"] = os.fsencode(self._cluster)
-        found = Surroundings(env=env | own, with_node_env=not is_local, further_env=tuple(further))
+        found = Surroundings(env=env | own, with_node_env=not self.is_local, further_env=tuple(further))
         self._add_directory(found)
         return found
 
@@ -425,12 +425,11 @@ class ProgramSurroundings:
                 f"the current directory {_deleted_directory()} was deleted",
                 "change to another directory, or use --cwd private (in Python: cwd='private')",
             ) from None
-        is_local = self._state is not None
-        if is_local or cwd or _is_shared(status.st_dev):
+        if self.is_local or cwd or _is_shared(status.st_dev):
             # A task may submit others from its own directory, which the node deletes when that task ends.
             is_kept = self._state is not None and not directory.is_relative_to(self._state.resolve())
             found.cwd, found.cwd_required = str(directory), bool(cwd) or is_kept
             # A node compares the inode to check that its directory with this path is the same one. But if the user has
             # chosen the directory, a task may run in another machine's directory with this path. So do not send the
             # inode.
-            found.cwd_inode = status.st_ino if is_local or not cwd else 0
+            found.cwd_inode = status.st_ino if self.is_local or not cwd else 0

@@ -49,7 +49,9 @@ def array_for(asked: Invocation, options: TaskOptions, args: Sequence[str]) -> A
         if name in values:
             raise UsageError(f"--each {name} is there twice", f"--each {name}=A,B,C")
         values[name] = found
-    table = {} if options.each_row is None else read_table(asked, options.each_row, texts, tuple(values))
+    table = {}
+    if options.each_row is not None:
+        table = read_table(asked, options.each_row, (*texts, options.into), tuple(values))
     values = table | values
     if values and options.array is not None:
         raise UsageError(
@@ -100,7 +102,7 @@ def _files(name: str, pattern: str) -> list[str]:
             f"--each {name}: no file matches {pattern!r}",
             f"""if you mean the text itself, put it in double quotes: --each '{name}="{pattern}"'""",
         )
-    return found
+    return [f"./{name}" if name[0] == "-" else name for name in found]  # a file must not become an option
 
 
 def _numbers(value: str) -> Iterable[str]:
@@ -156,7 +158,7 @@ def _refuse_unused(
                 f"{place} is not replaced in {option}, only in the command, --in, --out, --stdout and --stderr",
                 f"env NAME={place} PROGRAM ..." if option == "--env" else f"sh -c '... {place} ...'",
             )
-    refuse_mistakes(texts, names)
+    refuse_mistakes((*texts, options.into), names)
     used = {name for name, _ in used_in(texts, names).values()}
     if used.intersection(columns):
         used.update(columns)

@@ -29,12 +29,12 @@ from raftctl.client.models import Dependency, Submission
 from raftctl.client.placeholders import fill
 from raftctl.commands.submit.earlier_work import EarlierWork
 from raftctl.commands.submit.task_options import TaskOptions
-from raftctl.commands.waiting.downloads import check_writable
 from raftctl.errors import UsageError, naming_file
 
 _PATH = re.compile(r"[^:]*[/*?\[{].*|[\d,-]+", re.DOTALL)
 """Values of ``--in`` that are paths even if they do not exist: ``data/a``, ``*.csv``, ``{}.png`` and ``2024-01``."""
 
+_STREAMS = ("-", "/dev/stdout", "/dev/stderr")
 _READING_S = 2.0
 _SHOWN = 5
 
@@ -55,11 +55,13 @@ async def with_files(
     if submission.kind == "shell":
         sent = dict.fromkeys(names if options.project is None else [*names, PROJECT], "")
         directory = client.surroundings.directory_of(replace(submission, files=sent))
-        _check_log_files(asked, submission, directory)
+        _check_log_files(submission, directory, is_local=client.surroundings.is_local)
         if not directory and options.project is None:
             patterns = [text.partition(":")[2] or "*" for text in returned]
             _check_program(asked, submission.args, [*names, *patterns])
     _name_unsent(asked, names)
+    if not options.stores_files:
+        return submission
     files = {}
     if options.stdin is not None:
         with _standard_input(asked, options.stdin) as stdin:
@@ -80,35 +82,66 @@ def _refuse_mistakes(submission: Submission, options: TaskOptions) -> None:
             f"{submission.kind} is a file, not a kind of task; --in takes one file, or a pattern in quotes",
             "--in '*.csv', with quotes",
         )
-    for pattern in submission.outputs:
+    for pattern in chain.from_iterable(_filled(text, submission) for text in submission.outputs):
         check_pattern(pattern)
+    if options.stdin and options.stdin != "-":
+        Path(options.stdin).stat()  # raises if it is missing
+    if options.into:
+        _check_writable("--into", _filled(options.into, submission))
     if options.project is not None and submission.kind != "shell":
         raise UsageError(f"--project is for programs, not for {submission.kind} tasks", "leave out --project")
 
 
-def _check_log_files(asked: Invocation, submission: Submission, directory: str) -> None:
+def _check_log_files(submission: Submission, directory: str, *, is_local: bool) -> None:
     """Raise UsageError if a file of ``--stdout`` or ``--stderr`` would be lost, or cannot be written.
 
     Args:
         directory: that of the task; empty if it is deleted afterwards.
+        is_local: whether the nodes are on this machine. Others have other disks and users.
     """
-    array, writers = submission.array, dict[str, int]()
+    writers: dict[str, int] = {}
     for option, name in (("--stdout", submission.stdout), ("--stderr", submission.stderr)):
         if not name or name == os.devnull:
             continue
-        if not directory and not os.path.isabs(name):
-            raise UsageError(
-                f"{option} {name} would be lost: the task runs in a directory that is deleted afterwards",
-                "--cwd DIR, without --in, --out and --project; or an absolute path",
-            )
-        if asked.address is None:  # the nodes of other clusters have other disks and users
-            check_writable(option, Path(directory, name).parent)
-        for index in array.indexes if array else ():
-            path = fill(name, index, array.values_at(index) if array else ())
-            if writers.setdefault(os.path.normpath(path), index) != index:
+        for position, given in enumerate(_filled(name, submission)):
+            path = os.path.join(directory, given)
+            if given in _STREAMS or path.endswith("/") or (is_local and os.path.isdir(path)):
+                raise UsageError(f"{option} {printable(given)} is not a file", f"{option} 'logs/{{}}.log'")
+            if not os.path.isabs(path):
                 raise UsageError(
-                    f"{option}: several tasks would write to {printable(path)}", f"{option} 'logs/{{}}.log'"
+                    f"{option} {name} would be lost: the task runs in a directory that is deleted afterwards",
+                    "--cwd DIR, without --in, --out and --project; or an absolute path",
                 )
+            if writers.setdefault(os.path.normpath(path), position) != position:
+                raise UsageError(
+                    f"{option}: several tasks would write to {printable(given)}", f"{option} 'logs/{{}}.log'"
+                )
+        if is_local:
+            _check_writable(option, map(os.path.dirname, writers))
+
+
+def _filled(text: str, submission: Submission) -> list[str]:
+    """Return a text with the values of each task. Stop after 100,000 tasks, to keep the checks quick."""
+    if (array := submission.array) is None:
+        return [text]
+    indexes = map(array.index_at, range(min(array.size, 100_000)))
+    return [fill(text, index, array.values_at(index)) for index in indexes]
+
+
+def _check_writable(option: str, directories: Iterable[str]) -> None:
+    """Raise UsageError unless files can be created in each directory, or in its nearest parent that exists."""
+    for directory in dict.fromkeys(map(_nearest_existing, directories)):
+        try:
+            tempfile.TemporaryFile(dir=directory).close()
+        except OSError as error:
+            raise UsageError(
+                f"{option}: no file can be written to {printable(directory)}: {error.strerror}",
+                f"another path after {option}",
+            ) from None
+
+
+def _nearest_existing(path: str) -> str:
+    return path if os.path.lexists(path) else _nearest_existing(os.path.dirname(path) or os.curdir)
 
 
 def _is_local(text: str) -> bool:

@@ -4,7 +4,6 @@ import os
 import shlex
 import sys
 from collections.abc import Iterable
-from pathlib import Path
 from typing import Annotated, Any
 
 import typer
@@ -27,8 +26,8 @@ from raftctl.commands.submit.run_program import AttachedProgram
 from raftctl.commands.submit.sending import submit_and_return, submit_and_wait
 from raftctl.commands.submit.shell_values import quoted_line, shell_words, user_shell
 from raftctl.commands.submit.submission import new_submission
-from raftctl.commands.submit.task_options import TaskOptions, with_task_options
-from raftctl.commands.waiting.downloads import Downloads, check_writable
+from raftctl.commands.submit.task_options import TaskOptions, path_option, with_task_options
+from raftctl.commands.waiting.downloads import Downloads
 from raftctl.errors import UsageError
 from raftd.errors import ExitCode
 from raftd.scheduler.file_names import SHELL_VARIABLE, from_utf8
@@ -46,10 +45,7 @@ Args = Annotated[
     typer.Argument(metavar="ARGS...", help="They all belong to the program, also -d, -o and --help."),
 ]
 Detach = Annotated[bool, typer.Option("--detach", "-d", help="Print the id of the task and return at once.")]
-Into = Annotated[
-    str,
-    typer.Option("--into", metavar="DIR", help="Write the files of --out to this directory, not to yours."),
-]
+Into = Annotated[str, path_option("--into", "DIR", "Write the files of --out to DIR, not to your directory.")]
 DryRun = Annotated[bool, typer.Option("--dry-run", help="Print the command lines, and submit nothing.")]
 Resume = Annotated[
     bool,
@@ -134,16 +130,15 @@ async def run(
             "later: raftctl result last --into DIR" if detach else "--out FILE",
         )
     if options.outputs and not detach:
-        check_writable("--into", Path(into))
-    downloads = Downloads(asked, client, into or os.curdir)
+        into = into or os.curdir
+    downloads = Downloads(asked, client, into)
     # A terminal counts as empty input.
     takes_stdin = (
         options.stdin is None and "-" not in options.tables and not dry_run and not sys.stdin.isatty()
     )
-    options = replace(options, stdin="-") if takes_stdin else options
-    submission = await _program_submission(
-        asked, client, options, program, args or [], stores_files=resumes or not dry_run
-    )
+    stdin = "-" if takes_stdin else options.stdin
+    options = replace(options, stdin=stdin, into=into, stores_files=resumes or not dry_run)
+    submission = await _program_submission(asked, client, options, program, args or [])
     line = program if has_several_words(program) else ""
     if resumes and dry_run:
         found = await compare(client, submission, line)
@@ -197,24 +192,14 @@ def _print_commands(
 
 
 async def _program_submission(
-    asked: Invocation,
-    client: AsyncClient,
-    options: TaskOptions,
-    program: str,
-    args: list[str],
-    *,
-    stores_files: bool,
+    asked: Invocation, client: AsyncClient, options: TaskOptions, program: str, args: list[str]
 ) -> Submission:
     """Return the submission for a program. A whole command line in quotes runs in a shell, as with ssh."""
     if not has_several_words(program):
-        return await new_submission(
-            asked, client, options, "shell", [program, *args], stores_files=stores_files
-        )
+        return await new_submission(asked, client, options, "shell", [program, *args])
     if args:
         instead = as_run(asked.words) if as_program([program]) else "put the whole command line in quotes"
         raise UsageError(f"there is no program {program!r}", instead)
-    submission = await new_submission(
-        asked, client, options, "shell", ["sh", "-c", program], stores_files=stores_files
-    )
+    submission = await new_submission(asked, client, options, "shell", ["sh", "-c", program])
     env = {SHELL_VARIABLE: user_shell(asked, submission.array), **submission.env}
     return replace(submission, args=shell_words(program, submission.array), env=env)

@@ -22,18 +22,15 @@ from raftctl.commands.submit.task_options import TaskOptions
 from raftctl.errors import UsageError
 
 _MAX_COUNT = (1 << 32) - 1
+_MAX_TASKS = (
+    10_000_000  # --dry-run, --resume and --in need memory for each task, before the cluster can refuse
+)
 
 
 async def new_submission(
-    asked: Invocation,
-    client: AsyncClient,
-    options: TaskOptions,
-    kind: str,
-    args: Sequence[str],
-    *,
-    stores_files: bool = True,
+    asked: Invocation, client: AsyncClient, options: TaskOptions, kind: str, args: Sequence[str]
 ) -> Submission:
-    """Make the submission of a task or an array, and with `stores_files` store its input files in the cluster.
+    """Make the submission of a task or an array, and store its input files in the cluster.
 
     Raises:
         UsageError: an option has a wrong value.
@@ -72,7 +69,11 @@ async def new_submission(
         inherit_env=tuple(options.inherit_env or ()),
     )
     check_resources(submission)
-    return await with_files(asked, client, earlier, submission, options) if stores_files else submission
+    if submission.array and submission.array.size > _MAX_TASKS:
+        raise UsageError(
+            f"the array has {submission.array.size} tasks, which is too many", "submit it in parts"
+        )
+    return await with_files(asked, client, earlier, submission, options)
 
 
 def _check_numbers(options: TaskOptions) -> None:

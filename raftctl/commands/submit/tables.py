@@ -6,7 +6,7 @@ from collections.abc import Sequence
 
 from raftctl.base.text import count_of
 from raftctl.cli.options import Invocation
-from raftctl.client.placeholders import unknown_in, used_in
+from raftctl.client.placeholders import MAX_KIND_CHARS, unknown_in, used_in
 from raftctl.commands.submit.option_values import content
 from raftctl.errors import UsageError
 
@@ -34,13 +34,10 @@ def read_table(
     header = [name.strip() for name in rows.pop(first)]
     names = tuple(filter(None, header))
     used = {name for name, _ in used_in(texts, (*names, *others)).values() if name in names}
-    if (unknown := unknown_in(texts, (*names, *others))) or not used:
+    # If the command has only {1}, as in GNU parallel, a first row that begins with 1 is not a header.
+    if (unknown := unknown_in(texts, (*names, *others))) or all(map(str.isdecimal, used)):
         problem = f"has no column {unknown[0]}" if unknown else "has no column that the command uses"
-        as_text = (
-            f"; if you mean the text itself, write {{text}} and add --each 'text={unknown[0]}'"
-            if unknown
-            else ""
-        )
+        as_text = "".join(f"; to keep it as text: {{text}} and --each 'text={one}'" for one in unknown[:1])
         raise UsageError(
             f"{file} {problem}; its header, line {first}, names {', '.join(map(repr, names))}",
             f"begin the table with a line of names, and write {{NAME}} in the command{as_text}",
@@ -55,13 +52,15 @@ def read_table(
             raise UsageError(f"{file}, line {number} has {found}, but the header has {len(header)}")
         if empty := [name for name, cell in zip(header, cells, strict=True) if name in used and not cell]:
             raise UsageError(f"{file}, line {number}: the cell of {empty[0]} is empty")
-    kept = names if len(names) <= _KEPT_COLUMNS else used
+    valid = [name for name in names if name.isprintable() and len(name) <= MAX_KIND_CHARS]
+    kept = used.union(valid) if len(names) <= _KEPT_COLUMNS else used
     return {name: [cells[at] for cells in rows.values()] for at, name in enumerate(header) if name in kept}
 
 
 def _rows(text: str, file: str) -> dict[int, list[str]]:
     """Return the rows by the number of their first line, without those that have only empty cells."""
-    delimiter = "\t" if "\t" in text.lstrip("\r\n").partition("\n")[0] else ","
+    header = text.lstrip("\r\n").partition("\n")[0]
+    delimiter = next((one for one in "\t,;" if one in header), ",")  # spreadsheets in Europe write semicolons
     reader = csv.reader(
         io.StringIO(text, newline=""), delimiter=delimiter, skipinitialspace=True, strict=True
     )

@@ -1,9 +1,10 @@
 """The options of ``run`` and ``submit`` that describe a task. `new_submission` turns them into a submission."""
 
 import inspect
+import os
 from collections.abc import Callable, Coroutine
 from functools import wraps
-from typing import Annotated, Any
+from typing import Annotated, Any, get_origin
 
 import typer
 from msgspec.structs import fields
@@ -17,8 +18,13 @@ def _option(name: str, metavar: str, help: str) -> Any:
     return typer.Option(name, metavar=metavar, help=help, show_default=False)
 
 
+def path_option(name: str, metavar: str, text: str) -> Any:
+    """Declare an option for a path. With braces it is in quotes, so the shell does not replace its ``~``."""
+    return typer.Option(name, metavar=metavar, help=text, show_default=False, parser=os.path.expanduser)
+
+
 class TaskOptions(Record, kw_only=True):
-    """The values of the options. Each field declares an option, and the help lists them in this order."""
+    """The values of the options. Each annotation declares an option, and the help lists them in this order."""
 
     name: Annotated[str, _option("--name", "NAME", "A name for lists, and for commands such as logs.")] = ""
     slots: Annotated[
@@ -110,9 +116,9 @@ class TaskOptions(Record, kw_only=True):
     ] = None
     stdout: Annotated[
         str,
-        _option("--stdout", "FILE", "Write all of stdout to this file on the node, such as 'logs/{}.log'."),
+        path_option("--stdout", "FILE", "Write all of stdout to a file on the node, such as 'logs/{}.log'."),
     ] = ""
-    stderr: Annotated[str, _option("--stderr", "FILE", "The same for stderr; it can be the same file.")] = ""
+    stderr: Annotated[str, path_option("--stderr", "FILE", "The same for stderr; also the same file.")] = ""
     cwd: Annotated[
         str | None,
         _option(
@@ -172,6 +178,10 @@ class TaskOptions(Record, kw_only=True):
         str, _option("--request-id", "ID", "Submit nothing new if this ID was used before.")
     ] = ""
 
+    # Only `run` sets these: where it writes the files of --out, and False if it only checks the input files.
+    into: str = ""
+    stores_files: bool = True
+
     @property
     def tables(self) -> tuple[str | None, ...]:
         """The files with values for the tasks; ``-`` is standard input."""
@@ -188,6 +198,7 @@ def with_task_options(command: _Command) -> _Command:
     declared = [
         inspect.Parameter(one.name, inspect.Parameter.KEYWORD_ONLY, default=one.default, annotation=one.type)
         for one in fields(TaskOptions)
+        if get_origin(one.type) is Annotated
     ]
 
     @wraps(command)

@@ -2,6 +2,7 @@
 
 import csv
 import io
+import re
 from collections.abc import AsyncIterator, Sequence
 from dataclasses import dataclass
 from typing import Annotated
@@ -15,6 +16,7 @@ from raftctl.cli import output
 from raftctl.cli.options import Invocation, OutputFormat
 from raftctl.client.async_client import AsyncClient
 from raftctl.client.models import Task, TaskState, now_ms
+from raftctl.client.placeholders import from_utf8
 from raftctl.errors import UsageError
 
 DEFAULT_LIMIT = 100
@@ -106,8 +108,13 @@ def _print_csv(rows: Sequence[dict[str, object]]) -> None:
     text = io.StringIO()
     writer = csv.writer(text, lineterminator="\n")
     for cells in (names, *(map(row.get, names) for row in rows)):
-        writer.writerow(printable(cell) if isinstance(cell, str) else cell for cell in cells)
+        writer.writerow(_escaped(cell) if isinstance(cell, str) else cell for cell in cells)
     output.write_data(text.getvalue())
+
+
+def _escaped(cell: str) -> str:
+    """Escape what could control a terminal. CSV can contain tabs and line breaks."""
+    return re.sub(r"[^\t\n]+", lambda found: printable(found[0]), from_utf8(cell))
 
 
 async def print_for_people(asked: Invocation, client: AsyncClient, selection: Selection, limit: int) -> None:

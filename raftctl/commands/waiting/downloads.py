@@ -1,8 +1,9 @@
 """Writes the files that tasks return to a directory, for ``run --out`` and ``result --into``."""
 
+import asyncio
 import os
 import shlex
-import tempfile
+from collections import Counter
 from collections.abc import Sequence
 from pathlib import Path
 
@@ -11,9 +12,10 @@ from raftctl.base.text import count_of, printable
 from raftctl.cli import output
 from raftctl.cli.options import Invocation
 from raftctl.client.async_client import AsyncClient
-from raftctl.client.blobs.files import fill, is_output
+from raftctl.client.blobs.files import is_output
 from raftctl.client.models import Task, TaskState
-from raftctl.errors import CliError, UsageError, naming_file, system_error
+from raftctl.client.placeholders import fill, from_utf8
+from raftctl.errors import CliError, system_error
 from raftd.errors import RaftdError
 
 
@@ -35,7 +37,7 @@ class Downloads:
     def _directory(self, task: Task) -> Path:
         if task.array_index is None:
             return Path(self._into.replace("{}", task.task_id))
-        return Path(fill(self._into, task.array_index, task.values))
+        return Path(from_utf8(fill(self._into, task.array_index, task.values)))
 
     def claim(self, task: Task, name: str) -> None:
         """Note that a task writes a file. Raises CliError if another task has returned a file for the same path."""
@@ -61,16 +63,20 @@ class Downloads:
                 raise CliError(f"{task.task_id} has returned {printable(name)}, which --out does not name")
             self.claim(task, name)
 
-        with naming_file(self._directory(task)):
-            return await self._client.download_files(task, self._directory(task), check=check)
+        return await self._client.download_files(task, self._directory(task), check=check)
 
     async def fetch(self, task: Task) -> None:
         """Write the files of an ended task. If this fails, `finish` raises the error: other tasks still run."""
         if task.state is not TaskState.SUCCEEDED or not task.output_files:
             return
-        again = f"raftctl result {task.job_id or task.task_id} --into {shlex.quote(self._into)}"
+        again = (
+            f"raftctl result {task.job_id or task.task_id} --into {shlex.quote(os.path.join(self._into, ''))}"
+        )
         try:
             await self.save(task, only_named=True)
+        except asyncio.CancelledError:
+            output.say(self._asked, f"not all files were written; to get them: {again}")
+            raise
         except OSError as error:
             self._failures.append(CliError(system_error(error), again))
         except RaftdError as error:
@@ -92,16 +98,7 @@ class Downloads:
     def summary(self, tasks: Sequence[Task]) -> str:
         """Return how many files of these tasks were written, and where."""
         place = "this directory" if self._into == os.curdir else printable(self._into)
-        return f"wrote {views.tasks.output_files(tasks)} to {place}"
-
-
-def check_writable(option: str, directory: Path) -> None:
-    """Raise UsageError unless files can be created in a directory, or in its nearest parent that exists."""
-    existing = next(one for one in (directory, *directory.parents) if os.path.lexists(one))
-    try:
-        tempfile.TemporaryFile(dir=existing).close()
-    except OSError as error:
-        raise UsageError(
-            f"{option}: no file can be written to {printable(str(existing))}: {error.strerror}",
-            f"another path after {option}",
-        ) from None
+        counts = Counter(self._writers.values())  # an archive is one blob with many files
+        return (
+            f"wrote {views.tasks.output_files(tasks, sum(counts[one.task_id] for one in tasks))} to {place}"
+        )

@@ -15,6 +15,7 @@ from raftctl.cli.options import Invocation
 from raftctl.client.async_client import AsyncClient
 from raftctl.client.models import ArrayRange, Submission
 from raftctl.commands.submit.resuming import resume
+from raftctl.commands.waiting.downloads import Downloads
 from raftd.errors import ExitCode
 from raftd.pb import scheduler_pb2 as pb
 from raftd.tasks.files import is_output, pack
@@ -100,9 +101,60 @@ def test_each_row_is_a_task_and_its_cells_are_not_code(shell: Shell, cluster: Cl
     assert shell("run", "--dry-run", "--each-row", "s.tsv", "echo", "{x}", "{y}").out == "echo 1,2 3\n"
     ran = shell("run", "--dry-run", "--each", 'f=s.*,"*",a?b', "wc", "{f}")
     assert ran.out.splitlines() == ["wc s.csv", "wc s.tsv", "wc '*'", "wc 'a?b'"]
+    Path("-rf").touch()
+    assert shell("run", "--dry-run", "--each", "f=*rf", "rm", "{f}").out == "rm ./-rf\n"
 
 
-def test_bad_input_is_refused_with_its_line_or_name(shell: Shell, cluster: Cluster) -> None:
+def test_a_table_of_a_spreadsheet_comes_back_as_csv(shell: Shell, cluster: Cluster) -> None:
+    Path("s.csv").write_bytes(b'x;gr\xf6\xdfe;%s\n"1\n\t2\x1b";3;4\n\xe9;5;6\n' % (b"long" * 20))
+    assert shell("run", "-d", "--each-row", "s.csv", "--stdout", "~/{}.log", "echo", "{x}").code == 0
+    assert cluster.start("t1").stdout == str(Path.home() / "0.log")
+    rows = csv.DictReader(io.StringIO(shell("task", "list", "-o", "csv").out))
+    assert [row["x"] for row in rows] == ["1\n\t2\\x1b", "\\udce9"]
+
+
+def test_a_file_that_cannot_be_written_is_named_with_the_way_to_get_it(
+    shell: Shell, cluster: Cluster
+) -> None:
+    Path("taken").mkdir()
+    Path("inner").touch()
+    pack({"a": Path("inner"), "b": Path("inner")}, Path("archive"))
+    running = Later(shell, "run", "--array", "1-2", "--out", "*", "cc")
+    cluster.end("t1", files={"taken": b""})
+    cluster.end("t2", files={"./": Path("archive").read_bytes()})
+    err = running.result().err
+    for text in ("taken: Is a directory", "try: raftctl result j1 --into", "wrote 2 files"):
+        assert text in err
+
+
+def test_an_interrupted_download_says_how_to_get_the_files(
+    shell: Shell, cluster: Cluster, capsys: pytest.CaptureFixture[str]
+) -> None:
+    async def interrupt() -> None:
+        async with AsyncClient(cluster.endpoints) as client:
+            fetching = asyncio.create_task(
+                Downloads(Invocation(), client, ".").fetch(await client.task("t1"))
+            )
+            asyncio.get_running_loop().call_soon(fetching.cancel)
+            await asyncio.wait([fetching])
+
+    shell("run", "-d", "--out", "a", "cc")
+    cluster.end("t1", files={"a": b""})
+    capsys.readouterr()
+    asyncio.run(interrupt())
+    assert "raftctl result t1 --into" in capsys.readouterr().err
+    assert not list(Path().iterdir())
+
+
+def test_bad_input_is_refused_with_its_line_or_name(
+    shell: Shell, cluster: Cluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    assert shell("run", "--dry-run", "--stdout", "/proc/x/log", "true").code == 0, (
+        "other machines have other disks"
+    )
+    monkeypatch.setenv("XDG_STATE_HOME", str(Path("state").absolute()))
+    cluster.register("default")
+    monkeypatch.delenv("RAFTCTL_JOIN_FILE")
     rows = ("--each-row", "t.csv", "echo", "{a}", "{b}")
     for table, words, named in (
         ("1,2\n3,4\n", rows, "line 1"),
@@ -117,10 +169,23 @@ def test_bad_input_is_refused_with_its_line_or_name(shell: Shell, cluster: Clust
         ("", ("--stdout", "log", "--cwd", "private", "true"), "--cwd"),
         ("", ("--stderr", "log", "--cwd", ".", "--array", "1-2", "true"), "several tasks"),
         ("", ("--resume", "true"), "--name"),
+        ("1,x\n2,y\n", ("--each-row", "t.csv", "echo", "{1}"), "line 1"),
+        ("a,b\n1,2\n", ("--out", "x", "--into", "{c}", *rows), "{c}"),
+        ("a,b\n1,2\nt.csv,3\n", ("--out", "x", "--into", "{a}/below", *rows), "t.csv"),
+        ("a,b\n1,2\nt.csv,3\n", ("--cwd", ".", "--stdout", "{a}/log", *rows), "t.csv"),
+        ("a,b\n1,2\n/data/x,3\n", ("--out", "{a}.bai", *rows), "/data/x.bai"),
+        ("", ("--cwd", ".", "--stdout", "logs/", "true"), "logs/"),
+        ("", ("--cwd", ".", "--stderr", "..", "true"), ".."),
+        ("", ("--cwd", ".", "--stdout", "-", "true"), "--stdout -"),
+        ("", ("--stdout", "/dev/stdout", "true"), "/dev/stdout"),
+        ("", ("--array", "0-10000000", "true"), "too many"),
+        ("", ("--in", "missing.txt", "true"), "missing.txt"),
+        ("", ("--stdin", "missing.txt", "true"), "missing.txt"),
     ):
         Path("t.csv").write_text(table)
-        ran = shell("run", *words)
-        assert (ran.code, named in ran.err) == (ExitCode.NOT_RUN, True), ran.err
+        for mode in (["--dry-run"], []):
+            ran = shell("run", *mode, *words)
+            assert (ran.code, named in ran.err) == (ExitCode.NOT_RUN, True), (words, ran.err)
     assert "for programs" in shell("submit", "--stdout", "/log", "noop").err
     assert not cluster.tasks
 
