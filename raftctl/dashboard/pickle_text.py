@@ -7,6 +7,7 @@ stack. Here they build a tree of texts instead of objects: ``{'acc': 0.93, 'loss
 from __future__ import annotations
 
 import pickletools
+import struct
 from collections.abc import Iterator
 from dataclasses import dataclass, field
 from itertools import islice
@@ -18,6 +19,7 @@ MAX_CHARS = 1_000
 
 _CONSTANTS = {"NONE": "None", "NEWTRUE": "True", "NEWFALSE": "False"}
 _BRACKETS = {"list": "[]", "tuple": "()", "dict": "{}", "set": "{}", "frozenset": "{}"}
+_NUMPY_FORMATS = {"'f8'": "<d", "'f4'": "<f", "'i8'": "<q", "'i4'": "<i", "'b1'": "?"}
 _FILLING = ("APPEND", "APPENDS", "SETITEM", "SETITEMS", "ADDITEMS", "BUILD")
 
 
@@ -29,6 +31,7 @@ class _Value:
     brackets: str = ""
     items: list[_Value] = field(default_factory=list)
     has_keys: bool = False
+    data: bytes = b""
 
 
 def describe(data: bytes) -> str:
@@ -53,7 +56,7 @@ def describe(data: bytes) -> str:
                 operands = [stacks[-1].pop() for _ in range(count)][::-1] + (marked or [])
                 stacks[-1] += [_result(code, argument, operands) for _ in code.stack_after]
         start = "".join(islice(_pieces(stacks[0][0], MAX_DEPTH), MAX_PIECES))
-    except (ValueError, LookupError, OverflowError):
+    except (ValueError, LookupError, OverflowError, struct.error):
         return f"{len(data):,} bytes that this page cannot describe"
     return f"{len(data):,} bytes that begin with {start}…"
 
@@ -70,13 +73,24 @@ def _result(code: pickletools.OpcodeInfo, argument: object, operands: list[_Valu
     if code.name == "STACK_GLOBAL":
         return _Value(".".join(one.text.strip("'") for one in operands)[:MAX_CHARS])
     if code.name in ("REDUCE", "NEWOBJ", "NEWOBJ_EX"):
-        return _Value(operands[0].text or "object", "()", operands[1].items[:MAX_DEPTH])
+        return _numpy_number(*operands[:2]) or _Value(
+            operands[0].text or "object", "()", operands[1].items[:MAX_DEPTH]
+        )
     if operands:
         return operands[0]
     if isinstance(argument, bytes | bytearray):
-        return _Value(f"<{len(argument):,} bytes>")
+        return _Value(f"<{len(argument):,} bytes>", data=bytes(argument[:8]))
     text = _CONSTANTS.get(code.name) or repr(argument)
     return _Value(text[:MAX_CHARS] + "…" * (len(text) > MAX_CHARS))
+
+
+def _numpy_number(function: _Value, arguments: _Value) -> _Value | None:
+    """Return the number if this call makes one of NumPy, such as the result of ``mean``. It is stored as bytes."""
+    if not function.text.endswith("multiarray.scalar"):
+        return None
+    dtype, number = arguments.items
+    layout = _NUMPY_FORMATS.get(dtype.items[0].text)
+    return _Value(repr(struct.unpack(layout, number.data)[0])) if layout else None
 
 
 def _pieces(value: _Value, depth: int) -> Iterator[str]:

@@ -4,6 +4,7 @@ import pickle
 from decimal import Decimal
 from pathlib import Path
 
+import numpy
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
@@ -30,6 +31,11 @@ def test_objects_are_named_and_not_created(tmp_path: Path) -> None:
     assert describe(pickle.dumps([Decimal("0.1"), bytes(5)])) == "[decimal.Decimal('0.1'), <5 bytes>]"
 
 
+def test_numbers_of_numpy_are_shown() -> None:
+    value = {"acc": numpy.float64(0.93), "more": [numpy.float32(0.5), numpy.int64(-3), numpy.True_]}
+    assert describe(pickle.dumps(value)) == "{'acc': 0.93, 'more': [0.5, -3, True]}"
+
+
 def test_large_and_endless_values_are_shortened() -> None:
     endless: list[object] = []
     endless += [endless] * 10
@@ -39,7 +45,7 @@ def test_large_and_endless_values_are_shortened() -> None:
         assert len(text) < 10_000
 
 
-@given(st.integers(0, 60), st.binary(max_size=3))
+@given(st.integers(0, 160), st.binary(max_size=3))
 def test_a_damaged_pickle_is_not_an_error(place: int, damage: bytes) -> None:
-    data = pickle.dumps({"a": [1, (2.0, Decimal(3))]})
+    data = pickle.dumps({"a": [1, (2.0, Decimal(3)), numpy.int32(4)]})
     assert describe(data[:place] + damage + data[place + 1 :])
