@@ -26,7 +26,7 @@ TOKEN_HEADER = "x-raftctl-token"
 SAFETY = {
     "cache-control": "no-cache",
     "content-security-policy": "default-src 'none'; script-src 'self'; style-src 'self'; connect-src 'self'; "
-    "img-src blob: data:; base-uri 'none'; form-action 'none'; frame-ancestors 'none'",
+    "img-src blob: data:; base-uri 'self'; form-action 'none'; frame-ancestors 'none'",
     "cross-origin-resource-policy": "same-origin",
     "referrer-policy": "no-referrer",
     "x-accel-buffering": "no",  # otherwise nginx holds back the messages
@@ -77,8 +77,8 @@ class Access:
                     headers.setdefault(name, value)
             await send(message)
 
-        if scope["path"].startswith(f"{self._prefix}/"):
-            scope = {**scope, "path": scope["path"].removeprefix(self._prefix)}
+        if f"{scope['path']}/".startswith(f"{self._prefix}/"):
+            scope = {**scope, "path": scope["path"].removeprefix(self._prefix) or "/"}
         refusal = self._refusal(scope["path"], Headers(scope=scope))
         if refusal is None:
             self.is_used.set()

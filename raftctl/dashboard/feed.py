@@ -33,6 +33,8 @@ POLL_S = 0.7
 COLLECT_S = 0.2
 """Changes of attempts are collected for this long, and then sent together."""
 RETRY_S = 0.5
+ALIVE_S = 20.0
+"""A page gets a message at least this often. Proxies end a connection that is silent for a minute."""
 RAFT_EVENTS_KEPT = 10_000
 ELECTIONS_SHOWN = 10
 TITLES_KEPT = 1_000
@@ -100,7 +102,12 @@ class Feed:
         self._pages.add(page)
         try:
             while True:
-                yield await page.get()
+                try:
+                    async with asyncio.timeout(ALIVE_S):
+                        line = await page.get()
+                except TimeoutError:
+                    line = _line({"type": "alive"})
+                yield line
         finally:
             self._pages.discard(page)
             if not self._pages:

@@ -10,11 +10,12 @@ from collections.abc import AsyncGenerator, Awaitable, Callable, Coroutine, Mapp
 from contextlib import aclosing
 from functools import partial
 from typing import Any
+from urllib.parse import urlsplit
 
 import uvicorn
 from starlette.applications import Starlette
 from starlette.requests import ClientDisconnect, Request
-from starlette.responses import FileResponse, HTMLResponse, JSONResponse, Response, StreamingResponse
+from starlette.responses import HTMLResponse, JSONResponse, Response, StreamingResponse
 from starlette.routing import Mount, Route
 from starlette.staticfiles import StaticFiles
 from starlette.types import ASGIApp
@@ -22,7 +23,7 @@ from starlette.types import ASGIApp
 from raftctl.base.identifiers import is_job
 from raftctl.client.async_client import AsyncClient
 from raftctl.client.errors import InvalidRequest, RaftdError, Unavailable
-from raftctl.client.models import TaskState
+from raftctl.client.models import Accepted, TaskState
 from raftctl.dashboard.access import Access
 from raftctl.dashboard.feed import Feed
 from raftctl.dashboard.one_file import PAGE
@@ -65,8 +66,11 @@ class Dashboard:
 
     def app(self, port: int, token: str, url: str = "") -> Access:
         """Return the application for a server. `Access` explains the arguments."""
+        # Without a base, an address that lacks its last slash would look for the files one level higher.
+        base = f'<base href="{urlsplit(url).path}/">'
+        index = (PAGE / "index.html").read_text("utf-8").replace("<title>", f"{base}<title>")
         routes = [
-            Route("/", lambda _: FileResponse(PAGE / "index.html")),
+            Route("/", lambda _: HTMLResponse(index)),
             Mount("/page", StaticFiles(directory=PAGE)),
             Route("/messages", self._messages),
             Route("/tasks", partial(_search, self._lists.rows)),
@@ -97,13 +101,12 @@ class Dashboard:
                 "waits": waits and waits.summary,
                 "command": shlex.join(words),
                 "resources": task.needs and resources.needs(task.needs),
-                "retried": self._lists.retry_of(task),
             }
         )
 
     async def _job(self, request: Request) -> Response:
         job = await self._client.job(request.path_params["id"])
-        return JSONResponse({**job_row(job), "retried": self._lists.retried.get(job.job_id)})
+        return JSONResponse({**job_row(job), "retried": await self._lists.retried_in(job.job_id)})
 
     async def _output(self, request: Request) -> Response:
         """Return what a task has written, and continue until it ends."""
@@ -144,30 +147,27 @@ class Dashboard:
         return JSONResponse({"count": sum(reply.count for reply in replies)})
 
     async def _retry(self, request: Request) -> Response:
-        """Submit the tasks and the failed tasks of the jobs in the body again, a list of ids. Return the new ids.
+        """Submit the tasks and the failed tasks of the jobs in the body again, a list of ids. Return the new ones.
 
         If the cluster refuses some of them, continue with the others, and then report the first refusal. Otherwise the
         user would repeat the request, and the tasks before the refused one would run twice.
         """
         refusals: list[RaftdError] = []
-        new: list[str] = []
-        revived_count = 0
+        new: list[Accepted] = []
         for one in await _ids(request):
             try:
-                accepted = await self._client.retry(one, failed_only=is_job(one))
+                new.append(await self._client.retry(one, failed_only=is_job(one)))
             except RaftdError as error:
                 refusals.append(error)
                 if isinstance(error, Unavailable):
                     break  # the next ones would fail too, each after a timeout
-            else:
-                new.append(accepted.job_id or accepted.task_id)
-                self._lists.retried[one] = new[-1]
-                revived_count += len(accepted.revived)
         if refusals and new:
             raise InvalidRequest(f"only {len(new):,} were submitted again: {refusals[0].message}")
         if refusals:
             raise refusals[0]
-        return JSONResponse({"ids": new, "revived": revived_count})
+        return JSONResponse(
+            [{"id": one.job_id or one.task_id, "revived": len(one.revived), "note": one.note} for one in new]
+        )
 
     async def _change_node(self, request: Request) -> Response:
         name, action = request.path_params["name"], request.path_params["action"]

@@ -47,16 +47,11 @@ def read_filter(query: Mapping[str, str]) -> Filter:
 
 
 class TaskLists:
-    """Answers the questions of pages about many tasks. The cluster does the filtering.
-
-    Attributes:
-        retried: the new task or job for each one that a page of this server has retried, by id.
-    """
+    """Answers the questions of pages about many tasks. The cluster does the filtering."""
 
     def __init__(self, client: AsyncClient, follower: FollowerReads) -> None:
         self._client = client
         self._follower = follower
-        self.retried: dict[str, str] = {}
 
     def _find(
         self, wanted: Filter, states: Sequence[TaskState], limit: int | None
@@ -93,7 +88,7 @@ class TaskLists:
             "state": task.state,
             "reason": reasons.brief(task.reason or (last.reason if last else "")),
             "note": task.cron or (waits_for and not task.state.terminal and f"for {waits_for}"),
-            "retried": self.retry_of(task),
+            "retried": task.replaced_by,
             "owner": task.owner,
             "attempt": last and last.number,
             "node": last and last.node,
@@ -101,10 +96,10 @@ class TaskLists:
             "ended": last and last.ended_at_ms,
         }
 
-    def retry_of(self, task: Task) -> str | None:
-        """Return the task or job in which a page has submitted this task again."""
-        is_part = task.state in (TaskState.FAILED, TaskState.CANCELLED)
-        return self.retried.get(task.task_id) or (self.retried.get(task.job_id or "") if is_part else None)
+    async def retried_in(self, job_id: str) -> list[str]:
+        """Return the tasks of a job that have been retried, among the latest that have not succeeded."""
+        ended = self._find(Filter(job=job_id), [TaskState.FAILED, TaskState.CANCELLED], FAILURES_GROUPED)
+        return [task.task_id async for task in ended if task.replaced_by]
 
     async def failures(self, wanted: Filter) -> Data:
         """Return the latest failed tasks in groups with the same reason, and whether there may be earlier ones."""
@@ -122,7 +117,7 @@ class TaskLists:
         jobs = {
             task.task_id: task.job_id
             async for task in self._find(wanted, [TaskState(wanted.state)], None)
-            if not task.hidden and not self.retry_of(task)
+            if not task.hidden and not task.replaced_by
         }
         whole = {}
         if wanted.state == "pending" and not wanted.search and not wanted.ids:

@@ -249,6 +249,31 @@ def test_only_tasks_that_have_ended_are_listed_for_a_retry(three: Cluster, page:
     fill_in(page, "#state", "")
 
 
+@pytest.mark.nightly  # tests/raftctl/dashboard shows the same without a browser
+def test_a_retry_says_how_many_tasks_have_come_back(three: Cluster, page: Page) -> None:
+    failing = three.submit("shell", "--", "false")
+    dependent = three.submit("--after", failing, "noop")
+    page.run(f"location.hash = '{dependent}'")
+    wait_for_text(page, "#chosen", "cancelled")
+    page.run(f"location.hash = '{failing}'")
+    wait_for_text(page, "#chosen", "false")
+    assert page.press("#chosen button") == "Retry"
+    wait_for_text(page, "#notice", "with 1 task that the failure had cancelled")
+    page.run("location.hash = ''")
+
+
+def test_streams_are_requested_so_that_the_proxy_of_jupyter_passes_them_on(page: Page) -> None:
+    """It holds back all other responses until they end, so the page would never show anything."""
+    accepted = page.run(
+        "import('/page/connection.js').then(async ({ messages, texts }) => {"
+        "const [real, accepted] = [fetch, []];"
+        "window.fetch = async (_, { headers }) => { accepted.push(headers.accept); return new Response('') };"
+        "const asked = [messages().next(), texts('/tasks/t1/output').next()];"
+        "window.fetch = real; await Promise.all(asked); return accepted })"
+    )
+    assert accepted == ["text/event-stream"] * 2
+
+
 @pytest.mark.nightly  # 20,000 tasks take seconds
 def test_one_failure_among_20_000_tasks_is_found_opened_and_retried(tmp_path: Path) -> None:
     repaired = tmp_path / "repaired"
@@ -325,7 +350,7 @@ def loaded_files(page: Page) -> list[int]:
 def test_the_page_is_small_and_asks_no_other_server(page: Page) -> None:
     """The first load needs at most 24 requests and 130 kB."""
     sizes = loaded_files(page)
-    assert 10 < len(sizes) <= 24
+    assert 10 < len(sizes) <= 21, "the messages, the tasks and the failures need a request each"
     assert sum(sizes) < 130_000
     own = page.run("location.origin")
     assert page.run(f"performance.getEntriesByType('resource').every(one => one.name.startsWith('{own}/'))")

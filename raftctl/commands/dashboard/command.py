@@ -27,6 +27,9 @@ app = Commands()
 
 START_TIMEOUT_S = 30.0
 
+_OWN_PATHS = ("page", "messages", "tasks", "failures", "selection", "jobs", "nodes", "cancel", "retry")
+"""If a proxy had one of these paths, the server could not tell whether the proxy has removed it from a request."""
+
 _URL = re.compile(
     r"(https?)://([a-z0-9._-]+|\[[0-9a-f:]+\])(?::([0-9]{1,5}))?(/[\w.~@%+/-]*)?", re.ASCII | re.IGNORECASE
 )
@@ -74,6 +77,8 @@ def _as_browsers_write(url: str) -> str:
             "--url http://localhost:9000, or --url https://hub.example.org/user/anna/proxy/8420",
         )
     scheme, host, port, path = found[1].lower(), found[2].lower(), found[3], found[4] or ""
+    if path.strip("/") in _OWN_PATHS:
+        raise UsageError(f"the page uses the path {path} itself", f"--url {scheme}://{host}/raftd")
     is_default = port is None or int(port) == {"http": 80, "https": 443}[scheme]
     return f"{scheme}://{host}{'' if is_default else f':{int(port)}'}{path.rstrip('/')}"
 

@@ -5,6 +5,7 @@ import { find, link, write } from './elements.js'
 import { count, tasks } from './words.js'
 
 const NOTICE_MS = 10_000
+const SLOW_MS = 1_000
 const IDS_AT_ONCE = 1_000
 let timer = 0
 let done = () => {}
@@ -29,17 +30,24 @@ export function showError(error) {
 
 addEventListener('hashchange', () => { if (find('notice').className) notify([]) })
 
+/** Say that an answer is late, for example because no node leads. The next notice ends this. */
+function sayIfLate() {
+  notify([])
+  timer = setTimeout(() => find('notice').append('Waiting for the cluster…'), SLOW_MS)
+}
+
 /** Carry out the request of a button, and show what `send` returns. The button cannot be used meanwhile. */
 export async function attempt(button, send) {
   button.disabled = true
-  notify([])
+  sayIfLate()
   await send().then(parts => notify(parts ?? []), showError)
   button.disabled = false
   done()
 }
 
 /** Ask a question. Return whether the user has pressed the button with the text `yes`. */
-export function confirmed(question, yes) {
+export async function confirmed(question, yes) {
+  notify([])
   const dialog = find('question')
   write(find('question-text'), question)
   write(find('yes'), yes)
@@ -47,14 +55,16 @@ export function confirmed(question, yes) {
   find('yes').onclick = () => dialog.close('yes')
   find('no').onclick = () => dialog.close()
   dialog.showModal()
-  return new Promise(resolve => { dialog.onclose = () => resolve(dialog.returnValue === 'yes') })
+  await new Promise(resolve => { dialog.onclose = resolve })
+  sayIfLate()
+  return dialog.returnValue === 'yes'
 }
 
 /** Send ids in several requests if they are many. Return the answers. */
 async function inBatches(path, ids) {
   const answers = []
   for (let start = 0; start < ids.length; start += IDS_AT_ONCE) {
-    if (ids.length > 1) notify([`${count(start)} of ${count(ids.length)} done…`])
+    if (start) notify([`${count(start)} of ${count(ids.length)} done…`])
     answers.push(await act(path, ids.slice(start, start + IDS_AT_ONCE)).catch(error => {
       throw start ? new Error(`${count(start)} of ${count(ids.length)} were done; then: ${error.message}`) : error
     }))
@@ -70,10 +80,10 @@ export async function cancel(ids) {
 
 /** Submit tasks and jobs again, and pass the id of the first new one to `open`. Return what to tell the user. */
 export async function retry(ids, open = () => {}) {
-  const answers = await inBatches('/retry', ids)
-  const made = answers.flatMap(answer => answer.ids)
-  const revived = answers.reduce((sum, answer) => sum + answer.revived, 0)
-  const end = revived ? `, with ${tasks(revived)} that the failure had cancelled.` : '.'
-  open(made[0])
-  return ids.length === 1 ? [`${ids[0]} runs again as `, link(made[0]), end] : [`Submitted ${tasks(made.length)} again${end}`]
+  const made = (await inBatches('/retry', ids)).flat()
+  const revived = made.reduce((sum, one) => sum + one.revived, 0)
+  const note = made.findLast(one => one.note)?.note // a later retry may bring back what an earlier one has left out
+  const end = `${revived ? `, with ${tasks(revived)} that the failure had cancelled` : ''}.${note ? ` Note: ${note}` : ''}`
+  open(made[0].id)
+  return ids.length === 1 ? [`${ids[0]} runs again as `, link(made[0].id), end] : [`Submitted ${tasks(made.length)} again${end}`]
 }

@@ -3,7 +3,6 @@
 import { attempt, cancel, retry } from './actions.js'
 import { act, get, isLive, request, texts } from './connection.js'
 import { create, find, go, link, write } from './elements.js'
-import { drawTile, emptyPicture, isTile } from './picture.js'
 import { Refresher } from './refresher.js'
 import { count, date, duration } from './words.js'
 
@@ -11,6 +10,8 @@ const PICTURES = { '\x89PNG': 'image/png', '\xff\xd8\xff': 'image/jpeg', GIF8: '
 const LONGEST_OUTPUT = 100_000 // characters
 const LONGEST_RESULT = 10_000
 const LOWEST_PICTURE = 280 // pixels
+const HEADER_BYTES = 76 // of a tile; `raftd/tasks/render/tile.py` documents its format
+const TRY_AGAIN_MS = 1_000
 const TILES_AT_ONCE = 4 // browsers open six connections to a server, and the messages need one
 
 export class Chosen {
@@ -153,7 +154,8 @@ export class Chosen {
       place.replaceChildren(create('img', { src: source, alt: `Result of ${id}`, onload: () => URL.revokeObjectURL(source) }))
     } else if (data.byteLength && kind !== 'shell') { // the result of a program is the end of its output
       const text = new TextDecoder().decode(data.slice(0, LONGEST_RESULT))
-      const shown = text.includes('\0') ? `${count(data.byteLength)} bytes. To save them: raftctl result ${id} -o FILE` : text
+      const shown = text.includes('\0') ? `${count(data.byteLength)} bytes. To save them: raftctl result ${id} -o FILE`
+        : data.byteLength > LONGEST_RESULT ? `${text}…` : text
       place.replaceChildren(create('p', { textContent: 'Result', className: 'soft' }), create('pre', { textContent: shown, tabIndex: 0 }))
     }
   }
@@ -162,11 +164,20 @@ export class Chosen {
   async #showOutput(place, id, signal) {
     const output = create('pre', { textContent: 'no output', tabIndex: 0, ariaLabel: 'Output' })
     place.replaceChildren(output)
-    let text = ''
-    for await (const more of texts(`/tasks/${id}/output`, signal)) {
-      text = (text + more).slice(-LONGEST_OUTPUT)
-      write(output, text)
-      output.scrollTop = output.scrollHeight
+    for (;;) {
+      let text = ''
+      try {
+        for await (const more of texts(`/tasks/${id}/output`, signal)) {
+          text += more
+          if (text.length > LONGEST_OUTPUT) text = `[all of it: raftctl logs ${id}]\n…${text.slice(-LONGEST_OUTPUT)}`
+          write(output, text)
+          output.scrollTop = output.scrollHeight
+        }
+        return
+      } catch (error) {
+        if (!(error instanceof TypeError)) throw error // proxies end a connection if the task is silent for a minute
+      }
+      await new Promise(resolve => setTimeout(resolve, TRY_AGAIN_MS))
     }
   }
 }
@@ -182,7 +193,7 @@ function describeTask(task) {
   const required = Object.entries(task.require ?? {}).map(([name, value]) => `--require ${name}=${value}`)
   const facts = [
     ['State', task.state === 'pending' ? 'waiting' : task.state],
-    ['Retried as', task.retried && link(task.retried)],
+    ['Retried as', task.replaced_by && link(task.replaced_by)],
     ['Command', !task.hidden && (task.kind === 'python' ? `a function in Python ${task.args}` : task.command)],
     ['Values', Object.entries(task.values ?? {}).map(([name, value]) => `${name}=${value}`).join(' ')],
     ['Job', task.job_id && link(task.job_id)],
@@ -212,3 +223,29 @@ function table(rows) {
   const cells = row => row.map(text => create('td', { textContent: text ?? '' }))
   return create('table', {}, create('tbody', {}, ...rows.map(row => create('tr', {}, ...cells(row)))))
 }
+
+const isTile = data => new TextDecoder('latin1').decode(data.slice(0, 8)) === 'RAFTTILE'
+
+/** Return an empty canvas for a picture. */
+const emptyPicture = () => create('canvas', { className: 'picture', width: 1, height: 1, role: 'img', ariaLabel: 'Picture' })
+
+/** Draw a tile at its place. The first one gives the canvas the size of the picture. */
+function drawTile(canvas, data) {
+  const header = new DataView(data)
+  const number = offset => header.getUint32(offset, true)
+  const [pictureWidth, pictureHeight] = [number(12), number(16)]
+  const [x, y, width, height] = [number(28), number(32), number(36), number(40)]
+  if (canvas.width !== pictureWidth || canvas.height !== pictureHeight) {
+    Object.assign(canvas, { width: pictureWidth, height: pictureHeight })
+  }
+  const tile = new ImageData(width, height)
+  const light = new Float32Array(data, HEADER_BYTES, width * height * 3)
+  for (let pixel = 0; pixel < width * height; pixel++) {
+    for (let colour = 0; colour < 3; colour++) tile.data[pixel * 4 + colour] = 255 * encode(light[pixel * 3 + colour])
+    tile.data[pixel * 4 + 3] = 255
+  }
+  canvas.getContext('2d').putImageData(tile, x, y)
+}
+
+/** Convert linear light to the brightness that screens expect (sRGB). */
+const encode = light => (light <= 0.0031308 ? 12.92 * light : 1.055 * light ** (1 / 2.4) - 0.055)

@@ -6,7 +6,7 @@
 import { lines, texts as textsOf } from './streams.js'
 
 // Behind a proxy, the pages of several servers have one origin.
-const TOKEN = `token ${location.pathname}`
+const TOKEN = `token ${document.baseURI}`
 let clockOffset = 0
 let offered = null // a token from the address. It replaces the stored one only if the server accepts it
 
@@ -31,15 +31,16 @@ export const speed = () => 1
 /** Send a request, and return the response. If it is refused, throw an error with the reason. */
 export async function request(path, options = {}) {
   const token = offered ?? localStorage.getItem(TOKEN) ?? ''
-  const response = await fetch(`.${path}`, { ...options, headers: { 'x-raftctl-token': token } })
+  const response = await fetch(`.${path}`, { ...options, headers: { ...options.headers, 'x-raftctl-token': token } })
   if (token === offered && (response.ok || response.status === 403)) {
     offered = null
     if (!response.ok) return request(path, options)
     localStorage.setItem(TOKEN, token)
   }
   if (response.ok) return response
-  const text = await response.text()
-  if (response.headers.get('content-type') !== 'application/json') throw new Error(text)
+  const [text, type] = [await response.text(), response.headers.get('content-type')]
+  if (type?.startsWith('text/html')) throw new Error(`A proxy answers with error ${response.status}. Does \`raftctl dashboard\` run?`)
+  if (type !== 'application/json') throw new Error(text)
   const { message, try: next } = JSON.parse(text)
   throw new Error(next ? `${message}; try: ${next}` : message)
 }
@@ -53,16 +54,19 @@ export const act = async (path, value = null) => (await request(path, { method: 
 /** Return the rows of the tasks that match a filter, and whether there are more. `task_lists.py` describes both. */
 export const findTasks = (cluster, filter, signal) => get('/tasks', filter, signal)
 
+/** Return the body of a long response. Without this header, the proxy of Jupyter holds it back until its end. */
+const stream = async (path, signal) => (await request(path, { signal, headers: { accept: 'text/event-stream' } })).body
+
 /** Yield the texts of a response as they arrive. */
 export async function* texts(path, signal) {
-  yield* textsOf((await request(path, { signal })).body)
+  yield* textsOf(await stream(path, signal))
 }
 
 /** Yield the messages of the server: first one with everything so far, then each change. */
 export async function* messages(signal) {
-  for await (const line of lines((await request('/messages', { signal })).body)) {
+  for await (const line of lines(await stream('/messages', signal))) {
     const message = JSON.parse(line)
     clockOffset = message.now - Date.now()
-    yield message
+    if (message.type !== 'alive') yield message
   }
 }

@@ -75,7 +75,7 @@ export class Jobs {
   async #change(id, cancels) {
     const job = await get(`/jobs/${id}`)
     const number = tasks(cancels ? job.total - endedOf(job) : job.failed + job.cancelled)
-    const again = job.retried ? ` It was retried before, as ${job.retried}.` : ''
+    const again = job.retried.length ? ` Some were retried before, for example ${job.retried[0]}, and may run twice.` : ''
     const isSure = await (cancels ? confirmed(`Cancel ${id}, ${job.title}? This stops all of its tasks that have not ended.`, `Cancel ${number}`)
       : confirmed(`Submit the failed and cancelled tasks of ${id}, ${job.title}, again?${again}`, `Retry ${number}`))
     if (!isSure) return null

@@ -38,7 +38,16 @@ def test_without_a_cluster_the_command_fails_at_once(shell: Shell, cluster: Clus
 
 
 @pytest.mark.parametrize(
-    "url", ["localhost:9000", "ftp://hub", "http://anna@hub", "http://hub/#x", "http://hub/?a=1", "http://*"]
+    "url",
+    [
+        "localhost:9000",
+        "ftp://hub",
+        "http://anna@hub",
+        "http://hub/#x",
+        "http://hub/?a=1",
+        "http://*",
+        "http://hub/jobs",
+    ],
 )
 def test_a_url_has_only_a_host_a_port_and_a_path(shell: Shell, url: str) -> None:
     ran = shell("dashboard", "--url", url)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncGenerator, Awaitable, Callable
-from contextlib import AsyncExitStack
+from contextlib import AsyncExitStack, aclosing
 from typing import Any
 
 import msgspec
@@ -120,6 +120,19 @@ def with_feed(cluster: Cluster, use: Callable[[Feed, Callable[[], Page]], Awaita
             await use(feed, open_page)
 
     with_client(cluster, main)
+
+
+def test_the_connection_of_an_idle_page_is_not_silent(
+    cluster: Cluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(feeds, "ALIVE_S", 0.01)
+
+    async def use(feed: Feed, _: Callable[[], Page]) -> None:
+        async with asyncio.timeout(TIMEOUT_S), aclosing(feed.messages()) as messages:
+            while msgspec.json.decode(await anext(messages))["type"] != "alive":
+                continue
+
+    with_feed(cluster, use)
 
 
 def test_pages_that_open_during_changes_miss_nothing_and_see_nothing_twice(cluster: Cluster) -> None:

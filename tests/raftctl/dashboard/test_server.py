@@ -14,6 +14,7 @@ import pytest
 from starlette.types import ASGIApp, Message
 
 from raftctl.client.async_client import AsyncClient
+from raftctl.client.models import Dependency, Submission
 from raftctl.dashboard.one_file import PAGE
 from raftctl.dashboard.server import Dashboard
 from raftd.pb import scheduler_pb2 as pb
@@ -160,6 +161,8 @@ def test_with_a_url_only_its_host_and_origin_are_accepted_too(cluster: Cluster) 
             assert (await browser.get(path, OWN | headers)).status == status, (path, headers)
         for path in ("/user/anna/", "/user/anna/page/main.js"):
             assert (await browser.get(path, hub)).status == 200
+        for path in ("/", "/user/anna"):  # the address in the browser lacks its last slash
+            assert b'<base href="/user/anna/">' in (await browser.get(path, hub)).body
 
     with_browser(cluster, use, "https://hub.example/user/anna")
 
@@ -184,9 +187,39 @@ def test_the_list_has_all_tasks_and_groups_their_failures(cluster: Cluster) -> N
             found = (await browser.get(f"/tasks?{query}")).value
             assert ([row["number"] for row in found["tasks"]], found["more"]) == (expected, more), query
         assert (await browser.get("/failures")).value["groups"] == [{"reason": "cannot read …", "count": 2}]
-        assert (await browser.post("/retry", ["t2"])).value == {"ids": ["t6"], "revived": 0}
-        assert (await browser.get("/tasks/t2")).value["retried"] == "t6"
-        assert (await browser.get("/selection?state=failed")).value["ids"] == ["t3"], "t2 would run twice"
+
+    with_browser(cluster, use)
+
+
+def test_a_task_that_was_retried_elsewhere_is_not_retried_with_all_others(cluster: Cluster) -> None:
+    async def retry(client: AsyncClient) -> None:
+        await client.retry("t1")
+
+    cluster.submit(array=ArraySpec(1, 2))
+    for task_id in ("t1", "t2"):
+        cluster.end(task_id, pb.TASK_STATE_FAILED, reason="exit code 3")
+    with_client(cluster, retry)
+
+    async def use(browser: Browser, _: list[str]) -> None:
+        assert (await browser.get("/selection?state=failed")).value["ids"] == ["t2"]
+        assert (await browser.get("/tasks/t1")).value["replaced_by"] == "t3"
+        assert (await browser.get("/jobs/j1")).value["retried"] == ["t1"]
+
+    with_browser(cluster, use)
+
+
+def test_a_retry_says_what_has_come_back_and_what_has_not(cluster: Cluster) -> None:
+    async def submit(client: AsyncClient) -> None:
+        for after in ((), (), ("t1",), ("t1", "t2")):
+            await client.submit(Submission("noop", after=tuple(map(Dependency, after))))
+
+    with_client(cluster, submit)
+    for task_id in ("t1", "t2"):
+        cluster.end(task_id, pb.TASK_STATE_FAILED, reason="exit code 3")
+
+    async def use(browser: Browser, _: list[str]) -> None:
+        [new] = (await browser.post("/retry", ["t1"])).value
+        assert (new["id"], new["revived"], "t4" in new["note"]) == ("t5", 1, True)
 
     with_browser(cluster, use)
 
