@@ -18,7 +18,14 @@ from msgspec.structs import replace
 from raftd.scheduler.blob_records import refuse_files
 from raftd.scheduler.commands import Retry
 from raftd.scheduler.creation import ResolvedTask, add_array, add_job, add_resolved
-from raftd.scheduler.dependencies import MAX_EDGES, Resolution, refuse_edges, resolve_task, turn_in_job
+from raftd.scheduler.dependencies import (
+    MAX_EDGES,
+    Resolution,
+    merge_duplicates,
+    refuse_edges,
+    resolve_task,
+    turn_in_job,
+)
 from raftd.scheduler.file_names import NOT_IN_BACKUP, SURROUNDINGS_VARIABLE
 from raftd.scheduler.limits import refuse_inputs, refuse_named_limits, refuse_queue
 from raftd.scheduler.model import (
@@ -113,12 +120,9 @@ class _Again:
         """Return the new task for an ended one, with replacements as its dependencies and inputs, or a refusal."""
         state = self.ctx.state
         kept = [one for one in old.after if one != turn_in_job(old.job_id or 0)]
-        others = {
-            Dependency(one.target): newest.id
-            for one in (*kept, *sources_of(old.spec.inputs))
-            if not one.job and (newest := state.in_place_of(one.target)) is not None
-        }
-        after = [replace(one, target=others.get(Dependency(one.target, one.job), one.target)) for one in kept]
+        after, sources = _with_retries(state, kept), sources_of(old.spec.inputs)
+        pairs = zip(sources, _with_retries(state, sources), strict=True)
+        others = {one: newest.target for one, newest in pairs if not one.job}
         spec = replace(old.spec, received=()) if old.spec.received else old.spec
         task = self.ctx.shared(with_sources(spec, others)), old.array_index, old.values
         # As in a submission, only the first of the tasks with the same dependencies and inputs is checked.
@@ -134,6 +138,14 @@ class _Again:
             )
         self._accepted[key] = resolution
         return task, resolution
+
+
+def _with_retries(state: State, after: Sequence[Dependency]) -> list[Dependency]:
+    """Return dependencies on the retries that have replaced these tasks. Those on jobs and on other tasks stay."""
+    return [
+        replace(one, target=newest.id) if not one.job and (newest := state.in_place_of(one.target)) else one
+        for one in after
+    ]
 
 
 def _replace(state: State, old_id: int, new_id: int) -> list[int]:
@@ -178,6 +190,8 @@ def _revive(again: _Again, request_id: str, task_ids: Sequence[int], owner: str)
         new = _revived(again, old)
         if isinstance(new, Refused):
             again.left_out[task_id] = new
+            # If a retry of its dependency fails, too, the next retry must find this task.
+            state.amend_task(old, replace(old, after=merge_duplicates(_with_retries(state, old.after))))
             continue
         again.left_out.pop(task_id, None)
         add_resolved(ctx, request_id, (new,), None)

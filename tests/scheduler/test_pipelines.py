@@ -176,6 +176,15 @@ def test_a_task_comes_back_when_all_of_its_failed_dependencies_were_retried(worl
     assert world.task(7).after == (Dependency(5), Dependency(6), Dependency(3))
 
 
+def test_a_task_that_was_left_out_comes_back_with_the_retry_of_a_retry(world: Pipeline) -> None:
+    world.stages(1)
+    world.add(Dependency(1), Dependency(2))
+    world.fail(1, 2)
+    world.fail(again := world.retry(1).first_task_id)
+    assert world.retry(2).revived_count == 0
+    assert world.retry(again).revived_count == 1
+
+
 @pytest.mark.parametrize("before_the_end", [False, True])
 def test_a_job_means_its_new_tasks_and_the_old_ones_that_succeeded(
     world: Pipeline, before_the_end: bool
