@@ -154,8 +154,13 @@ class Oracle:
         if transition.role is Role.LEADER:
             self.look(peer)
         if transition.role in (Role.PRE_CANDIDATE, Role.CANDIDATE):
-            applied = peer.raw.state.log.applied
-            unapplied = [index for index in self._changes[peer.id] if applied < index <= peer.commit]
+            log, written = peer.raw.state.log, self._logs[peer.id]
+            unapplied = [
+                index
+                for index in self._changes[peer.id]
+                # A leader can have replaced the entry since the last `Ready`.
+                if log.applied < index <= peer.commit and log.term(index) in (None, written[index - 1].term)
+            ]
             assert not unapplied, (
                 f"CampaignAfterApply: {peer.id} starts an election and has not applied {unapplied}"
             )
