@@ -12,13 +12,14 @@ from msgspec import field
 
 from raftctl.base.record import Answer, Record
 from raftctl.client.user import user_name
-from raftd.scheduler.model import ArraySpec, Backoff, BlobRef, FencingToken, Value
+from raftd.scheduler.model import MAX_REUSED, ArraySpec, Backoff, BlobRef, FencingToken, ReusedTask, Value
 
 __all__ = [
-    "Accepted", "Affected", "ArrayRange", "Attempt", "AttemptOutcome", "Backoff", "BlobRef", "BlobStat", "Change",
-    "Condition", "Dependency", "ExecutingRow", "Explanation", "FencingToken", "FreeNodeRow", "Graph", "GraphEdge",
-    "GraphTask", "Job", "JobRow", "LogChunk", "NodeRow", "NodeVerdict", "OutputStream", "Purged", "Quorum", "ReadInfo",
-    "Schedule", "Status", "Submission", "Task", "TaskResult", "TaskState", "Value", "WatchBatch", "WhoAmI",
+    "MAX_REUSED", "Accepted", "Affected", "ArrayRange", "Attempt", "AttemptOutcome", "Backoff", "BlobRef", "BlobStat",
+    "Change", "Condition", "Dependency", "ExecutingRow", "Explanation", "FencingToken", "FreeNodeRow", "Graph",
+    "GraphEdge", "GraphTask", "Job", "JobRow", "LogChunk", "NodeRow", "NodeVerdict", "OutputStream", "Purged", "Quorum",
+    "ReadInfo", "ReusedTask", "Schedule", "Status", "Submission", "Task", "TaskResult", "TaskState", "Value",
+    "WatchBatch", "WhoAmI",
 ]  # fmt: skip
 
 ArrayRange = ArraySpec

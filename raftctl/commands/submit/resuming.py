@@ -19,7 +19,16 @@ from raftctl.cli.options import Invocation
 from raftctl.cli.running import task_group
 from raftctl.client.async_client import AsyncClient
 from raftctl.client.blobs.files import files_for, inputs_of
-from raftctl.client.models import Accepted, Condition, Submission, Task, TaskState, Value
+from raftctl.client.models import (
+    MAX_REUSED,
+    Accepted,
+    Condition,
+    ReusedTask,
+    Submission,
+    Task,
+    TaskState,
+    Value,
+)
 from raftctl.client.placeholders import fill, used_in
 from raftctl.commands.submit.sending import RESUME_ID, for_waiting, print_ids, send
 from raftctl.commands.submit.shell_values import words_like
@@ -29,7 +38,6 @@ from raftctl.commands.waiting.printing import print_when_ended, refuse_incomplet
 from raftctl.commands.waiting.wait import exit_if_failed, wait_for
 from raftctl.errors import CliError
 from raftd.errors import RequestIdConflict
-from raftd.scheduler.model import MAX_REUSED, ReusedTask
 
 _USABLE = (TaskState.SUCCEEDED, TaskState.RUNNING, TaskState.PENDING)
 """The states of tasks that need not be submitted again, the best first."""
