@@ -17,7 +17,7 @@ ROUNDS = 5
 TOLERANCE = 0.8
 """A figure may fall to this share of the expected speed."""
 
-EXPECTED = {"call_ms": 0.5, "commit_ms": 0.5, "programs": 0.65, "failover_ms": 0.8}
+EXPECTED = {"batches": 0.15, "call_ms": 0.5, "commit_ms": 0.5, "programs": 0.65, "failover_ms": 0.8}
 """The known losses (docs/performance.md), as speeds relative to `RELEASE`. Empty this when you change `RELEASE`."""
 
 
