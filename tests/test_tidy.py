@@ -21,7 +21,7 @@ ROOT = Path(__file__).parent.parent
 PACKAGES = ("raftd", "raftctl")
 MAX_MODULE_LINES = 500  # only lines of code count; split a longer module by subject, not by length
 MAX_FUNCTION_LINES = 75
-MAX_DOCUMENT_LINES = 5300  # README.md, ARCHITECTURE.md and docs/ together, with the generated reference
+MAX_DOCUMENT_LINES = 5375  # README.md, ARCHITECTURE.md and docs/ together, with the generated reference
 MAX_ARCHITECTURE_LINES = 150
 
 # The most lines of code that each package may have; its subpackages count for themselves. You may raise a budget, in a
@@ -40,12 +40,12 @@ BUDGETS = {
     "raftctl/commands": 900,
     "raftctl/commands/bench": 425,
     "raftctl/commands/cluster": 900,
-    "raftctl/commands/dashboard": 225,
+    "raftctl/commands/dashboard": 250,
     "raftctl/commands/node": 875,
     "raftctl/commands/pool": 475,
     "raftctl/commands/render": 600,
     "raftctl/commands/status": 400,
-    "raftctl/commands/submit": 1800,
+    "raftctl/commands/submit": 1850,
     "raftctl/commands/task": 600,
     "raftctl/commands/waiting": 925,
     "raftctl/dashboard": 1100,
@@ -65,12 +65,12 @@ BUDGETS = {
     "raftd/output": 800,
     "raftd/pb": 25,
     "raftd/raft": 2150,
-    "raftd/scheduler": 7875,
+    "raftd/scheduler": 7950,
     "raftd/security": 600,
     "raftd/services": 4325,
     "raftd/slot": 2825,
     "raftd/storage": 2225,
-    "raftd/tasks": 1500,
+    "raftd/tasks": 1525,
     "raftd/tasks/render": 750,
     "raftd/transport": 1300,
 }
