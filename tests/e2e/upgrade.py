@@ -20,7 +20,7 @@ from tests.support import wait_until
 
 pytestmark = pytest.mark.timeout(900)
 
-ROLLING_FROM = "f1cb1485faf8a19e8405b552eaf032b5de284662"
+ROLLING_FROM = "50c1c1cd349fd4d3247bd7eb2b984b1b7d63acfa"
 """The oldest commit whose nodes can be in one cluster with those of this version."""
 
 FUNCTIONS = """
