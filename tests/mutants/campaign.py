@@ -14,7 +14,7 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 from threading import Lock
 
-from tests.mutants.mutant import SIMULATOR, SOAK, TESTS, DoesNotApply, Mutant, apply
+from tests.mutants.mutant import CHECKS, SIMULATOR, SOAK, TESTS, DoesNotApply, Mutant, apply
 
 COPIED = ("raftd", "raftctl", "tests", "pyproject.toml")
 SOAK_SEEDS_PER_SEED = 6
@@ -102,7 +102,7 @@ class Campaign:
             shutil.rmtree(tree)
 
     def _look(self, mutant: Mutant, tree: Path) -> Result:
-        for check in mutant.checks:
+        for check in sorted(mutant.checks, key=CHECKS.index):
             if check == TESTS and not mutant.tests:
                 continue
             words = self._words(mutant, check)

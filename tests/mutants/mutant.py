@@ -9,8 +9,8 @@ SIMULATOR = "simulator"
 SOAK = "soak"
 EXPLORATION = "exploration"
 TESTS = "tests"
-CHECKS = (SIMULATOR, SOAK, EXPLORATION, TESTS)
-"""The order in which checks run: whole clusters first, single functions last."""
+CHECKS = (TESTS, SOAK, SIMULATOR, EXPLORATION)
+"""The order in which checks run: the quickest first. The simulator needs minutes for a mutant that it misses."""
 
 
 @dataclass(frozen=True)
