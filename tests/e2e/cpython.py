@@ -8,13 +8,15 @@ later versions of Python add.
 
 from __future__ import annotations
 
+import gc
 import importlib
 import logging
 import sys
 import threading
 import unittest
+import weakref
 from collections.abc import Iterator
-from functools import cache
+from functools import cache, partial
 from types import ModuleType
 from typing import Any
 
@@ -22,6 +24,7 @@ import pytest
 
 from raftctl import Future, RaftExecutor
 from tests.e2e.conftest import Cluster, new_home
+from tests.support import wait_until
 
 PACKAGE = "test.test_concurrent_futures"
 
@@ -87,9 +90,23 @@ def cases(name: str, *mixins: type, **members: Any) -> type[unittest.TestCase]:
     return type(name, (*mixins, util.ExecutorMixin, ForgetsEndedThreads, util.BaseTestCase), members)
 
 
+def _results_are_freed(self: Any) -> None:
+    """Do what CPython's test does, but wait: the thread that has delivered a result may still refer to it."""
+    for result in self.executor.map(cpython("executor").make_dummy_object, range(10)):
+        reference = weakref.ref(result)
+        del result
+        wait_until(partial(_is_freed, reference), 30, "map does not keep a result that it has yielded")
+
+
+def _is_freed(reference: weakref.ref[Any]) -> bool:
+    gc.collect()
+    return reference() is None
+
+
 RaftExecutorTest = cases(
     "RaftExecutorTest",
     cpython("executor").ExecutorTest,
+    test_free_reference=_results_are_freed,
     test_map_chunksize=cpython("test_process_pool").ProcessPoolExecutorTest.test_map_chunksize,
 )
 RaftExecutorShutdownTest = cases("RaftExecutorShutdownTest", cpython("test_shutdown").ExecutorShutdownTest)
