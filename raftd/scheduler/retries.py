@@ -10,6 +10,7 @@ task comes back only once, however often its dependency is retried.
 
 from __future__ import annotations
 
+from bisect import insort
 from collections.abc import Sequence
 from heapq import heappop, heappush
 
@@ -23,6 +24,7 @@ from raftd.scheduler.dependencies import (
     Resolution,
     merge_duplicates,
     refuse_edges,
+    resolve_dependencies,
     resolve_task,
     turn_in_job,
 )
@@ -67,8 +69,8 @@ def retry(ctx: ApplyContext, command: Retry) -> Reply:
         return tasks
     state, job_id = ctx.state, None
     first_task_id, job = state.next_task_id, state.jobs.get(command.job_id or 0)
-    if isinstance(tasks, ArraySpec):
-        job_id = add_array(ctx, command.request_id, state.arrays[command.job_id or 0].spec, tasks)
+    if isinstance(tasks, LargeArray):
+        job_id = add_array(ctx, command.request_id, tasks.spec, tasks.array, tasks.after)
     else:
         if job is not None:
             job_id = add_job(
@@ -82,15 +84,20 @@ def retry(ctx: ApplyContext, command: Retry) -> Reply:
         if job is not None and job_id is not None and job.id not in state.arrays:
             reuse(state, job_id, [one for one in whole_of(state, job) if one.index not in new])
         old = [one for one in state.tasks.summaries(old_ids) if one.state in _UNSUCCESSFUL]
+        indexes = {one.id: one.array_index for one in old}
+        indexes |= {one.task_id: one.index for one in (job.reused if job else ())}
         dependents = [
             task_id
-            for one in old
-            if one.array_index in new
-            for task_id in _replace(state, one.id, new[one.array_index])
+            for old_id, index in indexes.items()
+            if index in new
+            for task_id in _replace(state, old_id, new[index])
         ]
         _revive(again, command.request_id, dependents, state.tasks[first_task_id].spec.owner)
     revived_count = state.next_task_id - new_ids.stop
     accepted = record_request(ctx, command, first_task_id, len(new_ids), job_id, revived_count)
+    if job is not None and job.id in state.arrays and len(new_ids) < job.total:
+        note = f"j{job.id} is so large that its name now means only the new tasks; for all, use both job ids"
+        return replace(accepted, note=f"{note}; {again.note}".removesuffix("; "))
     return replace(accepted, note=again.note)
 
 
@@ -131,11 +138,7 @@ class _Again:
         if isinstance(resolution, Refused):
             return replace(resolution, try_="submit it again") if kept else resolution
         if resolution.cancel_reason:
-            return Refused(
-                "rejected",
-                f"t{old.id} cannot run again: {resolution.cancel_reason}",
-                "retry what has failed, or submit it again without this dependency",
-            )
+            return _refuse_dependency(f"t{old.id}", resolution)
         self._accepted[key] = resolution
         return task, resolution
 
@@ -216,19 +219,16 @@ def _revived(again: _Again, old: Task) -> ResolvedTask | Refused:
     return refusal or again.resolve(old)
 
 
-def _check_retry(again: _Again, command: Retry) -> list[ResolvedTask] | ArraySpec | Refused:
+def _check_retry(again: _Again, command: Retry) -> list[ResolvedTask] | LargeArray | Refused:
     """Return the new tasks, or why the retry is refused. For a large array, return the new array."""
     state = again.ctx.state
     large = state.arrays.get(command.job_id or 0)
     if large is not None:
-        array = _ended_part(state, large, failed_only=command.failed_only)
-        if isinstance(array, Refused):
-            return array
-        return refuse_queue(state, array.size) or _refuse_old_inputs(state, large.spec) or array
+        return _large_again(state, large, failed_only=command.failed_only)
     if command.job_id is None:
         ended = _find_task(state, command.task_id)
     else:
-        ended = _find_ended(state, command.job_id, failed_only=command.failed_only)
+        ended = _find_ended(again, command.job_id, failed_only=command.failed_only)
     if isinstance(ended, Refused):
         return ended
     refusal = refuse_queue(state, len(ended)) or refuse_edges(state, sum([len(old.after) for old in ended]))
@@ -239,18 +239,43 @@ def _check_retry(again: _Again, command: Retry) -> list[ResolvedTask] | ArraySpe
         new = _refuse_twice(state, old, failed_only=command.failed_only) or again.resolve(old)
         if not isinstance(new, Refused):
             tasks.append(new)
-        elif command.failed_only and old.after:  # the job can have other tasks that have failed by themselves
+        elif command.failed_only and (old.after or old.replaced_by):  # the others can still run again
             again.left_out[old.id] = new
         else:
             return new
     if not tasks:
         return next(iter(again.left_out.values()))
-    return _refuse_old_inputs(state, tasks[0][0][0]) or tasks
+    # Reused tasks come from other submissions, which can have other files.
+    specs = {(id(spec.files), spec.payload_ref): spec for (spec, _, _), _ in tasks}
+    return next(filter(None, (_refuse_old_inputs(state, spec) for spec in specs.values())), tasks)
+
+
+def _large_again(state: State, large: LargeArray, *, failed_only: bool) -> LargeArray | Refused:
+    """Return what a retry submits of a large array, with the dependencies that remain, or why it is refused."""
+    array = _ended_part(state, large, failed_only=failed_only)
+    if isinstance(array, Refused):
+        return array
+    after = large.after if state.format >= 5 and not large.released_at_ms else ()
+    resolution = resolve_dependencies(state, _with_retries(state, after))
+    if isinstance(resolution, Refused):
+        return replace(resolution, try_="submit it again")
+    if resolution.cancel_reason:
+        return _refuse_dependency(f"j{large.job_id}", resolution)
+    refusal = refuse_queue(state, array.size) or _refuse_old_inputs(state, large.spec)
+    return refusal or replace(large, array=array, after=resolution.unmet)
+
+
+def _refuse_dependency(what: str, resolution: Resolution) -> Refused:
+    return Refused(
+        "rejected",
+        f"{what} cannot run again: {resolution.cancel_reason}",
+        "retry what has failed, or submit it again without this dependency",
+    )
 
 
 def _refuse_twice(state: State, old: Task, *, failed_only: bool) -> Refused | None:
-    """Refuse a cancelled task that has come back already, for example by the retry of an earlier stage."""
-    newest = state.in_place_of(old.id) if old.after else None
+    """Refuse a cancelled task that has come back already. With ``failed_only``, refuse each task that was replaced."""
+    newest = state.in_place_of(old.id) if old.after or failed_only else None
     if newest is None or newest.state in _UNSUCCESSFUL or (newest.state.terminal and not failed_only):
         return None
     return Refused(
@@ -310,8 +335,8 @@ def _ended_part(state: State, large: LargeArray, *, failed_only: bool) -> ArrayS
     if job.stopping:
         indexes += map(large.array.index_at, range(job.total - job.uncreated, job.total))
     refusal = _refuse_incomplete(state, job, len(indexes), failed_only=True)
-    if refusal is not None:
-        return refusal
+    if refusal is not None or not indexes:
+        return refusal or _none_failed(job)
     array = ArraySpec.of(indexes, max_failures=job.max_failures, max_running=job.max_running)
     return replace(array, parameters=large.array.parameters)
 
@@ -337,11 +362,16 @@ def _refuse_incomplete(state: State, job: Job, count: int, *, failed_only: bool)
             f"the records of {ended - count} tasks that j{job.id} would run again were deleted",
             all_again if job.id in state.arrays else others,
         )
-    return None if ended else Refused("rejected", f"no task of j{job.id} has failed")
+    return None
 
 
-def _find_ended(state: State, job_id: int, *, failed_only: bool) -> list[Task] | Refused:
-    """Return the tasks of an array that a retry submits again, or why it is refused."""
+def _none_failed(job: Job) -> Refused:
+    return Refused("rejected", f"no task of j{job.id} has failed")
+
+
+def _find_ended(again: _Again, job_id: int, *, failed_only: bool) -> list[Task] | Refused:
+    """Return the tasks of an array that a retry submits again, also reused ones that have failed, or a refusal."""
+    state = again.ctx.state
     job = state.jobs.get(job_id)
     if job is None:
         return no_job(job_id)
@@ -359,7 +389,16 @@ def _find_ended(state: State, job_id: int, *, failed_only: bool) -> list[Task] |
         for task in found
         if task.state.terminal and not (failed_only and task.state is TaskState.SUCCEEDED)
     ]
-    return _refuse_incomplete(state, job, len(tasks), failed_only=failed_only) or tasks
+    refusal = _refuse_incomplete(state, job, len(tasks), failed_only=failed_only)
+    for one in job.reused:
+        if (task := state.in_place_of(one.task_id)) is None or task.state not in _UNSUCCESSFUL:
+            continue
+        if task.array_index == one.index:
+            insort(tasks, task, key=lambda task: task.array_index or 0)
+        else:  # its files are stored under its own index
+            message = f"j{job_id} reuses t{task.id} under another index, so it needs a retry of its own"
+            again.left_out[task.id] = Refused("rejected", message, f"raftctl retry t{task.id}")
+    return refusal or tasks or next(iter(again.left_out.values()), _none_failed(job))
 
 
 def refuse_retry_before_log(ctx: ApplyContext, command: Retry) -> Refused | None:
@@ -371,10 +410,9 @@ def refuse_retry_before_log(ctx: ApplyContext, command: Retry) -> Refused | None
     tasks = _check_retry(_Again(ctx), command)
     if isinstance(tasks, Refused):
         return tasks
-    spec = ctx.state.arrays[command.job_id or 0].spec if isinstance(tasks, ArraySpec) else tasks[0][0][0]
-    return _refuse_left_out_of_backup(
-        spec, f"t{command.task_id}" if command.job_id is None else f"j{command.job_id}"
-    )
+    specs = [tasks.spec] if isinstance(tasks, LargeArray) else [spec for (spec, _, _), _ in tasks]
+    what = f"t{command.task_id}" if command.job_id is None else f"j{command.job_id}"
+    return next(filter(None, (_refuse_left_out_of_backup(spec, what) for spec in specs)), None)
 
 
 def _refuse_left_out_of_backup(spec: TaskSpec, what: str) -> Refused | None:

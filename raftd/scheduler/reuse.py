@@ -43,8 +43,10 @@ def refuse_reused(state: State, array: ArraySpec, owner: str) -> Refused | None:
 def reuse(state: State, job_id: int, reused: Sequence[ReusedTask]) -> None:
     """Let earlier tasks, or the retries in their place, stand in for the rest of a new job."""
     retrying = repaired = 0
+    newest = []
     for one in reused:
         task = state.in_place_of(one.task_id)
+        newest.append(replace(one, task_id=task.id) if task else one)
         if task is None:
             repaired += one.index is None
         elif task.state is TaskState.SUCCEEDED:
@@ -52,7 +54,7 @@ def reuse(state: State, job_id: int, reused: Sequence[ReusedTask]) -> None:
         else:
             retrying += not task.state.terminal
             state.amend_task(task, replace(task, stands_in=(*task.stands_in, job_id)))
-    state.put_job(replace(state.jobs[job_id], reused=tuple(reused), retrying=retrying, repaired=repaired))
+    state.put_job(replace(state.jobs[job_id], reused=tuple(newest), retrying=retrying, repaired=repaired))
 
 
 def whole_of(state: State, job: Job) -> list[ReusedTask]:

@@ -275,6 +275,49 @@ def test_the_job_of_a_retry_includes_the_tasks_that_it_has_left_out(world: Pipel
     assert world.sources(merge) == {"0/out": 1, "1/out": 5, "2/out": 3}
 
 
+def test_the_retry_of_a_job_leaves_out_what_was_retried_and_includes_what_it_reuses(world: Pipeline) -> None:
+    world.stages(2)
+    world.fail(1, 2)
+    world.succeed(world.retry(1).first_task_id)
+    new = world.retry_failed(1)
+    assert (new.count, new.revived_count, "as t7" in new.note) == (1, 1, True)
+    assert [one.task_id for one in world.state.jobs[3].reused] == [7, 3]
+    world.fail(3)
+    assert world.retry_failed(3) == Accepted(11, 1, 4, revived_count=1)
+    assert "already" in world.why(job_resubmission("twice", 1, failed_only=True))
+
+
+def test_the_retry_of_a_resumed_job_names_failed_tasks_that_had_another_index(world: Pipeline) -> None:
+    world.stages(1)
+    world.add(array=resumed("na", a=1))
+    world.fail(1, 4)
+    assert world.retry_failed(2).note.endswith("raftctl retry t1")
+
+
+def test_a_retry_checks_the_input_files_of_the_tasks_that_a_job_reuses(world: Pipeline) -> None:
+    world.do(RecordBlob(ref := BlobRef("a" * 64, 1), ("n1",)))
+    world.add(array=SAMPLES, files=(("data", ref.digest),))
+    world.add(array=resumed("nbc", b=2, c=3))
+    world.cancel_job(1)
+    world.fail(4)
+    world.now_ms += 24 * 3_600_000
+    world.do(ForgetBlobs((ref.digest,)))
+    assert world.refused(job_resubmission("late", 2, failed_only=True)) == "blob_not_found"
+
+
+def test_the_retry_of_a_large_array_waits_for_its_dependencies() -> None:
+    world = Pipeline(Settings(max_array=2))
+    world.add(Dependency(world.add()), array=ArraySpec(0, 4))
+    world.fail(1)
+    assert "t1, which failed" in world.why(job_resubmission("early", 1, failed_only=True))
+    again = world.retry(1).first_task_id
+    first = world.retry_failed(1).first_task_id
+    assert world.queue() == [again]
+    world.succeed(again)
+    world.fail(first)
+    assert "only the new tasks" in world.retry_failed(2).note
+
+
 def test_the_deleted_tasks_of_a_retried_job_have_succeeded_but_have_no_files(world: Pipeline) -> None:
     world.stages(1)
     world.succeed(1, 3)
