@@ -97,6 +97,11 @@ async def named(
     return list(dict.fromkeys(converted))
 
 
+async def tasks_with_name(client: AsyncClient, name: str) -> list[str]:
+    """Return the tasks that a name means, also if it looks like an id."""
+    return await named(client, await _with_name(client, name, Want.TASKS, stale=False), Want.TASKS)
+
+
 async def _convert(client: AsyncClient, ident: str, want: Want, *, stale: bool) -> Iterable[str]:
     """Return the tasks of a job, or the job of a task, if the command needs that sort. Otherwise, return the id."""
     if want is Want.TASKS and is_job(ident):

@@ -15,6 +15,7 @@ from msgspec.structs import replace
 from raftctl.base.identifiers import is_job, number_of
 from raftctl.base.text import printable
 from raftctl.cli import output
+from raftctl.cli.ids import tasks_with_name
 from raftctl.cli.options import Invocation
 from raftctl.cli.running import task_group
 from raftctl.client.async_client import AsyncClient
@@ -36,11 +37,14 @@ from raftctl.commands.waiting.downloads import Downloads
 from raftctl.commands.waiting.messages import note_problems, say_continues, submitted_text, timed_out
 from raftctl.commands.waiting.printing import print_when_ended, refuse_incomplete
 from raftctl.commands.waiting.wait import exit_if_failed, wait_for
+from raftctl.discovery import last
 from raftctl.errors import CliError
 from raftd.errors import RequestIdConflict
 
 _USABLE = (TaskState.SUCCEEDED, TaskState.RUNNING, TaskState.PENDING)
 """The states of tasks that need not be submitted again, the best first."""
+
+_POLL_S = 0.2
 
 Partners = Mapping[int | None, str]
 
@@ -150,6 +154,10 @@ async def compare(client: AsyncClient, submission: Submission, line: str) -> Com
     """
     owner = (await client.whoami()).owner
     earlier = [task async for task in client.tasks(name=submission.name, owner=owner, without_runs=True)]
+    for at, task in enumerate(earlier):
+        while task.last_attempt and task.last_attempt.stopping:  # it may be cancelled, or run again
+            await asyncio.sleep(_POLL_S)
+            earlier[at] = task = await client.task(task.task_id)
     for job_id, count in Counter(task.job_id for task in earlier if not task.state.terminal).items():
         if job_id and (job := await client.job(job_id)).kind and job.total - job.ended > count:
             raise CliError(
@@ -218,7 +226,9 @@ async def resume(
         submission = for_waiting(client, submission, follow=False)
     found, accepted = await _submit_missing(asked, client, submission, line)
     output.say(asked, found.summary())
-    if accepted is not None and len(found.reused) < len(found.done) + len(found.awaited):
+    if accepted is None:
+        await _point_to_earlier(asked, client, submission.name, found)
+    elif len(found.reused) < len(found.done) + len(found.awaited):
         output.say(
             asked, f"note: over {MAX_REUSED} tasks exist, so `result` and --in leave out those that are done"
         )
@@ -256,6 +266,23 @@ async def resume(
     tasks, incomplete = others.result()
     refuse_incomplete(incomplete)
     exit_if_failed([*tasks, *(jobs.result() if jobs else ())])
+
+
+async def _point_to_earlier(asked: Invocation, client: AsyncClient, name: str, found: Comparison) -> None:
+    """Without a new job, the name keeps its meaning. Let ``last`` mean the same, and say if these are other tasks."""
+    originals = [task for task in found.earlier if task.job_id or task.array_index is None]
+    newest = (originals or found.earlier)[-1]
+    last.note(client.place, newest.task_id, newest.request_id)
+    wanted = [f"t{one.task_id}" for one in sorted(found.reused, key=lambda one: one.index or 0)]
+    meant = await tasks_with_name(client, name) if len(found.earlier) <= MAX_REUSED else wanted
+    work = {task.task_id: (task.state, task.args, _inputs(task.files, task.inputs)) for task in found.earlier}
+    if [*map(work.get, meant)] != [*map(work.get, wanted)]:
+        output.say(
+            asked,
+            f"note: for `result`, --after and --in, {name} still means {newest.job_id or newest.task_id}, which has "
+            f"other tasks or another order. To get a new job, run one task again: raftctl task purge {wanted[-1]}, "
+            "and repeat the command",
+        )
 
 
 async def _follow(

@@ -10,9 +10,13 @@ import pytest
 
 from raftd.errors import ExitCode
 from raftd.pb import scheduler_pb2 as pb
+from raftd.scheduler.commands import Cancel
 from tests.e2e.test_documents import Command, File, recipe
 from tests.raftctl.commands.conftest import Shell
+from tests.raftctl.commands.test_work import Later
 from tests.raftctl.harness.cluster import Cluster
+from tests.raftctl.harness.slots import PlayedSlots
+from tests.support import wait_until
 
 
 @pytest.fixture(autouse=True)
@@ -122,3 +126,34 @@ def test_the_name_of_a_resumed_job_includes_the_tasks_that_were_on_their_way(
     cluster.end("t3")
     cluster.end("t2", pb.TASK_STATE_FAILED)
     assert shell("wait", "sweep").code == ExitCode.TASK_FAILED
+
+
+def test_if_all_is_done_resume_sets_last_and_checks_the_name(shell: Shell, cluster: Cluster) -> None:
+    def resume(values: str) -> str:
+        return shell("run", "-d", "--resume", "--name", "map", "--each", f"s={values}", "tool", "{s}").err
+
+    for first in (1, 4):
+        shell("run", "-d", "--name", "map", "--each", "s=a,b,c", "tool", "{s}")
+        for number in range(first, first + 3):
+            cluster.end(f"t{number}")
+    assert "note" not in resume("a,b,c")
+    assert "still means" in resume("c,b,a")
+    assert "still means" in resume("a,c")
+    shell("run", "-d", "other")
+    resume("a,b,c")
+    assert shell("result", "last", "-o", "json").value == shell("result", "j2", "-o", "json").value
+
+
+def test_resume_does_not_count_on_a_task_that_is_being_cancelled(
+    shell: Shell, cluster: Cluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(PlayedSlots, "stop", lambda *_: None)  # the program ignores SIGTERM
+    words = ("run", "-d", "--resume", "--name", "one", "tool")
+    shell(*words)
+    cluster.start("t1")
+    cluster.propose(Cancel(task_id=1))
+    asked = cluster.asked("Get")
+    again = Later(shell, *words)
+    wait_until(lambda: cluster.asked("Get") > asked, 10, "the command waits for t1")
+    cluster.end("t1", pb.TASK_STATE_FAILED)
+    assert (again.result().code, list(cluster.tasks)) == (0, ["t1", "t2"])
