@@ -105,6 +105,7 @@ def test_a_retry_keeps_the_values() -> None:
     world.cancel(3)
     one = world.accept(resubmission("again", 2)).first_task_id
     assert task_args(world.task(one)) == ("b",)
+    world.cancel(one)
     others = world.accept(job_resubmission("all", 1, failed_only=True)).task_ids
     assert [task_args(world.task(task_id)) for task_id in others] == [("b",), ("c",)]
 
