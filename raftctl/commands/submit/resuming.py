@@ -154,10 +154,10 @@ async def compare(client: AsyncClient, submission: Submission, line: str) -> Com
     """
     owner = (await client.whoami()).owner
     earlier = [task async for task in client.tasks(name=submission.name, owner=owner, without_runs=True)]
-    for at, task in enumerate(earlier):
-        while task.last_attempt and task.last_attempt.stopping:  # it may be cancelled, or run again
+    for at in range(len(earlier)):
+        while (attempt := earlier[at].last_attempt) and attempt.stopping:  # it may be cancelled, or run again
             await asyncio.sleep(_POLL_S)
-            earlier[at] = task = await client.task(task.task_id)
+            earlier[at] = await client.task(earlier[at].task_id)
     for job_id, count in Counter(task.job_id for task in earlier if not task.state.terminal).items():
         if job_id and (job := await client.job(job_id)).kind and job.total - job.ended > count:
             raise CliError(
