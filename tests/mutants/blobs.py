@@ -10,7 +10,7 @@ WHERE = (SIMULATOR, TESTS)
 
 MUTANTS = (
     Mutant(
-        "delete blobs of an attempt whose end is reported late",
+        "delete blobs of an attempt whose holders are recorded late",
         "what an attempt stores is kept until the attempt has ended",
         (Edit(CLUSTER, "await self._enter(blob.ref, (), task_id)", "pass"),),
         checks=WHERE,

@@ -2,10 +2,14 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
+
+import pytest
+
 from raftd.scheduler.commands import Submit
 from raftd.scheduler.model import BlobRef, Health, Settings, TaskSpec, TaskState
 from raftd.scheduler.request_ids import request_digest
-from tests.sim.blobs import GRACE_S
+from tests.sim.blobs import GRACE_S, NodeBlobs
 from tests.sim.loop import sleep
 from tests.sim.machine import SimulatedNode
 from tests.sim.plan import Plan
@@ -50,6 +54,26 @@ class CutOffFromLeader(Story):
 def test_a_result_and_a_file_are_kept_however_late_the_end_is_reported() -> None:
     settings = Settings(lease_ms=60_000, blob_retention_ms=1_000)
     CutOffFromLeader(Plan(seed=1, faults=(), fault_s=0, blobs=1.0, settings=settings)).run().check()
+
+
+class SlowToRecord(Story):
+    async def _phases(self) -> None:
+        leader, *_ = await self.begin(100)
+        await self._drains()
+        for task in leader.state.tasks.values():
+            assert isinstance(task.result, BlobRef)
+            assert sum(host.blobs.local.stat(task.result.digest) is not None for host in self.hosts) >= 2
+
+
+def test_copies_are_kept_however_late_their_holders_are_recorded(monkeypatch: pytest.MonkeyPatch) -> None:
+    enter = NodeBlobs._enter
+
+    async def enter_late(blobs: NodeBlobs, ref: BlobRef, holders: Sequence[str], task_id: int) -> None:
+        await sleep(5 * GRACE_S if holders and task_id else 0)
+        await enter(blobs, ref, holders, task_id)
+
+    monkeypatch.setattr(NodeBlobs, "_enter", enter_late)
+    SlowToRecord(Plan(seed=1, faults=(), fault_s=0, blobs=1.0)).run().check()
 
 
 class ElectionsWhileNodeIsDead(Story):
