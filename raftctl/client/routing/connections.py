@@ -238,7 +238,8 @@ class Connections:
 
     def _note_leader(self, metadata: Iterable[tuple[str, str | bytes]] | None) -> None:
         """Remember the leader if the trailing metadata of an answer name it."""
-        name, _, address = str(dict(metadata or ()).get("raftd-leader", "")).partition("=")
+        # In gRPC 1.76, `dict` fails for a `Metadata` itself.
+        name, _, address = str(dict(iter(metadata or ())).get("raftd-leader", "")).partition("=")
         if address:
             self.nodes.set_leader(name, address)
 
