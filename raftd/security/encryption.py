@@ -115,6 +115,7 @@ def owner_of(names: Iterable[bytes]) -> Owner:
 _CLOCKS = (
     "check the clocks of both machines; if they are right, start the node again: raftd run --join-file FILE"
 )
+_NO_MEMBER = "is a worker, or another node than expected", "use the address of a member"
 _REFUSALS = (
     (
         "WRONG_VERSION_NUMBER",
@@ -128,7 +129,8 @@ _REFUSALS = (
         "belongs to another cluster, or the signing key of the cluster was replaced",
         "let an operator run: raftctl cluster update-file FILE. For a member's file, see docs/many-machines.md",
     ),
-    ("Hostname Verification", "is a worker, or another node than expected", "use the address of a member"),
+    ("Hostname Verification", *_NO_MEMBER),
+    ("is not in peer certificate", *_NO_MEMBER),  # the text of gRPC 1.76
 )
 """Parts of gRPC's error texts, what they say about the node, and what to do."""
 
