@@ -172,7 +172,9 @@ def _bundle(scene: Path, parameters: Mapping[str, str]) -> bytes:
         if scene.suffix == ".xml":
             raise UsageError(str(error), other_way(scene, parameters)) from None
         raise UsageError(
-            f"{scene} is not a Mitsuba scene, which is an XML file",
+            str(error)
+            if isinstance(error, UsageError)
+            else f"{scene} is not a Mitsuba scene, which is an XML file",
             f"run its renderer as a program, for example: raftctl run blender -b {shlex.quote(str(scene))} -f 1",
         ) from None
 
