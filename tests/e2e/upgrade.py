@@ -20,7 +20,7 @@ from tests.support import wait_until
 
 pytestmark = pytest.mark.timeout(900)
 
-ROLLING_FROM = "50c1c1cd349fd4d3247bd7eb2b984b1b7d63acfa"
+ROLLING_FROM = "5b8393d9e6331e04d7c28ed5cc3a8b7192559195"
 """The oldest commit whose nodes can be in one cluster with those of this version."""
 
 FUNCTIONS = """
