@@ -114,6 +114,7 @@ class Runs:
             while self._serving is asyncio.current_task() and not self._observer.is_idle:
                 try:
                     await self._stream(await tries.next(), tries)
+                    tries.restart()  # another node may lead now, and it may have failed in this round
                 except errors.Unavailable as error:
                     self._observer.interrupted(error)
                     await tries.failed(error)

@@ -31,6 +31,7 @@ from raftctl.client.sync_client import Client
 from raftd.pb import scheduler_pb2 as pb
 from raftd.scheduler.commands import Purge
 from raftd.scheduler.file_names import INLINE_BYTES, SURROUNDINGS_VARIABLE
+from raftd.services import run_stream
 from tests.raftctl.conftest import with_client
 from tests.raftctl.harness.cluster import Cluster
 from tests.raftctl.harness.faults import Failure
@@ -659,6 +660,21 @@ def test_futures_fail_if_the_nodes_die_one_by_one(cluster: Cluster, slots: Funct
         cluster.stop("n2", "n3")
         with pytest.raises(errors.ClusterLost):
             future.result(DEADLINE_S)
+
+
+@pytest.mark.usefixtures("_impatient")
+@pytest.mark.cluster(3)
+def test_a_client_returns_to_a_leader_that_has_failed_once(
+    cluster: Cluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """It leaves a follower as soon as the leader answers, so it must not choose a follower again and again."""
+    monkeypatch.setattr(run_stream, "PROGRESS_S", 600)  # the first answer would let it forget the failure
+    leader = cluster.nodes["n1"]
+    leader.failures["Run"] = [Failure("unavailable")]
+    cluster.hold()
+    with Client(cluster.endpoints) as client:
+        client.call(add, 1, 2)
+        wait_until(lambda: cluster.tasks and leader.open["Run"], DEADLINE_S, "it uses the leader")
 
 
 def test_received_bytes_count_as_an_answer(cluster: Cluster, slots: Functions) -> None:
