@@ -376,7 +376,6 @@ def test_if_all_disks_are_full_a_blob_is_refused_at_once(cluster: Cluster) -> No
     with_client(cluster, use, timeout_s=600)
 
 
-@pytest.mark.usefixtures("_impatient")
 @pytest.mark.parametrize(
     ("full", "message"),
     [
@@ -401,7 +400,6 @@ def test_if_disks_are_full_the_error_names_the_nodes(
     with_client(cluster, use, timeout_s=0.5)
 
 
-@pytest.mark.usefixtures("_impatient")
 def test_if_faults_prevent_a_leader_the_error_suggests_heal(cluster: Cluster) -> None:
     cluster.no_leader()
     cluster.nodes["n1"].lie("NodeInfo", cuts=[Cut(from_node="n1", to_node="n2")])
@@ -558,7 +556,6 @@ def test_every_try_says_how_old_the_request_id_is_by_then(
     assert [one.HasField("request_age_ms") for one in sent[2:]] == [False]
 
 
-@pytest.mark.usefixtures("_impatient")
 @pytest.mark.cluster(3)
 def test_without_a_quorum_no_lost_node_is_suggested(cluster: Cluster) -> None:
     cluster.stop("n2", "n3")
@@ -574,7 +571,6 @@ def test_without_a_quorum_no_lost_node_is_suggested(cluster: Cluster) -> None:
     assert "raftctl cluster recover farm --into FILE" in lost.try_
 
 
-@pytest.mark.usefixtures("_impatient")
 @pytest.mark.cluster(3)
 def test_an_unknown_outcome_also_names_what_is_missing(cluster: Cluster) -> None:
     cluster.stop("n2", "n3")
