@@ -5,6 +5,7 @@ Each check lists its violations. The checks read only a history and a ledger.
 
 from __future__ import annotations
 
+import math
 from collections import Counter, defaultdict
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
@@ -216,7 +217,12 @@ class _Books:
         if task.state is TaskState.CANCELLED and not self._was_cancelled(task):
             yield f"cancelled without a reason: {task.task_id} of {task.request_id}, {task.reason}"
         charged = (AttemptOutcome.FAILED, AttemptOutcome.TIMED_OUT)
-        failures = sum(attempt.outcome in charged for attempt in task.attempts)
+        timeout_ms = asked.get("run_timeout_ms") or math.inf
+        failures = sum(
+            # An attempt that is being stopped for its run timeout is a failure, also if its node is lost meanwhile.
+            attempt.outcome in charged or attempt.ended_at_ms - attempt.occupied_at_ms >= timeout_ms
+            for attempt in task.attempts
+        )
         crashes = sum(
             attempt.outcome in (AttemptOutcome.LOST, AttemptOutcome.CRASHED) for attempt in task.attempts
         )
