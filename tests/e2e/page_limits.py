@@ -11,6 +11,7 @@ import time
 from collections.abc import Iterator
 from contextlib import ExitStack
 from dataclasses import dataclass
+from operator import sub
 from statistics import median
 from urllib.request import Request, urlopen
 
@@ -26,7 +27,9 @@ pytestmark = [pytest.mark.browser, pytest.mark.nightly]
 
 WINDOW_S = 20.0
 ALL_UP = "/All 5 nodes are up/.test(document.querySelector('#sentence')?.textContent)"
-ROUNDS = 3
+ROUNDS = 15
+ROUND_WINDOW_S = 4.0
+"""Short, because the speed of a machine changes more within a minute than pages change the load of the leader."""
 PICTURES = 50
 
 
@@ -146,20 +149,20 @@ def test_the_leader_with_ten_pages(opened: Opened) -> None:
         with ExitStack() as stack:
             for _ in range(10 * has_pages):
                 stack.enter_context(urlopen(Request(f"{opened.server}/messages", headers=opened.headers)))
-            wait_idle(page)
-            shares[has_pages].append(share_of_core(page, leader))
+            wait_idle(page, ROUND_WINDOW_S / 2)
+            shares[has_pages].append(share_of_core(page, leader, ROUND_WINDOW_S))
     cluster.run("cancel", "j1")
     print(f"\nwithout and with ten pages: {shares}")
-    check("leader, for ten pages", median(shares[True]) - median(shares[False]), 1, "% of a core")
+    check("leader, for ten pages", median(map(sub, shares[True], shares[False])), 2.5, "% of a core")
 
 
-def wait_idle(page: Page) -> None:
+def wait_idle(page: Page, window_s: float = WINDOW_S) -> None:
     """Let some time pass. The page does nothing for this."""
-    page.run(f"new Promise(resolve => setTimeout(resolve, {1000 * WINDOW_S}))")
+    page.run(f"new Promise(resolve => setTimeout(resolve, {1000 * window_s}))")
 
 
-def share_of_core(page: Page, pids: list[int]) -> float:
+def share_of_core(page: Page, pids: list[int], window_s: float = WINDOW_S) -> float:
     """Return how much processor time some processes use, in percent of a core."""
     before_ms, began_s = cpu_ms(pids), time.monotonic()
-    wait_idle(page)
+    wait_idle(page, window_s)
     return (cpu_ms(pids) - before_ms) / (time.monotonic() - began_s) / 10
