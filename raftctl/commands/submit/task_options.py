@@ -108,7 +108,8 @@ class TaskOptions(Record, kw_only=True):
         _option(
             "--out",
             "FILE",
-            "Keep this file of the task, or '*.png'; repeatable. run fetches it. Later: raftctl result last --into DIR",
+            "Keep this file of the task, or '*.png'; repeatable. run fetches it; later: raftctl result last --into "
+            "DIR. The task then runs in its own directory, with only the files of --in.",
         ),
     ] = None
     stdin: Annotated[
