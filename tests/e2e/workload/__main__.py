@@ -69,6 +69,9 @@ def _on_a_new_cluster(work: Callable[[Cluster], R]) -> R:
         held = False
         try:
             cluster.run("cluster", "up", "-n", "5", "--slots", "2", "--timeout", "80s")
+            cluster.run(
+                "settings", "tasks_kept=1000000"
+            )  # the calls of `map` would displace the audited tasks
             report = work(cluster)
             held = not report.failures
             return report
