@@ -41,9 +41,9 @@ def joined(
     return path
 
 
-@pytest.fixture
+@pytest.fixture(autouse=True)
 def _session(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Give this process a session. In a container, a program can run without one, and then has no ``last``."""
+    """Give this process a session. In a container it may have none, and ``last`` would then mean something else."""
     monkeypatch.setattr(os, "getsid", lambda _: os.getpid())
 
 

@@ -78,7 +78,6 @@ def test_each_terminal_has_its_own_last_submission() -> None:
     assert last.noted("default") == ("", ""), "this process has another session"
 
 
-@pytest.mark.usefixtures("_session")
 def test_the_files_of_closed_terminals_are_removed() -> None:
     with terminals(1) as (old,):
         old.evaluate("last.note('default', 't1', 'a')")
@@ -101,7 +100,6 @@ def test_a_process_without_a_session_has_no_last_submission(monkeypatch: pytest.
     assert last.noted("default") == ("", "")
 
 
-@pytest.mark.usefixtures("_session")
 def test_a_task_has_no_terminal(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("RAFTD_PRIORITY", "0")
     last.note("default", "t1", "a")

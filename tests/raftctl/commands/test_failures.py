@@ -105,7 +105,6 @@ def test_a_name_means_the_newest_task_or_job_with_it(shell: Shell, cluster: Clus
     )
 
 
-@pytest.mark.usefixtures("_session")
 def test_last_is_what_this_terminal_has_submitted(shell: Shell, cluster: Cluster) -> None:
     shell("submit", "noop")
     cluster.submit(owner=user_name())  # from another terminal

@@ -84,7 +84,7 @@ def test_the_first_line_of_status_is_a_summary(shell: Shell) -> None:
 def test_output_to_a_pipe_is_not_cut(shell: Shell, cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
     wide = shell("node", "list", "-o", "wide").out
     for node in cluster.nodes.values():
-        assert f"{node.address}  {os.getpid()}" in wide
+        assert f"{node.address} {os.getpid()} " in " ".join(wide.split())
     assert max(map(len, shell("status").out.splitlines())) < 120
     long = "x" * 200
     shell("submit", "shell", long)
