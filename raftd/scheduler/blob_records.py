@@ -12,6 +12,7 @@ from collections.abc import Sequence
 from msgspec.structs import replace
 
 from raftd.scheduler.commands import ForgetBlobs, NameBlob, RecordBlob, RemoveBlobName
+from raftd.scheduler.file_names import without_index
 from raftd.scheduler.indexes import blob_key
 from raftd.scheduler.members import FIRST_EPOCH
 from raftd.scheduler.model import MAX_FILES, BlobName, BlobRecord, BlobRef
@@ -155,16 +156,16 @@ def refuse_files(state: State, files: Sequence[tuple[str, str]]) -> Refused | No
     """Return why a task cannot read these files, or None."""
     if len(files) > MAX_FILES:
         return Refused("invalid_request", f"the task has {len(files)} files, the limit is {MAX_FILES}")
-    for _, digest in files:
+    for name, digest in files:
         if find_blob(state, digest) is None:
-            return _unknown(digest)
+            return _unknown(digest, f" for the input file {without_index(name)[:MAX_NAME_CHARS]!r}")
     return None
 
 
-def _unknown(digest: str) -> Refused:
+def _unknown(digest: str, purpose: str = "") -> Refused:
     return Refused(
         "blob_not_found",
-        f"there is no blob {digest[:12]!r}",
+        f"there is no blob {digest[:12]!r}{purpose}",
         "store it first; unused blobs are deleted after a while",
     )
 

@@ -313,11 +313,9 @@ def _refuse_old_inputs(state: State, spec: TaskSpec) -> Refused | None:
             f"{INLINE_PAYLOAD_BYTES} bytes",
             "submit the task again",
         )
-    return (
-        refuse_files(state, spec.files)
-        or refuse_inputs(state, (spec,))
-        or refuse_named_limits(state, (spec,))
-    )
+    if (gone := refuse_files(state, spec.files)) is not None:
+        return replace(gone, try_="submit the task again")
+    return refuse_inputs(state, (spec,)) or refuse_named_limits(state, (spec,))
 
 
 def _ended_part(state: State, large: LargeArray, *, failed_only: bool) -> ArraySpec | Refused:

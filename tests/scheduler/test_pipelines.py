@@ -302,7 +302,10 @@ def test_a_retry_checks_the_input_files_of_the_tasks_that_a_job_reuses(world: Pi
     world.fail(4)
     world.now_ms += 24 * 3_600_000
     world.do(ForgetBlobs((ref.digest,)))
-    assert world.refused(job_resubmission("late", 2, failed_only=True)) == "blob_not_found"
+    refused = world.do(job_resubmission("late", 2, failed_only=True))
+    assert isinstance(refused, Refused)
+    assert (refused.code, refused.try_) == ("blob_not_found", "submit the task again")
+    assert "'data'" in refused.message
 
 
 def test_the_retry_of_a_large_array_waits_for_its_dependencies() -> None:
