@@ -128,14 +128,15 @@ def free_nodes(state: State) -> list[Node]:
 
 
 def counts(state: State) -> Counts:
-    """Return the number of tasks in each state. Reserved tasks count as pending."""
+    """Return the number of tasks in each state, also of those without records. Reserved tasks count as pending."""
     count = state.indexes.count
+    never_created = sum(job.uncreated for job_id in state.arrays if (job := state.jobs[job_id]).stopping)
     return Counts(
         pending=state.pending_count,
         running=count(TaskState.RUNNING),
         succeeded=count(TaskState.SUCCEEDED),
         failed=count(TaskState.FAILED),
-        cancelled=count(TaskState.CANCELLED),
+        cancelled=count(TaskState.CANCELLED) + never_created,
     )
 
 

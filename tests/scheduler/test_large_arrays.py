@@ -14,6 +14,7 @@ from raftd.scheduler.model import (
     TaskSpec,
     TaskState,
 )
+from raftd.scheduler.queries import Counts, counts
 from raftd.scheduler.replies import Affected, Refused
 from raftd.scheduler.values import task_args
 from tests.scheduler.world import World, job_resubmission, submission
@@ -63,7 +64,7 @@ def test_cancelling_a_large_array_cancels_also_tasks_without_records() -> None:
     assert reply == Affected(10, None)
     assert job_of(world) == (0, 0, 0, 0, 10)
     assert len(world.state.tasks) == 3
-    assert world.state.pending_count == 0
+    assert counts(world.state) == Counts(pending=0, running=0, succeeded=0, failed=0, cancelled=10)
 
 
 def test_a_retry_of_a_large_array_includes_tasks_without_records() -> None:
