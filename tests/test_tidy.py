@@ -59,7 +59,7 @@ BUDGETS = {
     "raftd/codec": 975,
     "raftd/errors": 175,
     "raftd/executor": 2450,
-    "raftd/leader": 1400,
+    "raftd/leader": 1425,
     "raftd/monitoring": 650,
     "raftd/node": 2375,
     "raftd/output": 800,

@@ -68,7 +68,8 @@ class Administration:
             store_id: the id of the node's data directory, as in its `NodeInfo`.
             address: ``host:port`` where the node serves.
             learner: whether the node stays a learner, which gets the log but has no vote.
-            replaces: a member that the cluster removes when the new one becomes a voter.
+            replaces: a member that the cluster removes when the new one becomes a voter. If it is the only voter, it
+                stays: call `remove_member` afterwards.
 
         Raises:
             Rejected: the change is not possible now, or another change is under way.

@@ -115,14 +115,15 @@ async def add_member(
 
     Args:
         learner: whether the node stays a learner.
-        old: a member that the cluster removes when the new node becomes a voter. It may be stopped afterwards.
+        old: a member to remove when the new node becomes a voter. It may be stopped afterwards.
 
     Raises:
         NotAdded: the cluster has refused the node. After any other error, the node may be a member.
     """
     before, index = await client.admin.members(), None
     if (known := before.member(name)) is not None:
-        if known.replaces != old and before.member(old) in before.voters:
+        is_halfway = {voter.name for voter in before.voters} == {old, name}  # `old` was the only voter
+        if known.replaces != old and before.member(old) in before.voters and not is_halfway:
             check_name_is_free(before, name)  # it was not added in place of `old`
         store_id = known.store_id
     else:
@@ -151,6 +152,8 @@ async def add_member(
         return "" if info.slots_ready else f"{name} is still starting slots"
 
     members = await _until_members(client, wait, lacks)
+    if members.member(old) is not None:  # it was the only voter, so no other one could have its blobs
+        return Added(store_id, index, await remove_member(client, wait, old))
     return Added(store_id, index, await _until_removed(client, wait, old) if old else members)
 
 

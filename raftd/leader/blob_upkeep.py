@@ -84,25 +84,27 @@ class Upkeep:
                 self._down_since.clear()
             await asyncio.sleep(until_next_multiple_s(self._check_s))
 
-    async def copy_data_elsewhere(self, name: str, timeout: float) -> None:
+    async def copy_data_elsewhere(self, name: str, timeout: float | None) -> None:
         """Copy the blobs of a member that will leave, so that enough of the other members have them.
 
         Args:
-            timeout: in seconds.
+            timeout: in seconds; None for no limit.
 
         Raises:
             InvalidChange: a blob is only on this member and cannot be copied.
             DeadlinePassed: not all blobs were copied in time. The finished copies are kept.
         """
-        staying = tuple(voter for voter in self._directory.voters() if voter != name)
-        copied = 0
+        copied, copied_before = 0, -1
         try:
             async with asyncio.timeout(timeout):
-                async for record, error in self._copy_lacking(staying, held_by=name):
-                    if error is None:
-                        copied += 1
-                    else:
-                        self._require_elsewhere(record, name, staying, error)
+                while copied > copied_before:  # the member may get further blobs while these are copied
+                    copied_before = copied
+                    staying = tuple(voter for voter in self._directory.voters() if voter != name)
+                    async for record, error in self._copy_lacking(staying, held_by=name):
+                        if error is None:
+                            copied += 1
+                        else:
+                            self._require_elsewhere(record, name, staying, error)
         except TimeoutError:
             raise DeadlinePassed(
                 f"the blobs of {name} are not on enough other nodes yet; {copied} blobs were copied",
@@ -116,7 +118,8 @@ class Upkeep:
         if not any(holder in staying and self._directory.is_up(holder) for holder in record.holders):
             raise InvalidChange(
                 f"only {name} has blob {digest}, and it cannot be copied: {error}",
-                try_=f"make sure that {name} is up and that the other nodes have free space; --force loses the blob",
+                try_=f"make sure that {name} is up and that the other nodes have free space; "
+                f"if the blob may be lost: raftctl node remove {name} --force",
             ) from error
         log.warning("blob %s will have too few replicas when %s leaves: %s", digest, name, error)
 

@@ -32,12 +32,8 @@ CHANGE_S = 10.0
 ANSWER_S = 2.0
 LEADER_CHECK_S = 0.05
 
-
-COPY_DATA_S = 60.0
-"""The maximum time for copying the data of a member that is replaced.
-
-The member may be dead already, so it is replaced even if the copy fails.
-"""
+COPY_AGAIN_S = 2.0
+"""The pause after the data of a member that is being replaced could not be copied."""
 
 
 class MemberChanges:
@@ -67,7 +63,8 @@ class MemberChanges:
 
         Args:
             learner: whether the node stays a learner.
-            replaces: the name of the voter to remove when the new node becomes a voter; empty for none.
+            replaces: the name of the voter to remove when the new node becomes a voter; empty for none. The only voter
+                of a cluster stays, and the caller must ``remove`` it.
             timeout: seconds.
             by: who has sent the request (``commands.Cancel``).
 
@@ -78,6 +75,7 @@ class MemberChanges:
             RaftdError: as ``Node.change_membership``.
             NodeNotFound: there is no member to replace.
             WrongIdentity, PeerUnreachable: that store is not at that address, or belongs to another cluster.
+            InvalidChange, DeadlinePassed: as ``remove``, for the member to replace.
         """
         deadline = asyncio.get_running_loop().time() + timeout
         known = self._members.by_store_id(store_id)
@@ -86,6 +84,7 @@ class MemberChanges:
             return await self._node.read_barrier(timeout=timeout)
         replaced = self._named(replaces).store_id if replaces else 0
         await self._calls.check_identity(RemoteNode(name, store_id, address), timeout)
+        await self._save_data(replaced, deadline)  # only now can the operator be told if this is impossible
         change = MembershipChange(
             MembershipChangeKind.ADD_LEARNER, store_id, name, address, not learner, replaced, by
         )
@@ -99,8 +98,8 @@ class MemberChanges:
         Raises:
             RaftdError: as ``Node.change_membership``.
             NodeNotFound: there is no such member.
-            InvalidChange: it is a voter already.
-            DeadlinePassed: it did not catch up in time.
+            InvalidChange: it is a voter already, or the data of the member that it replaces cannot be copied.
+            DeadlinePassed: it did not catch up in time, or this data was not copied in time.
         """
         loop = asyncio.get_running_loop()
         deadline = loop.time() + timeout
@@ -109,6 +108,7 @@ class MemberChanges:
             if member.voter:
                 raise InvalidChange(f"{name} is a voter already")
             if self._has_caught_up(member.store_id):
+                await self._save_data(member.replaces, deadline)
                 return await self._node.change_membership(
                     self._promotion(member, by), timeout=deadline - loop.time()
                 )
@@ -135,9 +135,8 @@ class MemberChanges:
         loop = asyncio.get_running_loop()
         deadline = loop.time() + timeout
         member = self._named(name)
-        if self._node.leads and not force:
-            # Keep some of the time for the change itself and for the answer.
-            await self._upkeep.copy_data_elsewhere(name, timeout - min(ANSWER_S, timeout / 2))
+        if not force:
+            await self._save_data(member.store_id, deadline)
         kind = MembershipChangeKind.REMOVE
         change = MembershipChange(kind, member.store_id, member.name, member.address, by=by)
         return await self._node.change_membership((change,), timeout=deadline - loop.time())
@@ -214,7 +213,12 @@ class MemberChanges:
             if not member.promote or member.voter or not self._has_caught_up(member.store_id):
                 continue
             try:
-                await self._copy_stored_data(member.replaces)
+                await self._save_data(member.replaces, None)
+            except RaftdError as error:
+                log.warning("%s is not promoted yet: %s; try: %s", member.name, error.message, error.try_)
+                await asyncio.sleep(COPY_AGAIN_S)
+                continue
+            try:
                 index = await self._node.change_membership(
                     self._promotion(member, member.by), timeout=CHANGE_S
                 )
@@ -224,20 +228,23 @@ class MemberChanges:
                 log.info("%s has caught up and became a voter in entry %d", member.name, index)
             return
 
-    async def _copy_stored_data(self, store_id: NodeId) -> None:
-        leaving = self._members.by_store_id(store_id) if store_id else None
-        if leaving is None:
+    async def _save_data(self, store_id: NodeId, deadline: float | None) -> None:
+        """Copy the blobs of a member that will leave, if there is one. Raises as ``Upkeep.copy_data_elsewhere``."""
+        leaving = self._members.by_store_id(store_id)
+        if leaving is None or not self._node.leads:
             return
-        try:
-            await self._upkeep.copy_data_elsewhere(leaving.name, COPY_DATA_S)
-        except RaftdError as error:
-            log.warning("replacing %s although its data could not be copied: %s", leaving.name, error.message)
+        timeout = None
+        if deadline is not None:  # keep some of the time for the change itself and for the answer
+            left_s = deadline - asyncio.get_running_loop().time()
+            timeout = left_s - min(ANSWER_S, left_s / 2)
+        await self._upkeep.copy_data_elsewhere(leaving.name, timeout)
 
     def _promotion(self, member: MemberView, by: str) -> tuple[MembershipChange, ...]:
         kind = MembershipChangeKind.ADD_VOTER
         promotion = MembershipChange(kind, member.store_id, member.name, member.address, by=by)
         replaced = self._members.by_store_id(member.replaces) if member.replaces else None
-        if replaced is None:
+        # Only voters get new blobs. So the only voter must stay until there is a second one, which has its blobs.
+        if replaced is None or [one for one in self._members.all() if one.voter] == [replaced]:
             return (promotion,)
         # Promote one node and remove the other in one step, so that the number of voters stays the same.
         return promotion, MembershipChange(

@@ -559,7 +559,9 @@ class AddMemberRequest(_message.Message):
     learner: _builtins.bool
     """stay a learner until PromoteMember is called"""
     replaces: _builtins.str
-    """name of a voter that leaves in the same step in which this node becomes a voter"""
+    """Name of a voter that leaves in the same step in which this node becomes a voter. The only voter of a cluster stays,
+    because no other one has its blobs yet: call RemoveMember afterwards.
+    """
     def __init__(
         self,
         *,

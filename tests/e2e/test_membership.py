@@ -129,6 +129,15 @@ def test_a_killed_node_is_replaced_and_its_store_is_refused(
     writer.check_kept()
 
 
+def test_files_survive_if_the_only_member_is_replaced(cluster: ClusterFactory, tmp_path: Path) -> None:
+    made = cluster(1)
+    made.run("run", "-d", "--name", "early", "--out", "f", "head -c 300000 /dev/zero > f")
+    made.run("wait", "early")
+    assert made.json("node", "replace", "n1")["voters"] == ["n2"]
+    made.run("result", "early", "--into", str(tmp_path))
+    assert (tmp_path / "f").read_bytes() == bytes(300_000)
+
+
 @pytest.mark.nightly  # the tests of the commands and of the launcher show both, faster
 def test_the_leadership_is_transferred_on_request_and_when_the_leader_stops(
     cluster: ClusterFactory, settings: str

@@ -130,6 +130,21 @@ def test_the_blobs_of_a_leaving_member_are_copied_first(tmp_path: Path) -> None:
     run(tmp_path, scenario)
 
 
+def test_a_blob_that_the_leaving_member_gets_meanwhile_is_copied_too(tmp_path: Path) -> None:
+    async def scenario(scene: Scene) -> None:
+        scene.member.leads = False
+        await scene.put(b"early", "n2")
+        scene.network.pull_gate.clear()
+        copying = asyncio.create_task(scene.upkeep.copy_data_elsewhere("n2", 20))
+        await eventually(lambda: scene.network.pulls, 10, "the copy begins")
+        late = await scene.put(b"late", "n2")
+        scene.network.pull_gate.set()
+        await copying
+        assert scene.holders(late) - {"n2"}
+
+    run(tmp_path, scenario)
+
+
 def test_many_small_blobs_share_the_calls_and_the_entry(tmp_path: Path) -> None:
     async def scenario(scene: Scene) -> None:
         scene.member.leads, scene.padding_bytes = False, 0

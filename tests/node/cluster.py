@@ -18,7 +18,7 @@ from raftd.base.config import Config as Settings
 from raftd.codec.digest import StateDigest
 from raftd.codec.entries import encode_genesis
 from raftd.codec.snapshot import decode_snapshot
-from raftd.errors import PeerUnreachable
+from raftd.errors import InvalidChange, PeerUnreachable
 from raftd.leader.blob_upkeep import Upkeep
 from raftd.leader.leadership import Leadership
 from raftd.leader.member_changes import MemberChanges
@@ -145,10 +145,17 @@ class WireCalls:
 
 
 class NothingToCopy:
-    """The ``Upkeep`` of a cluster whose nodes share their blobs."""
+    """The ``Upkeep`` of a cluster whose nodes share their blobs, except for the members in ``with_only_copy``."""
 
-    async def copy_data_elsewhere(self, name: str, timeout: float) -> None:
-        """Return at once."""
+    def __init__(self) -> None:
+        self.with_only_copy: set[str] = set()
+        self.refused_count = 0
+
+    async def copy_data_elsewhere(self, name: str, timeout: float | None) -> None:
+        """Return or refuse at once."""
+        if name in self.with_only_copy:
+            self.refused_count += 1
+            raise InvalidChange(f"only {name} has a blob")
 
 
 def _core_config(store_id: int) -> Config:
@@ -231,7 +238,8 @@ class Member:
         self.snapshots = Snapshots(
             cast("SnapshotFiles", files), wire.streams, self.applier, self.node, snapshot_config
         )
-        self.membership = MemberChanges(self.parts, cast("Upkeep", NothingToCopy()))
+        self.upkeep = NothingToCopy()
+        self.membership = MemberChanges(self.parts, cast("Upkeep", self.upkeep))
         self._promoting: asyncio.Task[None] | None = None
 
     def _on_effects(self, _index: int, effects: Sequence[Effect]) -> None:

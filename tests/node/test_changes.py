@@ -315,6 +315,30 @@ def test_a_voter_or_the_leader_is_replaced_in_one_step() -> None:
     run(scenario())
 
 
+def test_a_member_is_not_replaced_while_it_has_the_only_copy_of_a_blob() -> None:
+    async def scenario() -> None:
+        async with Cluster(3) as cluster:
+            leader = await cluster.leader()
+            old, other = {f"n{store}" for store in cluster.voters} - {leader.name}
+            upkeep = leader.upkeep
+            upkeep.with_only_copy.add(old)
+            with pytest.raises(InvalidChange):
+                await add(cluster, 6, replaces=old)
+            assert "n6" not in standing(leader)
+
+            upkeep.with_only_copy.clear()
+            await add(cluster, 7, replaces=old)
+            upkeep.with_only_copy.add(old)  # the learner needs two checks to count as caught up
+            await eventually(lambda: upkeep.refused_count > 1, 20, "the leader tries to promote n7")
+            with pytest.raises(InvalidChange):
+                await leader.membership.promote("n7", timeout=10)
+            assert standing(leader)[old] is Standing.VOTER
+            upkeep.with_only_copy.clear()
+            await votes(cluster, leader.name, other, "n7")
+
+    run(scenario())
+
+
 def test_removed_stores_and_invalid_changes_are_refused() -> None:
     async def scenario() -> None:
         async with Cluster(3) as cluster:

@@ -38,6 +38,11 @@ def test_seed_510325() -> None:
     run(plan_of(510325)).check()
 
 
+def test_seed_124879663() -> None:
+    """A member was replaced although the log was too full to record the new copies of its blobs."""
+    run(plan_of(124879663)).check()
+
+
 def test_a_seed_gives_the_same_trace_in_every_process() -> None:
     ran = subprocess.run(
         [sys.executable, "-m", "tests.sim", "--seed", "3"],
