@@ -134,6 +134,8 @@ class Faults:
         back_s = self._random.choice((0.1, 0.5, 1.5, 4.0))
 
         def kill() -> None:
+            if self._world.faults_ended:  # a write to a stalled disk can outlast the faults
+                return
             if machine.up:
                 self._world.trace.count("process killed")
             machine.kill(power=power, silently=silently)
