@@ -35,7 +35,6 @@ from raftd.services.proved_caller import proved_caller
 from raftd.services.raft_calls import RaftCalls
 from raftd.services.serving_member import on_leader
 from raftd.services.worker_answers import asking, checked_info
-from raftd.transport.caller import CallFailed
 from raftd.transport.channels import NODE_KEY, hex_id
 from raftd.transport.member_calls import NODE_INFO
 
@@ -323,7 +322,7 @@ class AdminService(InvitationCalls, KeyCalls, RaftCalls, AdminServicer):
         try:
             # Record it first. Otherwise a caller could end the call just before the last piece, and leave no event.
             await self._record_backup(pb.RecordBackupRequest(node=self._member.local.name), own_call())
-        except (RaftdError, CallFailed) as error:
+        except RaftdError as error:
             # A backup is needed most when the log cannot grow, for example because the disks are full.
             log.warning("the events may lack the backup that %r begins: %s", proved_caller().user, error)
         made = self._member.backups.make(

@@ -30,7 +30,7 @@ from raftd.errors import (
 )
 from raftd.node.member_views import Members
 from raftd.node.node import Node
-from raftd.services.grpc_status import Context, leader_pair, remaining_s
+from raftd.services.grpc_status import Context, OwnCall, leader_pair, remaining_s
 from raftd.services.proved_caller import check_still_allowed, proved_caller
 from raftd.transport.caller import BROKEN_KEY, ERROR_KEY, FORWARDED_KEY, Caller, CallFailed, Purpose
 from raftd.transport.channels import RemoteNode
@@ -111,8 +111,8 @@ class Forwarder:
             OutcomeUnknown: the leader disappeared after it had received the call.
             Unavailable: the leader refuses calls from this node, because the node no longer belongs to the cluster.
             DeadlinePassed: the caller's deadline has passed.
-            CallFailed: the leader's error, passed on unchanged.
-            RaftdError: any error that ``local`` raises.
+            CallFailed: the leader's error, passed on unchanged to a client.
+            RaftdError: any error that ``local`` raises. For an ``OwnCall``, also the leader's error.
         """
         loop = asyncio.get_running_loop()
         give_up = loop.time() + min(remaining_s(context), LEADER_WAIT_S)
@@ -134,6 +134,8 @@ class Forwarder:
                         self._check_failure(
                             failed, leader, _method_of(request.DESCRIPTOR.full_name), repeatable
                         )
+                        if isinstance(cast("object", context), OwnCall):
+                            raise failed.error() from None
                         raise
             except _TryAgainError as again:
                 failure = again.error

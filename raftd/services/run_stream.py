@@ -31,7 +31,6 @@ from raftd.services.grpc_status import (
 from raftd.services.proved_caller import ProvedCaller, proved_caller
 from raftd.services.serving_member import ServingMember
 from raftd.services.submissions import Submissions
-from raftd.transport.caller import CallFailed
 from raftd.transport.stream import respond
 
 PROGRESS_S = 0.05
@@ -372,8 +371,7 @@ class Runs:
             together.MergeFrom(request.submit)
         try:
             return (await self._submissions.submit(together, own_call(), len(requests))).replies
-        except (RaftdError, CallFailed) as failure:
-            error = failure.error() if isinstance(failure, CallFailed) else failure
+        except RaftdError as error:
             if isinstance(error, InvalidRequest) and len(requests) > 1:
                 # Submit each request alone, so that an invalid one does not refuse the tasks of other clients.
                 alone = await asyncio.gather(*(self._replies([one]) for one in requests))

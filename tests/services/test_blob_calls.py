@@ -50,11 +50,13 @@ class Log:
         committed: the newest version, which the cluster has committed.
         applied: the version that this node has applied.
         lags: whether `record` may return an old version.
+        error: what `propose` raises, or None.
     """
 
     committed: dict[str, BlobRecord]
     applied: dict[str, BlobRecord] = field(default_factory=dict)
     lags: bool = False
+    error: errors.RaftdError | None = None
 
     def catch_up(self) -> None:
         """Apply all committed commands."""
@@ -63,6 +65,8 @@ class Log:
     async def propose(
         self, commands: Sequence[Command], *, timeout: float, size_bytes: int = 0
     ) -> tuple[Reply, ...]:
+        if self.error is not None:
+            raise self.error
         (command,) = commands
         assert isinstance(command, RecordBlob)
         known = self.committed.get(command.ref.digest)
@@ -218,6 +222,18 @@ def test_a_blob_of_a_task_is_on_a_majority_and_in_the_directory(
             assert await nodes[asked].cluster.put_file(file, 1) == ref, (
                 "repeating the request changes nothing"
             )
+
+    run(scenario())
+
+
+@pytest.mark.parametrize("asked", [0, 1], ids=["leader", "follower"])
+def test_a_task_can_store_its_blob_again_if_the_leader_changes(tmp_path: Path, asked: int) -> None:
+    async def scenario() -> None:
+        async with three(tmp_path) as nodes:
+            nodes[0].log.error = errors.OutcomeUnknown("the leadership was lost")
+            with pytest.raises(errors.RaftdError) as raised:
+                await nodes[asked].cluster.put(DATA, 1)
+            assert raised.value.retryable
 
     run(scenario())
 
