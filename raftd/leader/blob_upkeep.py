@@ -94,12 +94,12 @@ class Upkeep:
             InvalidChange: a blob is only on this member and cannot be copied.
             DeadlinePassed: not all blobs were copied in time. The finished copies are kept.
         """
-        copied, copied_before = 0, -1
+        copied, last_round = 0, None
         try:
             async with asyncio.timeout(timeout):
-                while copied > copied_before:  # the member may get further blobs while these are copied
-                    copied_before = copied
-                    staying = tuple(voter for voter in self._directory.voters() if voter != name)
+                # During a round, the member may get further blobs, and the voters may change.
+                while last_round != (copied, staying := self._voters_besides(name)):
+                    last_round = copied, staying
                     async for record, error in self._copy_lacking(staying, held_by=name):
                         if error is None:
                             copied += 1
@@ -110,6 +110,11 @@ class Upkeep:
                 f"the blobs of {name} are not on enough other nodes yet; {copied} blobs were copied",
                 try_="repeat the command with a longer --timeout; the finished copies are kept",
             ) from None
+
+    def _voters_besides(self, name: str) -> tuple[str, ...]:
+        """Return the other voters that are up, or else all others. One that is down may have lost its disk."""
+        others = tuple(voter for voter in self._directory.voters() if voter != name)
+        return tuple(filter(self._directory.is_up, others)) or others
 
     def _require_elsewhere(
         self, record: BlobRecord, name: str, staying: Collection[str], error: RaftdError

@@ -201,6 +201,18 @@ def test_a_node_that_is_down_can_leave_if_others_have_its_blobs(tmp_path: Path) 
     run(tmp_path, scenario)
 
 
+def test_a_copy_on_a_voter_that_is_down_does_not_count_when_a_member_leaves(tmp_path: Path) -> None:
+    async def scenario(scene: Scene) -> None:
+        scene.member.leads = False
+        scene.directory.elect("n1", "n2", "n3")
+        ref = await scene.put(b"tile", "n2", "n3")
+        scene.network.cut = scene.directory.down = {"n3"}
+        await scene.upkeep.copy_data_elsewhere("n2", 20)
+        assert "n1" in scene.holders(ref)
+
+    run(tmp_path, scenario)
+
+
 def test_a_timeout_reports_how_many_blobs_were_copied(tmp_path: Path) -> None:
     async def scenario(scene: Scene) -> None:
         scene.member.leads = False
