@@ -36,7 +36,7 @@ BUDGETS = {
     "raftctl/client/program": 575,
     "raftctl/client/reads": 625,
     "raftctl/client/routing": 775,
-    "raftctl/cluster": 2050,
+    "raftctl/cluster": 2075,
     "raftctl/commands": 900,
     "raftctl/commands/bench": 425,
     "raftctl/commands/cluster": 900,

@@ -109,22 +109,31 @@ class Added(Record):
 
 
 async def add_member(
-    client: AsyncClient, wait: Wait, name: str, address: str, *, learner: bool = False, old: str = ""
+    client: AsyncClient,
+    wait: Wait,
+    name: str,
+    address: str,
+    *,
+    learner: bool = False,
+    old: str = "",
+    is_own: bool = False,
 ) -> Added:
     """Wait until a new node answers, add it to the cluster, and wait until it has its role and can run tasks.
 
     Args:
         learner: whether the node stays a learner.
         old: a member to remove when the new node becomes a voter. It may be stopped afterwards.
+        is_own: the caller has created the node for this change. So if it is a member, an earlier call has added it.
 
     Raises:
         NotAdded: the cluster has refused the node. After any other error, the node may be a member.
     """
     before, index = await client.admin.members(), None
     if (known := before.member(name)) is not None:
-        is_halfway = {voter.name for voter in before.voters} == {old, name}  # `old` was the only voter
-        if known.replaces != old and before.member(old) in before.voters and not is_halfway:
-            check_name_is_free(before, name)  # it was not added in place of `old`
+        stays = (other := before.member(old)) is not None and not other.leaving
+        if stays and known.replaces != old and not is_own:
+            advice = f"choose another name; if {name} is the new node: raftctl node remove {old}"
+            raise CliError(f"there is already a member {name}", advice, ExitCode.REJECTED)
         store_id = known.store_id
     else:
         store_id = (await _until_answers(client, wait, name, address)).store_id

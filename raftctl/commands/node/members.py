@@ -278,7 +278,9 @@ async def _add_member(
             )
     async with _starting(asked, words, name, old=old) as (launcher, wait, node):
         name, address = (node.name, node.address) if node else (name, address)
-        added = await membership.add_member(client, wait, name, address, learner=learner, old=old)
+        added = await membership.add_member(
+            client, wait, name, address, learner=learner, old=old, is_own=node is not None
+        )
         kept = await launcher.remove(old, keep_data=keep_data) if launcher and old in local_nodes else None
     role, took_s = "learner" if learner else "voter", time.monotonic() - began_s
     value = {

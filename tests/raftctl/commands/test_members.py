@@ -64,6 +64,12 @@ def test_the_only_member_is_replaced_and_this_can_be_repeated(shell: Shell, clus
     assert shell("node", "replace", "n1", "n3").code == ExitCode.NOT_FOUND
 
 
+@pytest.mark.cluster(2)
+def test_a_member_is_not_replaced_by_another_one(shell: Shell) -> None:
+    ran = shell("node", "replace", "n1", "n2")
+    assert (ran.code, "raftctl node remove n1" in ran.err) == (ExitCode.REJECTED, True)
+
+
 @pytest.mark.cluster(3)
 def test_a_removal_that_may_have_happened_is_continued_by_name(shell: Shell, cluster: Cluster) -> None:
     """Repeating ``node remove leader`` could remove a second node."""
