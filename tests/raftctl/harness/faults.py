@@ -11,14 +11,14 @@ from collections import Counter, defaultdict
 from collections.abc import AsyncIterator, Awaitable, Callable
 from copy import copy
 from dataclasses import dataclass
-from typing import Any, TypeVar
+from typing import Any, TypeVar, cast
 
 import grpc
 
 from raftd.pb import scheduler_pb2 as pb
 from raftd.services.client_port import ClientInterceptor
 from raftd.services.forwarding import was_forwarded
-from raftd.services.grpc_status import Context
+from raftd.services.grpc_status import Context, OwnCall
 from raftd.services.handlers import Continuation, MethodHandler, behaviour_of, with_behaviour, write_answers
 from raftd.services.serving_member import ServingMember
 from raftd.services.submissions import Submissions
@@ -227,4 +227,9 @@ class FaultySubmissions(Submissions):
             return await call.to_send(await submit(request, context, call_count))
 
         self._faults.requests["Submit"].append(copy(request))
-        return await self._faults.answer("Submit", handle)
+        try:
+            return await self._faults.answer("Submit", handle)
+        except CallFailed as failed:
+            if isinstance(cast("object", context), OwnCall):  # as ``Forwarder`` does
+                raise failed.error() from None
+            raise
