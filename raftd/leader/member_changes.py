@@ -84,7 +84,8 @@ class MemberChanges:
             return await self._node.read_barrier(timeout=timeout)
         replaced = self._named(replaces).store_id if replaces else 0
         await self._calls.check_identity(RemoteNode(name, store_id, address), timeout)
-        await self._save_data(replaced, deadline)  # only now can the operator be told if this is impossible
+        # The promotion does this, too. But here, the operator gets the error if the data cannot be copied.
+        await self._save_data(replaced, deadline)
         change = MembershipChange(
             MembershipChangeKind.ADD_LEARNER, store_id, name, address, not learner, replaced, by
         )

@@ -110,9 +110,9 @@ async def replace(
     at: At = None,
     keep_data: KeepData = False,
 ) -> None:
-    """Replace a node by a new one, in one step.
+    """Replace a node by a new one.
 
-    The old node may be down. It is removed when the new node becomes a voter.
+    The old node may be down. It is removed when the new node is a voter, and other nodes have its blobs.
 
     If both have the same name, for example after a new disk, the old one must be down, and is removed first.
 
