@@ -196,11 +196,12 @@ class Limit:
 
     Attributes:
         most: how many of them may run at the same time. It is the same in all of them.
+        task_ids: the ids of all of them.
         running: the ids of those that run.
     """
 
     most: int
-    task_count: int = 0
+    task_ids: OrderedKeys[int]
     running: set[int] = field(default_factory=set)
 
 
@@ -232,6 +233,8 @@ class Indexes:
         inputs: the total size of the inputs of all tasks that have not ended.
         occupied: the slots and the thousandths of GPUs of the running tasks, for each owner who has any.
         limits: the named limits of the tasks that have not ended.
+        limits_of: the names of these limits, each with its number of tasks, for each owner who has any.
+        schedules_of: the ids of the schedules that have not ended, for each owner who has any.
     """
 
     __slots__ = (
@@ -248,6 +251,7 @@ class Indexes:
         "inputs",
         "labelled",
         "limits",
+        "limits_of",
         "now_ms",
         "occupied",
         "queue",
@@ -256,6 +260,7 @@ class Indexes:
         "revivable",
         "run_deadlines",
         "schedules",
+        "schedules_of",
         "unfinished_jobs",
         "unready",
     )
@@ -280,6 +285,8 @@ class Indexes:
         self.inputs = InputSizes()
         self.clients: dict[str, set[int]] = {}
         self.limits: dict[str, Limit] = {}
+        self.limits_of: dict[str, dict[str, int]] = {}
+        self.schedules_of: dict[str, set[int]] = {}
         self.occupied: dict[str, tuple[int, int]] = {}
         self.now_ms = 0
         self._ageing_ms = ageing_ms
@@ -348,12 +355,13 @@ class Indexes:
                     self.revivable.add(dependency_key(one.target, one.job, task.id))
         elif task.schedule is not None:
             self.schedules.add(task_key(task.schedule.next_date_ms, task.id))
+            self.schedules_of.setdefault(task.spec.owner, set()).add(task.id)
 
     def remove_task(self, task: Task) -> None:
         """Remove the record of a task."""
         state = task.state
         if task.spec.client and not state.terminal:
-            self._remove_from_client(task)
+            _remove_from(self.clients, task.spec.client, task.id)
         if task.spec.needs is not None and not state.terminal:
             self._count_limits(task, task.spec.needs, -1)
         self._counts[state] -= 1
@@ -375,6 +383,7 @@ class Indexes:
                     self.revivable.remove(dependency_key(one.target, one.job, task.id))
         elif task.schedule is not None:
             self.schedules.remove(task_key(task.schedule.next_date_ms, task.id))
+            _remove_from(self.schedules_of, task.spec.owner, task.id)
 
     def _count_occupied(self, spec: TaskSpec, by: Literal[1, -1]) -> None:
         slots, milli_gpus = self.occupied.pop(spec.owner, (0, 0))
@@ -382,19 +391,21 @@ class Indexes:
             self.occupied[spec.owner] = slots, milli_gpus + (by * spec.needs.milli_gpus if spec.needs else 0)
 
     def _count_limits(self, task: Task, needs: Needs, by: int) -> None:
+        own = self.limits_of.pop(task.spec.owner, {})
         for name, most in needs.limits:
-            limit = self.limits.setdefault(name, Limit(most))
-            limit.task_count += by
+            limit = self.limits.setdefault(name, Limit(most, OrderedKeys()))
+            if by > 0:
+                limit.task_ids.add(task.id, by)
+            else:
+                limit.task_ids.remove(task.id)
             if task.state is TaskState.RUNNING:
                 limit.running ^= {task.id}
-            if not limit.task_count:
+            if not limit.task_ids:
                 del self.limits[name]
-
-    def _remove_from_client(self, task: Task) -> None:
-        tasks = self.clients[task.spec.client]
-        tasks.remove(task.id)
-        if not tasks:
-            del self.clients[task.spec.client]
+            if count := own.pop(name, 0) + by:
+                own[name] = count
+        if own:
+            self.limits_of[task.spec.owner] = own
 
     def use_blob(self, key: int, count: int = 1) -> None:
         """Record that more tasks or names refer to a blob."""
@@ -513,6 +524,13 @@ class Indexes:
         keys.add(self.queue_key(task), count)
 
 
+def _remove_from(groups: dict[str, set[int]], name: str, task_id: int) -> None:
+    """Remove a task from a group, and the group if it is empty then."""
+    groups[name].remove(task_id)
+    if not groups[name]:
+        del groups[name]
+
+
 def blob_key(digest: str) -> int:
     """Return the key of a blob in ``State.blobs`` and in ``Indexes.blob_users``."""
     return int(digest, 16)
@@ -600,7 +618,7 @@ K = TypeVar("K", bound=Comparable)
 _BLOCK = 512
 
 
-class OrderedKeys(Generic[K]):
+class OrderedKeys(Generic[K]):  # noqa: PLW1641  # it changes, so it has no hash
     """A set of keys in ascending order, stored as a list of short sorted lists.
 
     The cost of an operation hardly grows with the number of keys. A removed key leaves no trace, so an index that is
@@ -623,6 +641,9 @@ class OrderedKeys(Generic[K]):
 
     def __len__(self) -> int:
         return self._count
+
+    def __eq__(self, other: object) -> bool:
+        return isinstance(other, OrderedKeys) and list(self) == list(other)
 
     def __iter__(self) -> Iterator[K]:
         for block in self._blocks:

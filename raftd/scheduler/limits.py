@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from itertools import pairwise
 from typing import TypeVar
 
@@ -32,6 +32,12 @@ MAX_ARRAY_INDEX = 1 << 53
 MAX_PARAMETERS = 32
 MAX_LIMIT_NAMES = 1_000
 """How many different named limits the unfinished tasks may have. Each plan visits all of them."""
+
+OWNER_SHARES = 4
+"""One owner may have a quarter of ``MAX_LIMIT_NAMES`` and of ``MAX_SCHEDULES``, so that some are left for others."""
+
+AT_ONCE = "at-once-j"
+"""The names of the limits that stand for the ``max_running`` of a job begin with this (``partners.with_at_once``)."""
 
 
 def refuse_spec(spec: TaskSpec, settings: Settings) -> Refused | None:
@@ -65,7 +71,15 @@ def refuse_spec(spec: TaskSpec, settings: Settings) -> Refused | None:
         )
     if not 0 <= spec.grace_ms <= MAX_GRACE_MS:
         return Refused("invalid_request", "the grace of a task is at most 10 minutes", "--grace 2m")
-    return None if spec.needs is None else refusal_of(check_needs, spec.needs)
+    if spec.needs is None:
+        return None
+    if any(
+        name.startswith(AT_ONCE) for name, _ in spec.needs.limits
+    ):  # it could block the next job of others
+        return Refused(
+            "invalid_request", f"limits named {AT_ONCE}... are reserved for --at-once", "choose another name"
+        )
+    return refusal_of(check_needs, spec.needs)
 
 
 def refuse_sizes(specs: Iterable[TaskSpec], settings: Settings) -> Refused | None:
@@ -114,25 +128,55 @@ def refuse_kind(state: State, kind: str) -> Refused | None:
 
 
 def refuse_named_limits(state: State, specs: Iterable[TaskSpec]) -> Refused | None:
-    """Return why the named limits of new tasks do not agree with those of unfinished tasks or each other, or None."""
-    known, new = state.indexes.limits, dict[str, int]()
+    """Return why the named limits of new tasks are too many, or do not agree with those of other tasks; or None."""
+    known, limits_of = state.indexes.limits, state.indexes.limits_of
+    new: dict[str, int] = {}
+    new_of: dict[str, set[str]] = {}
     for spec in specs:
         for name, most in () if spec.needs is None else spec.needs.limits:
             other = known[name].most if name in known else new.setdefault(name, most)
             if other != most:
+                user = _first_user(state, name) if name in known else "another task of this request"
                 return Refused(
                     "invalid_request",
-                    f"the limit {name} cannot be {most}: other tasks that have not ended use {name}={other}",
-                    f"--limit {name}={other}, or wait for these tasks or cancel them",
+                    f"the limit {name} cannot be {most}: {user} has {name}={other} and has not ended",
+                    f"--limit {name}={other}, or another name, or wait until no task has this limit",
                 )
+            if name not in limits_of.get(spec.owner, ()):
+                new_of.setdefault(spec.owner, set()).add(name)
+    share = MAX_LIMIT_NAMES // OWNER_SHARES
+    for owner, names in new_of.items():
+        if (count := len(limits_of.get(owner, ())) + len(names)) > share:
+            return Refused(
+                "invalid_request",
+                f"the tasks of {owner or 'this owner'} that have not ended would have {count} different limits; "
+                f"one owner may have {share}",
+                "let tasks share limits, or wait until some of them have ended",
+            )
     if len(known) + len(new) <= MAX_LIMIT_NAMES:
         return None
+    example = f", such as {_first_user(state, min(largest_share(limits_of)))}," if known else ""
     return Refused(
         "invalid_request",
-        f"the tasks that have not ended would have {len(known) + len(new)} different limits; "
+        f"the tasks that have not ended{example} would have {len(known) + len(new)} different limits; "
         f"at most {MAX_LIMIT_NAMES} are allowed",
         "let tasks share limits, or wait until some of them have ended",
     )
+
+
+def _first_user(state: State, name: str) -> str:
+    """Return the oldest unfinished task with this limit, and its owner."""
+    return with_owner(state, next(iter(state.indexes.limits[name].task_ids)))
+
+
+def with_owner(state: State, task_id: int) -> str:
+    """Return how a refusal names a task that may belong to somebody else: ``t17 of anna``."""
+    return f"t{task_id} of {state.tasks[task_id].spec.owner}".removesuffix(" of ")
+
+
+def largest_share(shares: Mapping[str, Collection[T]]) -> Collection[T]:
+    """Return the items of the owner who has the most. A tie goes by name."""
+    return shares[min(shares, key=lambda owner: (-len(shares[owner]), owner))]
 
 
 def refuse_dependencies(count: int, settings: Settings) -> Refused | None:

@@ -12,7 +12,7 @@ from msgspec.structs import replace
 
 from raftd.scheduler.creation import ResolvedTask
 from raftd.scheduler.dependencies import resolve_task
-from raftd.scheduler.limits import refuse_inputs, refuse_named_limits
+from raftd.scheduler.limits import AT_ONCE, refuse_inputs, refuse_named_limits, with_owner
 from raftd.scheduler.model import ArraySpec, Condition, Dependency, Needs, Task, TaskSpec
 from raftd.scheduler.replies import Refused, no_job
 from raftd.scheduler.returned_files import ReturnedFiles, sources_of, with_sources
@@ -65,7 +65,7 @@ def with_at_once(spec: TaskSpec, job_id: int, most: int) -> TaskSpec:
     if not most:
         return spec
     needs = spec.needs or Needs()
-    limits = dict(needs.limits) | {f"at-once-j{job_id}": most}
+    limits = dict(needs.limits) | {f"{AT_ONCE}{job_id}": most}
     return replace(spec, needs=replace(needs, limits=tuple(sorted(limits.items()))))
 
 
@@ -94,7 +94,11 @@ def _partners(state: State, job_id: int, array: ArraySpec, owner: str) -> list[i
                 f"--after-each needs the task of j{job_id} with the index {index}, whose record was deleted"
             )
             return Refused("task_not_found", message, f"--after j{job_id}")
-        if difference := _difference(partner, array, index, owner):
+        # Comparing the values would tell whether a guess at those of another owner is right.
+        if array.parameters and partner.spec.owner != owner:
+            message = f"--after-each cannot compare your values with those of {with_owner(state, partner.id)}"
+            return Refused("refused", message, f"--array with the indexes of j{job_id}, or --after j{job_id}")
+        if difference := _difference(partner, array, index):
             return Refused(
                 "invalid_request", f"the tasks do not match those of j{job_id}: {difference}", _SAME_TASKS
             )
@@ -102,13 +106,10 @@ def _partners(state: State, job_id: int, array: ArraySpec, owner: str) -> list[i
     return found
 
 
-def _difference(partner: Task, array: ArraySpec, index: int, owner: str) -> str:
+def _difference(partner: Task, array: ArraySpec, index: int) -> str:
     """Return how the task of an array with this index differs from its partner; empty if they match."""
     theirs = {value.name: value.text for value in partner.values}
     for value in array.values_at(index):
         if (text := theirs.get(value.name, value.text)) != value.text:
-            shown = repr(text[:80]) if partner.spec.owner == owner else "another value"  # it is private
-            return (
-                f"at index {index}, {{{value.name}}} is {value.text[:80]!r} here and {shown} in t{partner.id}"
-            )
+            return f"at index {index}, {{{value.name}}} is {value.text[:80]!r} here and {text[:80]!r} in t{partner.id}"
     return ""

@@ -12,6 +12,7 @@ from raftd.scheduler.cancellation import end_pending
 from raftd.scheduler.commands import Fire, Submit
 from raftd.scheduler.creation import add_task
 from raftd.scheduler.dates import utc_text
+from raftd.scheduler.limits import OWNER_SHARES, largest_share, with_owner
 from raftd.scheduler.model import MAX_REASON_CHARS, Schedule, Task, TaskState
 from raftd.scheduler.replies import Affected, Refused, Reply, TaskChange
 from raftd.scheduler.state import ApplyContext, State
@@ -46,11 +47,19 @@ def refuse_schedule(state: State, command: Submit) -> Refused | None:
             return Refused(
                 "invalid_request", f"--cron cannot be combined with {what}", f"raftctl run -d {instead}"
             )
-    if len(state.indexes.schedules) >= MAX_SCHEDULES:
+    schedules_of, share = state.indexes.schedules_of, MAX_SCHEDULES // OWNER_SHARES
+    if len(schedules_of.get(spec.owner, ())) >= share:
         return Refused(
             "rejected",
-            f"there are {MAX_SCHEDULES} schedules, which is the limit",
-            "cancel some of them: raftctl task list --state scheduled",
+            f"{spec.owner or 'this owner'} has {share} schedules, which is the limit for one owner",
+            "cancel some of them: raftctl task list --state scheduled --mine",
+        )
+    if len(state.indexes.schedules) >= MAX_SCHEDULES:
+        example = with_owner(state, min(largest_share(schedules_of)))
+        return Refused(
+            "rejected",
+            f"there are {MAX_SCHEDULES} schedules, such as {example}, which is the limit",
+            "ask their owners or an operator to cancel some: raftctl task list --state scheduled",
         )
     return None
 

@@ -8,10 +8,10 @@ from msgspec.structs import replace
 
 from raftd.base.cron import dates_after
 from raftd.leader.calendar import due
-from raftd.scheduler import queries
+from raftd.scheduler import queries, schedules
 from raftd.scheduler.commands import Command, Fire, GraphTask, Invite, Purge, SetSettings, Submit, Uninvite
 from raftd.scheduler.model import ArraySpec, BlobRef, Dependency, Eligibility, Schedule, TaskSpec, TaskState
-from raftd.scheduler.replies import TaskChanged
+from raftd.scheduler.replies import Refused, TaskChanged
 from raftd.scheduler.schedules import MAX_MERGED
 from tests.base.test_cron import AUTUMN, BERLIN, SPRING, ms
 from tests.scheduler.world import GENESIS, World, graph, resubmission, submission
@@ -222,3 +222,19 @@ def test_a_schedule_has_no_dependencies_no_dependents_and_no_client() -> None:
         assert world.refused(command) == "invalid_request"
     world.cancel(1)
     world.refused(resubmission("new", 1))
+
+
+def test_an_owner_has_a_quarter_of_the_schedules(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(schedules, "MAX_SCHEDULES", 4)
+    world = Scheduled(new_schedule("* * * * *", owner="sam"))
+
+    def schedule_of(owner: str) -> Submit:
+        return replace(new_schedule("* * * * *", owner=owner), request_id=world.new_request_id())
+
+    world.do(*world.due(NOON + MINUTE))
+    assert world.refused(schedule_of("sam")) == "rejected"
+    world.cancel(1)
+    ids = {owner: world.accept(schedule_of(owner)).first_task_id for owner in ("sam", "bob", "ada", "eve")}
+    refusal = world.do(schedule_of("anna"))
+    assert isinstance(refusal, Refused)
+    assert f"t{ids['ada']} of ada" in refusal.message

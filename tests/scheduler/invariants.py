@@ -469,6 +469,8 @@ def indexes_derived(state: State, tasks: Tasks) -> None:
     _require(kept.blob_users == dict(users), "IndexesDerived", "users of blobs: {}", kept.blob_users)
     _require(kept.labelled == fresh.labelled, "IndexesDerived", "labelled: {}", kept.labelled)
     _require(kept.limits == fresh.limits, "IndexesDerived", "limits: {}", kept.limits)
+    _require(kept.limits_of == fresh.limits_of, "IndexesDerived", "limits of owners: {}", kept.limits_of)
+    _require(kept.schedules_of == fresh.schedules_of, "IndexesDerived", "schedules: {}", kept.schedules_of)
     _require(kept.occupied == fresh.occupied, "IndexesDerived", "occupied: {}", kept.occupied)
     for task_state in TaskState:
         _require(kept.count(task_state) == fresh.count(task_state), "IndexesDerived", task_state.name)

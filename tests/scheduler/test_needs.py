@@ -4,10 +4,11 @@ from __future__ import annotations
 
 import pytest
 
+from raftd.scheduler import limits
 from raftd.scheduler.commands import GraphTask, NodeLost, Occupy
-from raftd.scheduler.limits import MAX_LIMIT_NAMES
 from raftd.scheduler.model import ArraySpec, Needs, Settings, TaskSpec, TaskState
 from raftd.scheduler.planner import InFlight
+from raftd.scheduler.replies import Refused
 from raftd.scheduler.resources import rounded_up
 from tests.scheduler.test_explain import explained, reasons
 from tests.scheduler.test_planner import apply_unchecked, calls_of
@@ -220,13 +221,39 @@ def test_a_limit_has_one_number_as_long_as_tasks_use_it() -> None:
     world.accept(job_resubmission("r", 2))
 
 
-def test_the_number_of_names_of_limits_is_limited() -> None:
+def limited(owner: str, *names: str) -> TaskSpec:
+    return TaskSpec("noop", owner=owner, needs=needs(0, 0, **dict.fromkeys(names, 1)))
+
+
+def test_an_owner_has_a_quarter_of_the_names_of_limits(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(limits, "MAX_LIMIT_NAMES", 8)
     world = cluster()
-    specs = [TaskSpec("noop", needs=Needs(limits=((f"l{n}", 1),))) for n in range(MAX_LIMIT_NAMES + 1)]
-    assert world.refused(graph("all", *map(GraphTask, specs))) == "invalid_request"
-    world.accept(graph("most", *map(GraphTask, specs[1:])))
-    assert world.refused(submission("new", specs[0])) == "invalid_request"
-    world.accept(submission("known", specs[1]))
+    assert world.refused(graph("g", *[GraphTask(limited("sam", name)) for name in "abc"]))
+    world.cancel(world.accept(submission("old", limited("sam", "c"))).first_task_id)
+    world.accept(submission("own", limited("sam", "a", "b"), ArraySpec(0, 2)))
+    world.accept(submission("anna", limited("anna", "c", "d")))
+    for command in (
+        submission("r", limited("sam", "e")),
+        submission("r", limited("sam", "d")),  # or sam could keep the names of others in use
+        resubmission("r", 1),
+    ):
+        assert world.refused(command) == "invalid_request"
+    world.cancel(world.accept(submission("known", limited("sam", "a"))).first_task_id)
+    world.cancel_job(1)
+    world.accept(resubmission("r", 1))
+
+
+def test_a_refusal_because_of_a_limit_names_a_task_and_its_owner(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(limits, "MAX_LIMIT_NAMES", 4)
+    world = cluster()
+    for owner in ("sam", "bob", "eve", "ada"):
+        world.accept(submission(owner, limited(owner, owner)))
+    too_many = world.do(submission("r", limited("anna", "new")))
+    other_number = world.do(submission("r", TaskSpec("noop", owner="anna", needs=needs(sam=2))))
+    assert isinstance(too_many, Refused)
+    assert isinstance(other_number, Refused)
+    assert ("t4 of ada" in too_many.message, "t1 of sam" in other_number.message) == (True, True)
+    world.accept(submission("r", limited("anna", "sam")))
 
 
 def test_a_plan_does_not_look_at_all_nodes_for_each_size_and_owner() -> None:

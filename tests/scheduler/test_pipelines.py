@@ -16,6 +16,7 @@ from raftd.scheduler.model import (
     BlobRef,
     Condition,
     Dependency,
+    Needs,
     ReusedTask,
     Settings,
     TaskSpec,
@@ -132,9 +133,25 @@ def test_rows_and_the_missing_part_of_an_array_find_their_partners(world: Pipeli
     assert world.task(world.add(each(1), array=resumed("abc", a=1, b=2))).after == (Dependency(3),)
 
 
-def test_a_refusal_does_not_show_the_values_of_another_owner(world: Pipeline) -> None:
+def test_no_answer_tells_whether_a_guess_at_the_values_of_another_owner_is_right(world: Pipeline) -> None:
     world.add(array=ArraySpec.each({"key": ["secret"]}), owner="ada")
-    assert "secret" not in world.why(world.command(each(1), array=ArraySpec.each({"key": "x"}), owner="bob"))
+    guesses = [ArraySpec.each({name: [text]}) for name in ("key", "other") for text in ("secret", "wrong")]
+    (answer,) = {world.why(world.command(each(1), array=guess, owner="bob")) for guess in guesses}
+    assert "t1 of ada" in answer
+    assert world.task(world.add(each(1), array=ArraySpec(0, 0), owner="bob")).after == (Dependency(1),)
+
+
+def test_a_limit_cannot_take_the_name_that_a_later_job_needs(world: Pipeline) -> None:
+    assert "reserved" in world.why(world.command(needs=Needs(limits=(("at-once-j2", 9),))))
+
+
+def test_a_retry_checks_the_limits_of_reused_tasks_too(world: Pipeline) -> None:
+    world.add(array=SAMPLES, needs=Needs(limits=(("db", 1),)))
+    world.add(array=resumed("abc", a=1, b=2))
+    world.cancel_job(1)
+    world.cancel_job(2)
+    other = world.add(needs=Needs(limits=(("db", 2),)), owner="bob")
+    assert f"t{other} of bob" in world.why(job_resubmission("again", 2, failed_only=True))
 
 
 def test_an_alarm_starts_only_without_success_and_never_comes_back(world: Pipeline) -> None:
