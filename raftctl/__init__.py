@@ -15,7 +15,7 @@ if TYPE_CHECKING:
     from raftctl.client.sync_client import Client
     from raftctl.cluster.local_cluster import LocalCluster
 
-__version__ = "0.3.0"
+__version__ = "0.4.0.dev0"
 
 __all__ = [
     "ArrayRange",

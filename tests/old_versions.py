@@ -1,16 +1,4 @@
-"""Files that version 0.2.0 has written, and the source code of old versions.
-
-``version_0_2_0.tar.gz`` has the stopped local cluster ``default``, with the member n1 and the worker w1, and its backup
-``old.backup``. Never change it. These commands of 0.2.0 have made it, in the directory ``/`` and with GREETING=hello::
-
-    raftctl blob put numbers.txt --name numbers
-    raftctl submit --wait shell -- echo done
-    raftctl node cordon n1; raftctl node cordon w1
-    raftctl submit shell -- sh -c 'echo $GREETING'
-    raftctl submit noop
-    raftctl backup old.backup
-    raftctl cluster stop
-"""
+"""The source code of old versions, and a way to see that their files stay unchanged."""
 
 from __future__ import annotations
 
@@ -19,17 +7,6 @@ import subprocess
 from pathlib import Path
 
 TESTS = Path(__file__).parent
-
-VERSION_0_2_0 = "d408e5131270a0fef8161b89993941b2b04ab981"
-
-NUMBERS = "".join(f"{number}\n" for number in range(1, 301))
-"""The content of the blob ``numbers``."""
-
-
-def unpack_old_cluster(home: Path) -> Path:
-    """Put the cluster of 0.2.0 and its backup into a state directory. Return the directory of the cluster."""
-    subprocess.run(["tar", "-xzf", TESTS / "version_0_2_0.tar.gz", "-C", home], check=True)
-    return home / "raftctl" / "default"
 
 
 def source_of(commit: str, directory: Path, *paths: str) -> Path:

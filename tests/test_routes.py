@@ -20,7 +20,7 @@ from msgspec.structs import fields, replace
 
 from raftctl.client import models, wire
 from raftctl.views import data
-from raftd.base.formats import FIRST_FORMAT
+from raftd.base.formats import FORMAT
 from raftd.codec.api import decode_submission, encode_job, encode_task
 from raftd.codec.entries import (
     decode_batch,
@@ -47,6 +47,7 @@ from raftd.scheduler.model import (
 from raftd.scheduler.request_ids import request_digest
 from raftd.scheduler.state import State
 from raftd.scheduler.tables import pack, unpack
+from tests.codec.formats import previous_format
 from tests.scheduler.invariants import state_hash
 from tests.scheduler.world import World
 
@@ -62,7 +63,7 @@ ROUTES: dict[type[model.Record], dict[str, str]] = {
         "kind args env name priority retries run_timeout_ms queue_timeout_ms require slots owner files client "
         "outputs inputs": (f"log digest {STORED} packed {SEEN}"),
         "backoff needs grace_ms cron zone stdout stderr": f"log digest {STORED} packed {SEEN}",
-        "payload delay_ms complete_output path_parts": f"log digest {STORED} packed",
+        "payload delay_ms complete_output": f"log digest {STORED} packed",
         "schedule_id scheduled_date_ms": f"log {STORED} packed {SEEN}",
         "program payload_ref received own_inputs": f"log {STORED} packed",
     },
@@ -224,12 +225,13 @@ def test_a_field_is_kept_while_its_record_changes(record: type[model.Record], na
     assert getattr(records()[record], name) == value, f"a change of state loses {record.__name__}.{name}"
 
 
+@previous_format()
 def test_every_number_of_the_state_is_in_snapshots() -> None:
     for name in State.__slots__:
         state = State()
         before = b"".join(encode_snapshot(state.freeze()))
         if isinstance(getattr(state, name), int):
-            value = FIRST_FORMAT if name == "format" else 7
+            value = FORMAT - 1 if name == "format" else 7
             setattr(state, name, value)
             slices = b"".join(encode_snapshot(state.freeze()))
             assert slices != before, f"a snapshot loses {name}"

@@ -14,7 +14,7 @@ from msgspec.structs import fields, replace
 from raftctl.client import models as m
 from raftctl.client import nodes as n
 from raftctl.client.errors import InvalidRequest, RaftdError, Refused, from_code
-from raftctl.client.placeholders import refuse_mistakes, used_in
+from raftctl.client.placeholders import refuse_mistakes
 from raftd.base import cron
 from raftd.codec.mirror import Mirror
 from raftd.pb import admin_pb2
@@ -27,7 +27,7 @@ _SUBMISSION = Mirror(
     m.Submission,
     pb.Submission,
     only_record=["env", "cwd", "inherit_env", "cpus", "mem", "gpus", "limits"],
-    only_message=["env", "request_age_ms", "program", "path_parts", "needs"],
+    only_message=["env", "request_age_ms", "program", "needs"],
 )
 _NEEDS = Mirror(Needs, pb.Needs)
 _ARRAY = Mirror(m.ArrayRange, pb.Array)
@@ -81,9 +81,6 @@ def submission_to_wire(submission: m.Submission) -> pb.Submission:
     if submission.array is not None:
         texts = (*message.args, *message.outputs, *message.inputs, message.stdout, message.stderr)
         refuse_mistakes(texts, submission.array.names)
-        used = used_in((*texts, message.name), submission.array.names)
-        of_shell = any(f"${{{name}}}" in text for name in submission.array.names if name for text in texts)
-        message.path_parts = of_shell or any(part for _, part in used.values())
     return message
 
 

@@ -5,7 +5,6 @@
     about.json          what is in the backup (``About``)
     state/N             the tasks, jobs and settings: a snapshot (``raftd.codec.snapshot``), cut into parts
     one-machine         an empty member, if a local cluster has made the backup
-    surroundings/NAME   instead of that, in backups of version 0.2.0: environments (``raftd.backup.old_environments``)
     blobs/DIGEST        the inputs and results of tasks
     missing             the digests of the blobs that no node could send, one on each line
     sha256              the SHA-256 of all bytes before this member, in hex
@@ -28,16 +27,14 @@ from typing import Annotated, BinaryIO
 
 import msgspec
 
+from raftd.base.formats import BASE_FORMAT, check_format
 from raftd.base.reading import decode, open_input
 from raftd.base.replacing import replacing
 from raftd.errors import ConfigError, Rejected, StorageError, UnknownFormat
 
-FORMAT = 1
-
 ABOUT = "about.json"
 STATE = "state"
 ONE_MACHINE = "one-machine"
-SURROUNDINGS = "surroundings"
 BLOBS = "blobs"
 MISSING = "missing"
 CHECKSUM = "sha256"
@@ -128,7 +125,7 @@ def encode_member(name: str, data: bytes) -> bytes:
 
 def encode_about(about: About) -> bytes:
     """Return the first member of a backup."""
-    return encode_member(ABOUT, json.dumps({"format": FORMAT, **asdict(about)}).encode())
+    return encode_member(ABOUT, json.dumps({"format": BASE_FORMAT, **asdict(about)}).encode())
 
 
 def encode_end(checksum: str) -> bytes:
@@ -210,7 +207,7 @@ def read_backup(path: Path) -> Generator[Part, None, None]:
 
     Raises:
         StorageError: the file is not a backup, or is damaged.
-        UnknownFormat: a newer version has written it.
+        UnknownFormat: it is too old or too new for this version.
         OSError: the file cannot be read.
     """
     with open_input(path) as file:
@@ -227,19 +224,14 @@ def decode_about(path: Path, part: Part) -> About:
 
     Raises:
         StorageError: the file is damaged.
-        UnknownFormat: a newer version has written it.
+        UnknownFormat: it is too old or too new for this version.
     """
     try:
         found = decode(data := part.data(), _Origin)
-        if found.format == FORMAT:
-            return decode(data, About)
+        check_format(str(path), found.format, found.version)
+        return decode(data, About)
     except ValueError as error:
         raise damaged(path, f"{ABOUT} cannot be read: {error}") from None
-    raise UnknownFormat(
-        f"{path} has format {found.format} and was made by version {found.version}; this version only knows "
-        f"format {FORMAT}",
-        try_=f"use version {found.version}",
-    )
 
 
 def check_backup(path: Path) -> Checked:
@@ -253,7 +245,7 @@ def check_backup(path: Path) -> Checked:
             blob_count += 1
         elif part.folder == MISSING:
             missing_count = sum(piece.count(b"\n") for piece in part.pieces())
-        elif part.folder in (ONE_MACHINE, SURROUNDINGS):
+        elif part.folder == ONE_MACHINE:
             one_machine = True
     size_bytes = path.stat().st_size
     return Checked(about, size_bytes, blob_count, missing_count, one_machine, checksum_of(path))
@@ -350,7 +342,7 @@ class Restoration:
 
         Raises:
             StorageError: the file is missing or damaged, or is another backup.
-            UnknownFormat: a newer version has written it.
+            UnknownFormat: it is too old or too new for this version.
         """
         again = (
             f"copy the backup with which the cluster was prepared to {self.path}; or, if this node has run before, it "

@@ -7,7 +7,6 @@ backup like that of a running cluster (``raftd.backup.make``). A new cluster can
 from __future__ import annotations
 
 import asyncio
-import secrets
 from collections.abc import Container, Mapping, Sequence
 from contextlib import ExitStack, aclosing, suppress
 from dataclasses import asdict, dataclass
@@ -19,7 +18,6 @@ from typing import Any
 from raftd.backup.archive import Checked, check_replaceable, complete, create_backup
 from raftd.backup.choice import ChosenLog, choose_log
 from raftd.backup.make import Backups
-from raftd.backup.old_environments import as_blobs, files_beside
 from raftd.backup.remains import StoreRemains, read_store
 from raftd.backup.salvage import START
 from raftd.base.filesystem import DamagedFileSystem
@@ -141,7 +139,7 @@ def recover(
     Raises:
         ConfigError, WrongIdentity: the directories do not fit together.
         StorageError: a normal start is enough, something is lost, or a directory cannot be read.
-        UnknownFormat: a newer version has written the directories.
+        UnknownFormat: the directories are too old or too new for this version.
     """
     try:
         return _recover(DamagedFileSystem(), directories, into, accept_loss, force)
@@ -154,13 +152,16 @@ def recover(
 def _recover(
     fs: DamagedFileSystem, directories: Sequence[Path], into: Path | None, accept_loss: bool, force: bool
 ) -> Recovery:
+    identities: dict[str, Identity] = {}
+    for directory in map(str, directories):
+        check_initialised(fs, directory)
+        identities[directory] = read_identity(
+            fs, directory
+        )  # refuses other formats before a lock writes anything
     with ExitStack() as locks:
-        identities: dict[str, Identity] = {}
-        for directory in map(str, directories):
-            check_initialised(fs, directory)
+        for directory in identities:
             if fs.exists(f"{directory}/{LOCK_FILE}"):
                 locks.callback(take_lock(fs, directory).release)
-            identities[directory] = read_identity(fs, directory)
         _check_identities(identities)
         stores = [read_store(fs, path, one) for path, one in identities.items() if not one.worker]
         if not stores:
@@ -177,8 +178,7 @@ def _recover(
             _check_loss(stores, chosen)
         other_logs = _other_logs(fs, stores, chosen, commit_index)
         state = committed_state(committed, chosen.entries, chosen.last.index).state
-        state, converted = as_blobs(state, files_beside(directories), secrets.token_bytes())
-        blobs = _Blobs(fs, directories, converted)
+        blobs = _Blobs(fs, directories)
         backup = asyncio.run(_write(state, blobs, into))
     given = {store.identity.store_id for store in stores}
     lost = [one.name for one in committed.members if one.store_id not in given]
@@ -324,17 +324,11 @@ def _apply(
 class _Blobs:
     """Reads inputs and results from the data directories.
 
-    Args:
-        converted: further blobs by digest (``raftd.backup.old_environments``).
-
     Attributes:
         missing: the keys of the blobs that none of the directories has.
     """
 
-    def __init__(
-        self, fs: DamagedFileSystem, directories: Sequence[Path], converted: Mapping[str, bytes]
-    ) -> None:
-        self._converted = converted
+    def __init__(self, fs: DamagedFileSystem, directories: Sequence[Path]) -> None:
         self._directories = [directory / BLOBS_DIRECTORY for directory in directories]
         self._packs: list[Packs] = []
         for directory in self._directories:
@@ -347,8 +341,6 @@ class _Blobs:
         return [frames for record in group if (frames := self._open(record.ref)) is not None]
 
     def _open(self, ref: BlobRef) -> Frames | None:
-        if (data := self._converted.get(ref.digest)) is not None:
-            return Frames(ref, data)
         for packs in self._packs:
             for data in packs.read([ref.digest]).values():
                 return Frames(ref, data)

@@ -9,8 +9,8 @@ from raftd.base.filesystem import FileSystem
 from raftd.errors import StorageError
 from raftd.raft.types import Snapshot
 from raftd.storage.directory import LOG_DIRECTORY, LOG_END_FILE, SNAPSHOT_DIRECTORY, must_install
-from raftd.storage.identity import Identity, check_condemned, check_version, is_copy, read_incarnation
-from raftd.storage.refusals import Condemned, OldDirectory, WrongState
+from raftd.storage.identity import Identity, check_condemned, is_copy, read_incarnation
+from raftd.storage.refusals import Condemned, WrongState
 from raftd.storage.snapshot_files import SUFFIX, open_snapshot
 from raftd.storage.starts import Starts
 
@@ -75,8 +75,4 @@ def read_store(fs: FileSystem, path: str, identity: Identity) -> StoreRemains:
     except (StorageError, OSError) as error:
         damage = damage or (error.message if isinstance(error, StorageError) else str(error))
         has_wrong_state = isinstance(error, Condemned) and WrongState.what in error.message
-    try:
-        check_version(fs, path)
-    except OldDirectory as error:
-        damage, is_moved = error.message, False
     return StoreRemains(path, identity, log, snapshots, damage, has_wrong_state, is_moved, starts)

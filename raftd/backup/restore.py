@@ -17,7 +17,6 @@ from pathlib import Path
 
 from raftd.backup import archive
 from raftd.backup.archive import Restoration
-from raftd.backup.old_environments import as_blobs
 from raftd.base.filesystem import FileSystem
 from raftd.blobs.disk import DiskBlobs
 from raftd.blobs.local import GROUP_BYTES
@@ -51,7 +50,7 @@ def fill_from_backup(
 
     Raises:
         StorageError: the backup is missing or damaged, is not the expected one, or the disk has failed.
-        UnknownFormat: a newer version has made the backup.
+        UnknownFormat: the backup is too old or too new for this version.
         OSError: a file cannot be written.
     """
     # Delete what an interrupted creation has left. Otherwise, each further try would need more space on the disk.
@@ -88,21 +87,15 @@ def _first_state(
     parts = source.parts()
     about = archive.decode_about(source.path, next(parts))
     state: State | None = None
-    old_files: list[bytes] = []
     stored: set[str] = set()
     for folder, members in groupby(parts, lambda part: part.folder):
         if folder == archive.STATE:
             state = decode_snapshot(chain.from_iterable(part.pieces() for part in members))
-        elif folder == archive.SURROUNDINGS:
-            old_files = [part.data() for part in members]
         elif folder == archive.BLOBS:
             blobs = ((part.name, part.size_bytes, part.pieces()) for part in members)
             stored |= store(blobs)
     if state is None:
         raise StorageError("the tasks are missing")
-    # Only those who have the backup or the join file of a member know the checksum, and they can read everything.
-    state, converted = as_blobs(state, old_files, source.checksum.encode())
-    stored |= store((digest, len(data), [data]) for digest, data in converted.items())
     epoch = max(source.epoch, about.epoch + 1)
     new = Genesis(genesis.cluster_id, epoch, genesis.members)
     StateMachine(state).apply_restoration(state.applied_index + 1, new, stored)

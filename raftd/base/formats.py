@@ -9,19 +9,16 @@ from __future__ import annotations
 from raftd import __version__
 from raftd.errors import UnknownFormat
 
-FIRST_FORMAT = 3
-"""The oldest format that this version can read. Every log of versions 0.1.0 and 0.2.0 begins with it."""
+BASE_FORMAT = 6
+"""The oldest format that this version can read. Every node that can take part in a cluster knows it, so new clusters,
+data directories and backups begin with it. It stays the same when ``FORMAT`` is raised."""
 
-BASE_FORMAT = 5
-"""The format of version 0.3.0, whose nodes cannot talk to older ones. Every node that can take part in a cluster knows
-it, so new clusters and data directories begin with it. It stays the same when ``FORMAT`` is raised."""
-
-FORMAT = 5
+FORMAT = 6
 """The newest format that this version can read. The cluster uses it as soon as all nodes can read it."""
 
 
 def release_number(version: str) -> int:
-    """Return a version as one number, for entries of the log: 10203 for "1.2.3"."""
+    """Return a version as one number, for entries of the log: 10203 for "1.2.3" and for "1.2.3.dev0"."""
     major, minor, patch = version.split(".")[:3]
     return 10_000 * int(major) + 100 * int(minor) + int(patch)
 
@@ -34,6 +31,8 @@ def release_name(number: int) -> str:
 RELEASE = release_number(__version__)
 """The number of this version."""
 
+FINISH_OLD_WORK = "finish that work with the old version, and start a new cluster with this one"
+
 
 def check_format(what: str, number: int, version: str) -> None:
     """Refuse data in a format that this version does not know.
@@ -44,8 +43,13 @@ def check_format(what: str, number: int, version: str) -> None:
         version: the version of raftd that wrote the data; empty if it is not known.
 
     Raises:
-        UnknownFormat: a newer version wrote the data.
+        UnknownFormat: the data is too old or too new.
     """
+    if number < BASE_FORMAT:
+        raise UnknownFormat(
+            f"{what} was written by raftd {version or '(unknown version)'}, which is too old for raftd {__version__}",
+            try_=FINISH_OLD_WORK,
+        )
     if number > FORMAT:
         raise UnknownFormat(
             f"{what} has format {number} of raftd {version or '(unknown version)'}; "

@@ -106,7 +106,6 @@ _SPEC = Mirror(
         "complete_output",
         "received",
         "own_inputs",
-        "path_parts",
     ],
     only_message=None,
 )

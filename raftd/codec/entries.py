@@ -13,7 +13,7 @@ from typing import Any, TypeVar
 import msgspec
 
 from raftd import __version__
-from raftd.base.formats import FORMAT, check_format, release_name
+from raftd.base.formats import BASE_FORMAT, FORMAT, check_format, release_name
 from raftd.codec.released import check_known
 from raftd.errors import UnknownFormat
 from raftd.raft.membership import ChangeKind, ConfChange, MemberChange
@@ -25,10 +25,6 @@ from raftd.scheduler.commands import (
 )
 from raftd.scheduler.members import Genesis
 from raftd.scheduler.model import Record, encode
-
-GENESIS_FORMAT = 2
-"""The format of entry 1. Each founding member writes this entry itself, and all must write the same bytes even if their
-versions differ. So this is not the newest format."""
 
 T = TypeVar("T")
 
@@ -73,7 +69,7 @@ def decode_batch(data: bytes) -> Batch:
     """Return the commands in the data of an entry.
 
     Raises:
-        UnknownFormat: a newer version of raftd wrote the entry, or the data is damaged.
+        UnknownFormat: another version of raftd wrote the entry, or the data is damaged.
     """
     try:
         batch = _BATCH.decode(data)
@@ -100,15 +96,15 @@ def registrations(data: bytes) -> Iterator[tuple[int, int]]:
 
 
 def encode_genesis(genesis: Genesis) -> bytes:
-    """Return the data of entry 1. It is the same on every founding member."""
-    return encode(_Genesis(GENESIS_FORMAT, genesis))
+    """Return the data of entry 1. Each founding member writes it itself, so it is the same in all versions."""
+    return encode(_Genesis(BASE_FORMAT, genesis))
 
 
 def decode_genesis(data: bytes) -> Genesis:
     """Return the genesis record from the data of entry 1.
 
     Raises:
-        UnknownFormat: a newer version of raftd wrote the entry, or the data is damaged.
+        UnknownFormat: another version of raftd wrote the entry, or the data is damaged.
     """
     found: _Genesis = _decode(_GENESIS, data, "the data of entry 1")
     check_format("the first entry of the log", found.format, "")
@@ -139,7 +135,7 @@ def decode_conf_change(data: bytes) -> tuple[MembershipChange, ...]:
     Do not call this function for an entry without data: such an entry ends a joint configuration.
 
     Raises:
-        UnknownFormat: a newer version of raftd wrote the entry, or the data is damaged.
+        UnknownFormat: another version of raftd wrote the entry, or the data is damaged.
     """
     found: _Changes = _decode(_CHANGES, data, "the data of a membership change")
     check_format("a change of the membership", found.format, "")

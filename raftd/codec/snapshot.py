@@ -194,7 +194,7 @@ def decode_snapshot(parts: Iterable[bytes]) -> State:
     """Return the state in a snapshot. ``parts`` are its bytes, cut at any places.
 
     Raises:
-        UnknownFormat: a newer version of raftd wrote the snapshot.
+        UnknownFormat: the snapshot is too old or too new for this version.
         StorageError: the snapshot is damaged or incomplete.
     """
     frames = _frames(parts)
@@ -213,10 +213,9 @@ def decode_snapshot(parts: Iterable[bytes]) -> State:
 def _read_format(frame: bytes) -> tuple[int, str]:
     """Return the format of a snapshot, and the version of raftd that wrote it."""
     try:
-        found = msgspec.msgpack.decode(frame, type=int | tuple[int, str])
+        return msgspec.msgpack.decode(frame, type=tuple[int, str])
     except msgspec.DecodeError:
         raise _damaged("it does not start with its format") from None
-    return (found, "") if isinstance(found, int) else found  # before version 0.1.0, there was only a number
 
 
 class _Reader:

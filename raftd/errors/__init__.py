@@ -47,7 +47,7 @@ imports no other module of the project.
     │   │   └── OldCopy               the data directory is an old copy
     │   └── StoreTwice                two processes use copies of one data directory
     ├── StorageError                  a disk failed, or its data is damaged                  exit 1
-    └── UnknownFormat                 data or a request of a newer version                   exit 1
+    └── UnknownFormat                 data or a request of another version                   exit 1
         └── VersionTooOld             the cluster does not work with this version any more
 """
 
@@ -417,7 +417,7 @@ class StorageError(RaftdError):
 
 
 class UnknownFormat(RaftdError):
-    """A newer version has written the data or sent the request, and this version cannot read it."""
+    """The data or the request is too old or too new for this version."""
 
     code = "unknown_format"
 

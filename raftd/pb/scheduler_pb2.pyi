@@ -491,7 +491,6 @@ class Submission(_message.Message):
     PROGRAM_FIELD_NUMBER: _builtins.int
     COMPLETE_OUTPUT_FIELD_NUMBER: _builtins.int
     INPUTS_FIELD_NUMBER: _builtins.int
-    PATH_PARTS_FIELD_NUMBER: _builtins.int
     NEEDS_FIELD_NUMBER: _builtins.int
     GRACE_MS_FIELD_NUMBER: _builtins.int
     CRON_FIELD_NUMBER: _builtins.int
@@ -534,10 +533,6 @@ class Submission(_message.Message):
     complete_output: _builtins.bool
     """If true, the node keeps the whole output of the task until a client has received it (LogsRequest.consume). If the
     client is slow, the program waits. If it is false, a long output loses its middle.
-    """
-    path_parts: _builtins.bool
-    """If true, {.}, {/}, {//} and {/.} stand for parts of the value in an array, as in GNU parallel, and ${NAME} stays
-    as it is. Set it if the task uses one of them.
     """
     grace_ms: _builtins.int
     """time between SIGTERM and SIGKILL when it is stopped; at most 10 minutes; 0 = that of the node"""
@@ -614,7 +609,6 @@ class Submission(_message.Message):
         program: _builtins.str = ...,
         complete_output: _builtins.bool = ...,
         inputs: _abc.Iterable[_builtins.str] | None = ...,
-        path_parts: _builtins.bool = ...,
         needs: Global___Needs | None = ...,
         grace_ms: _builtins.int = ...,
         cron: _builtins.str = ...,
@@ -624,7 +618,7 @@ class Submission(_message.Message):
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_request_age_ms", b"_request_age_ms", "array", b"array", "backoff", b"backoff", "needs", b"needs", "request_age_ms", b"request_age_ms"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_request_age_ms", b"_request_age_ms", "after", b"after", "args", b"args", "array", b"array", "backoff", b"backoff", "client", b"client", "complete_output", b"complete_output", "cron", b"cron", "delay_ms", b"delay_ms", "env", b"env", "files", b"files", "grace_ms", b"grace_ms", "inputs", b"inputs", "kind", b"kind", "name", b"name", "needs", b"needs", "outputs", b"outputs", "owner", b"owner", "path_parts", b"path_parts", "payload", b"payload", "priority", b"priority", "program", b"program", "queue_timeout_ms", b"queue_timeout_ms", "request_age_ms", b"request_age_ms", "request_id", b"request_id", "require", b"require", "retries", b"retries", "run_timeout_ms", b"run_timeout_ms", "slots", b"slots", "stderr", b"stderr", "stdout", b"stdout", "zone", b"zone"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_request_age_ms", b"_request_age_ms", "after", b"after", "args", b"args", "array", b"array", "backoff", b"backoff", "client", b"client", "complete_output", b"complete_output", "cron", b"cron", "delay_ms", b"delay_ms", "env", b"env", "files", b"files", "grace_ms", b"grace_ms", "inputs", b"inputs", "kind", b"kind", "name", b"name", "needs", b"needs", "outputs", b"outputs", "owner", b"owner", "payload", b"payload", "priority", b"priority", "program", b"program", "queue_timeout_ms", b"queue_timeout_ms", "request_age_ms", b"request_age_ms", "request_id", b"request_id", "require", b"require", "retries", b"retries", "run_timeout_ms", b"run_timeout_ms", "slots", b"slots", "stderr", b"stderr", "stdout", b"stdout", "zone", b"zone"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__request_age_ms: _TypeAlias = _typing.Literal["request_age_ms"]  # noqa: Y015
     _WhichOneofArgType__request_age_ms: _TypeAlias = _typing.Literal["_request_age_ms", b"_request_age_ms"]  # noqa: Y015

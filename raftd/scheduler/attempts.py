@@ -482,7 +482,7 @@ def _settled_task(
         finished_at_ms=ctx.now_ms if terminal else 0,
         changed_index=ctx.index,
         stored=(),
-        keeps_files=settlement.state is TaskState.FAILED and ctx.state.format >= 5,
+        keeps_files=settlement.state is TaskState.FAILED,
     )
 
 

@@ -158,10 +158,10 @@ def end_pending(
             f"{reason}; it needs a retry of its own, because too many tasks are cancelled",
         )
     ended = replace(task, state=state, reason=reason, finished_at_ms=ctx.now_ms, changed_index=ctx.index)
-    if state is TaskState.CANCELLED and ctx.state.format >= 5:
+    if state is TaskState.CANCELLED:
         ended = replace(ended, revivable=revivable, keeps_files=revivable)
     else:
-        ended = replace(ended, after=(), keeps_files=ctx.state.format >= 5)
+        ended = replace(ended, after=(), keeps_files=True)
     ctx.state.replace_task(task, ended)
     ctx.task_changed(CHANGE_TO[state], ended, message=reason)
     ctx.count_in_job(task.job_id, TaskState.PENDING, state)

@@ -432,15 +432,15 @@ class Invite(Record, tag=24):
 class Uninvite(Record, tag=25):
     """Withdraw an invitation: its token is not accepted any more, and its workers leave after their running tasks.
 
+    The tokens of that person's attempts are refused, too.
+
     Attributes:
         now: lock out its workers at once.
-        with_attempts: also refuse the tokens of that person's attempts. This is False only in older logs.
     """
 
     name: str
     by: str = ""
     now: bool = False
-    with_attempts: bool = False
 
 
 class UseFormat(Record, tag=26):

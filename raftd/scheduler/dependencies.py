@@ -148,8 +148,7 @@ def resolve_dependencies(
             unmet.append(one)
         elif not _is_met(one.condition, target):
             cancel_reason = cancel_reason or _cancel_reason(target)
-            if state.format >= 5:
-                unmet.append(one)
+            unmet.append(one)
         elif is_source:
             unmet.append(one)
             ended.append(target)

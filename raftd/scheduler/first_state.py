@@ -89,7 +89,7 @@ def without_ended_environments(frozen: FrozenState) -> FrozenState:
         env = dict.fromkeys(dict(spec.env), "") | {SURROUNDINGS_VARIABLE: NOT_IN_BACKUP}
         return replace(spec, env=tuple(sorted(env.items())), files=tuple(files.items()))
 
-    changed = with_specs(frozen, without_environment)
+    changed = _with_specs(frozen, without_environment)
     blobs = tuple(
         {key: one for key, one in chunk.items() if one.ref.digest not in digests} for chunk in frozen.blobs
     )
@@ -102,7 +102,7 @@ def _environment_of(spec: TaskSpec) -> str:
     return split_surroundings(dict(spec.env).get(SURROUNDINGS_VARIABLE, ""))[0] or repr(spec.env)
 
 
-def with_specs(frozen: FrozenState, change: Callable[[TaskSpec], TaskSpec]) -> FrozenState:
+def _with_specs(frozen: FrozenState, change: Callable[[TaskSpec], TaskSpec]) -> FrozenState:
     """Return the state with changed specs of all tasks and arrays."""
     specs: dict[int, tuple[TaskSpec, TaskSpec]] = {}
 

@@ -58,9 +58,7 @@ def uninvite(ctx: ApplyContext, command: Uninvite) -> Reply:
             "raftctl cluster invitations",
         )
     ctx.cluster_changed(ClusterChange.UNINVITED, command.name)
-    if command.with_attempts and any(
-        one.id in ids and one.role in SUBMITTING_ROLES for one in state.invitations
-    ):
+    if any(one.id in ids and one.role in SUBMITTING_ROLES for one in state.invitations):
         state.withdrawn_owners |= {command.name}
         for task, _ in state.schedules():
             if task.spec.owner == command.name:

@@ -309,7 +309,7 @@ def filled_chars(texts: Sequence[str], array: ArraySpec, spec: TaskSpec) -> int:
     """Return the size of texts with the longest values of an array. A short text can contain a value many times."""
     longest = {one.name: max(map(len, one.values), default=0) for one in array.parameters}
     size = sum(map(len, texts))
-    for placeholder, (name, _) in placeholders(array.names, spec.path_parts).items():
+    for placeholder, (name, _) in placeholders(array.names).items():
         size += sum([text.count(placeholder) for text in texts]) * longest.get(name, 0)
     return size
 

@@ -290,8 +290,6 @@ class TaskSpec(SparseRecord):
         inputs: files of earlier tasks that the task gets, such as ``t17:model.bin`` and ``j3:*.csv``. The module
             ``returned_files`` explains them.
         received: the files for ``inputs``, as soon as the earlier tasks have ended.
-        path_parts: whether ``{.}`` and the other ``values.PARTS`` are replaced, and ``${NAME}`` is not. Version
-            0.2.0 did the opposite, and tasks from its backups keep their meaning.
         needs: memory, GPUs and limits; None if it needs only slots.
         grace_ms: the time between SIGTERM and SIGKILL when an attempt is stopped; 0 means that of the node.
         cron, zone: of a schedule, when it runs (``raftd.base.cron``).
@@ -322,7 +320,6 @@ class TaskSpec(SparseRecord):
     complete_output: bool = False
     inputs: tuple[str, ...] = ()
     received: tuple[ReceivedFile, ...] = ()
-    path_parts: bool = False
     needs: Needs | None = None
     grace_ms: int = 0
     cron: str = ""

@@ -221,7 +221,7 @@ def set_labels(ctx: ApplyContext, command: SetLabels) -> Reply:
             "invalid_request",
             f"a label needs a name; name and value have at most {MAX_TEXT_CHARS} characters each",
         )
-    if ctx.state.format >= 5 and (refusal := refusal_of(check_labels, command.set)):
+    if refusal := refusal_of(check_labels, command.set):
         return refusal
     labels = {**dict(node.operator_labels), **dict(command.set)}
     for name in command.remove:

@@ -78,21 +78,20 @@ def retry(ctx: ApplyContext, command: Retry) -> Reply:
             )
         add_resolved(ctx, command.request_id, tasks, job_id)
     new_ids = range(first_task_id, state.next_task_id)
-    if state.format >= 5:
-        old_ids = range(command.task_id, command.task_id + 1) if job is None else job.task_ids
-        new = {one.array_index: one.id for one in state.tasks.summaries(new_ids)}
-        if job is not None and job_id is not None and job.id not in state.arrays:
-            reuse(state, job_id, [one for one in whole_of(state, job) if one.index not in new])
-        old = [one for one in state.tasks.summaries(old_ids) if one.state in _UNSUCCESSFUL]
-        indexes = {one.id: one.array_index for one in old}
-        indexes |= {one.task_id: one.index for one in (job.reused if job else ())}
-        dependents = [
-            task_id
-            for old_id, index in indexes.items()
-            if index in new
-            for task_id in _replace(state, old_id, new[index])
-        ]
-        _revive(again, command.request_id, dependents, state.tasks[first_task_id].spec.owner)
+    old_ids = range(command.task_id, command.task_id + 1) if job is None else job.task_ids
+    new = {one.array_index: one.id for one in state.tasks.summaries(new_ids)}
+    if job is not None and job_id is not None and job.id not in state.arrays:
+        reuse(state, job_id, [one for one in whole_of(state, job) if one.index not in new])
+    old = [one for one in state.tasks.summaries(old_ids) if one.state in _UNSUCCESSFUL]
+    indexes = {one.id: one.array_index for one in old}
+    indexes |= {one.task_id: one.index for one in (job.reused if job else ())}
+    dependents = [
+        task_id
+        for old_id, index in indexes.items()
+        if index in new
+        for task_id in _replace(state, old_id, new[index])
+    ]
+    _revive(again, command.request_id, dependents, state.tasks[first_task_id].spec.owner)
     revived_count = state.next_task_id - new_ids.stop
     accepted = record_request(ctx, command, first_task_id, len(new_ids), job_id, revived_count)
     if job is not None and job.id in state.arrays and len(new_ids) < job.total:
@@ -130,6 +129,8 @@ class _Again:
         after, sources = _with_retries(state, kept), sources_of(old.spec.inputs)
         pairs = zip(sources, _with_retries(state, sources), strict=True)
         others = {one: newest.target for one, newest in pairs if not one.job}
+        if refusal := _refuse_left_out_of_backup(old.spec, f"t{old.id}"):
+            return refusal
         spec = replace(old.spec, received=()) if old.spec.received else old.spec
         task = self.ctx.shared(with_sources(spec, others)), old.array_index, old.values
         # As in a submission, only the first of the tasks with the same dependencies and inputs is checked.
@@ -213,10 +214,7 @@ def _revived(again: _Again, old: Task) -> ResolvedTask | Refused:
     ):  # the new task gets no job, so that the name of the old job still means all of its tasks
         old = replace(old, spec=with_at_once(old.spec, job.id, job.max_running))
     refusal = refuse_queue(state, 1) or refuse_edges(state, len(old.after))
-    refusal = (
-        refusal or _refuse_old_inputs(state, old.spec) or _refuse_left_out_of_backup(old.spec, f"t{old.id}")
-    )
-    return refusal or again.resolve(old)
+    return refusal or _refuse_old_inputs(state, old.spec) or again.resolve(old)
 
 
 def _check_retry(again: _Again, command: Retry) -> list[ResolvedTask] | LargeArray | Refused:
@@ -257,13 +255,14 @@ def _large_again(state: State, large: LargeArray, *, failed_only: bool) -> Large
     array = _ended_part(state, large, failed_only=failed_only)
     if isinstance(array, Refused):
         return array
-    after = large.after if state.format >= 5 and not large.released_at_ms else ()
+    after = () if large.released_at_ms else large.after
     resolution = resolve_dependencies(state, _with_retries(state, after))
     if isinstance(resolution, Refused):
         return replace(resolution, try_="submit it again")
     if resolution.cancel_reason:
         return _refuse_dependency(f"j{large.job_id}", resolution)
     refusal = refuse_queue(state, array.size) or _refuse_old_inputs(state, large.spec)
+    refusal = refusal or _refuse_left_out_of_backup(large.spec, f"j{large.job_id}")
     return refusal or replace(large, array=array, after=resolution.unmet)
 
 
@@ -402,17 +401,9 @@ def _find_ended(again: _Again, job_id: int, *, failed_only: bool) -> list[Task] 
 
 
 def refuse_retry_before_log(ctx: ApplyContext, command: Retry) -> Refused | None:
-    """Return why a retry is refused, also if the environment of its task was left out of a backup.
-
-    Only the leader checks the environment, before it proposes the command. The state machine must not, because a
-    log of 0.2.0 can contain such a command. This is safe: a task never loses its environment in a running cluster.
-    """
+    """Return why a retry would be refused."""
     tasks = _check_retry(_Again(ctx), command)
-    if isinstance(tasks, Refused):
-        return tasks
-    specs = [tasks.spec] if isinstance(tasks, LargeArray) else [spec for (spec, _, _), _ in tasks]
-    what = f"t{command.task_id}" if command.job_id is None else f"j{command.job_id}"
-    return next(filter(None, (_refuse_left_out_of_backup(spec, what) for spec in specs)), None)
+    return tasks if isinstance(tasks, Refused) else None
 
 
 def _refuse_left_out_of_backup(spec: TaskSpec, what: str) -> Refused | None:

@@ -248,7 +248,7 @@ class ReturnedFiles:
         patterns = [pattern for source, pattern in inputs if source == self._key]
         if not patterns:
             return spec
-        filled = tuple([fill(pattern, index, values, parts=spec.path_parts) for pattern in patterns])
+        filled = tuple([fill(pattern, index, values) for pattern in patterns])
         # The tasks of an array share one spec. They must share the new one, too, because it can be large.
         key = id(spec), filled
         if key not in self._given:
@@ -272,8 +272,7 @@ class ReturnedFiles:
         if len(received) > limit:
             raise _Unusable(f"its inputs are {len(received)} files, the limit is {limit}")
         for one in received.values():
-            # Format 3 had no such check, and ``recover`` still applies its logs.
-            if self._state.format >= 4 and is_not_in_backup(self._state, one.digest):
+            if is_not_in_backup(self._state, one.digest):
                 raise _Unusable(
                     f"the file {one.name!r} of t{one.task_id} is not in the backup from which the cluster was made: "
                     f"to get it again, type raftctl task retry t{one.task_id}, and use the new id"
@@ -334,8 +333,7 @@ class ReturnedFiles:
         if len(self._files) > MAX_LISTED:
             raise _Unusable(f"{self._name} has returned more than {MAX_LISTED} files: name the tasks instead")
         self._searched_chars += len(pattern)
-        too_long = len(pattern) > MAX_PATTERN_CHARS or self._searched_chars > MAX_SEARCHED_CHARS
-        if too_long and self._state.format >= 5:
+        if len(pattern) > MAX_PATTERN_CHARS or self._searched_chars > MAX_SEARCHED_CHARS:
             raise _Unusable(f"the patterns for the files of {self._name} are too long: write shorter ones")
         pattern = pattern.removesuffix("/")
         found = self._named(self._by_name, pattern) or self._named(self._by_index, pattern)
@@ -357,7 +355,7 @@ class ReturnedFiles:
             return exact
         if not any(sign in pattern for sign in "*?["):
             return []
-        if self._state.format >= 5 and _WIDE_RANGE.search(pattern.partition("[")[2].rpartition("]")[0]):
+        if _WIDE_RANGE.search(pattern.partition("[")[2].rpartition("]")[0]):
             raise _Unusable(f"the range of characters in {pattern!r} may be too wide: write ? instead")
         self._compared_count += len(files)
         if self._compared_count > MAX_COMPARISONS:

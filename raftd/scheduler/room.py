@@ -107,7 +107,7 @@ def offered(node: Node) -> tuple[int, tuple[str, ...]]:
 
 @lru_cache(maxsize=4_096)
 def _read_labels(labels: tuple[tuple[str, str], ...]) -> tuple[int, tuple[str, ...]]:
-    # Older versions accepted any value for these labels. One that cannot be read offers nothing.
+    # A worker can register with any value for these labels. One that cannot be read offers nothing.
     values, memory_mib = dict(labels), 0
     gpus: tuple[str, ...] = ()
     with suppress(InvalidRequest):

@@ -14,7 +14,7 @@ from typing import Any, TypeVar
 
 from msgspec.structs import replace
 
-from raftd.base.formats import BASE_FORMAT, FIRST_FORMAT
+from raftd.base.formats import BASE_FORMAT
 from raftd.scheduler.dates import Dates
 from raftd.scheduler.indexes import Indexes, blob_key, blobs_of, task_of
 from raftd.scheduler.members import Genesis, MemberRecord
@@ -79,11 +79,11 @@ class Head(Record):
     kinds: tuple[str, ...]
     members: tuple[MemberRecord, ...]
     removed_stores: tuple[int, ...]
-    dates: Dates = Dates()
-    invitations: tuple[Invitation, ...] = ()
-    format: int = FIRST_FORMAT
-    keys: Keys = Keys()
-    withdrawn_owners: tuple[str, ...] = ()
+    dates: Dates
+    invitations: tuple[Invitation, ...]
+    format: int
+    keys: Keys
+    withdrawn_owners: tuple[str, ...]
 
 
 @dataclass(frozen=True, slots=True)
@@ -356,12 +356,7 @@ class State:
         """
         if node is not None and node.invitation == invitation:
             return not node.is_locked_out
-        found = next((one for one in self.invitations if one.id == invitation), None)
-        if found is None or found.withdrawn:
-            return False
-        # A record without an invitation is older than the certificates that name one. Its worker is not new. But a
-        # removed member can leave such a record, too. So it counts only until the first key is replaced.
-        return found.is_valid(now_ms) or (node is not None and not node.invitation and not self.keys.trusted)
+        return any(one.id == invitation and one.is_valid(now_ms) for one in self.invitations)
 
     def forget_node(self, node: Node) -> None:
         """Delete the record of a node, which must not have any tasks."""

@@ -34,37 +34,34 @@ For ``in/a.txt``, ``{.}`` is ``in/a``, ``{/}`` is ``a.txt``, ``{//}`` is ``in``,
 
 
 @lru_cache(64)
-def placeholders(names: tuple[str, ...], parts: bool = True) -> Mapping[str, tuple[str, str]]:
+def placeholders(names: tuple[str, ...]) -> Mapping[str, tuple[str, str]]:
     """Return the placeholders for values with these names, each with its name and its key in ``PARTS``.
 
     Args:
         names: the names of the parameters of an array. Without a parameter that has no name, ``{}`` is the index.
-        parts: see ``TaskSpec.path_parts``.
     """
-    found = {f"{{{name}{part}}}": (name, part) for name in names or ("",) for part in PARTS if parts}
-    return found | {f"{{{name}}}": (name, "") for name in ("", *names)}
+    return {f"{{{name}{part}}}": (name, part) for name in names or ("",) for part in PARTS} | {"{}": ("", "")}
 
 
-def fill(text: str, index: int | None, values: Sequence[Value] = (), *, parts: bool = True) -> str:
+def fill(text: str, index: int | None, values: Sequence[Value] = ()) -> str:
     """Replace ``{lr}`` by the value with the name ``lr``, and ``{}`` by the value without a name.
 
-    If there is no value without a name, ``{}`` is replaced by the array index. All other text stays as it is, also
-    braces in the values.
+    If there is no value without a name, ``{}`` is replaced by the array index. ``{.}``, ``{lr.}`` and the other
+    ``PARTS`` are replaced, too. All other text stays as it is, also ``${lr}`` and braces in the values.
 
     Args:
         index: the array index; None if the task is not part of an array. Then nothing is replaced.
-        parts: also replace ``{.}``, ``{lr.}`` and the other ``PARTS``, and leave ``${lr}`` as it is.
     """
     if index is None or "{" not in text:
         return text
     texts = {"": str(index)} | {value.name: value.text for value in values}
-    known = placeholders(tuple([value.name for value in values]), parts)
+    known = placeholders(tuple([value.name for value in values]))
 
     def value_of(found: re.Match[str]) -> str:
         name, part = known[found[0]]
         return PARTS[part](texts[name])
 
-    return any_of(tuple(known), parts).sub(value_of, text)
+    return any_of(tuple(known)).sub(value_of, text)
 
 
 def has_placeholder(text: str, array: ArraySpec) -> bool:
@@ -73,21 +70,21 @@ def has_placeholder(text: str, array: ArraySpec) -> bool:
 
 
 @lru_cache(64)
-def any_of(texts: tuple[str, ...], parts: bool = True) -> re.Pattern[str]:
-    """Return the pattern that finds these placeholders. With `parts`, it leaves ``${lr}`` to the shell."""
-    return re.compile((r"(?!(?<=\$)\{\w)(?:%s)" if parts else "%s") % "|".join(map(re.escape, texts)))
+def any_of(texts: tuple[str, ...]) -> re.Pattern[str]:
+    """Return the pattern that finds these placeholders. It leaves ``${lr}`` to the shell."""
+    return re.compile(r"(?!(?<=\$)\{\w)(?:" + "|".join(map(re.escape, texts)) + ")")
 
 
 def fill_all(texts: tuple[str, ...], task: Task) -> tuple[str, ...]:
     """Return texts of the task's spec with its array index or its values."""
     if task.array_index is None:
         return texts
-    return tuple([fill(text, task.array_index, task.values, parts=task.spec.path_parts) for text in texts])
+    return tuple([fill(text, task.array_index, task.values) for text in texts])
 
 
 def fill_one(text: str, task: Task) -> str:
     """Do the same as ``fill_all`` for one text."""
-    return fill(text, task.array_index, task.values, parts=task.spec.path_parts)
+    return fill(text, task.array_index, task.values)
 
 
 def task_args(task: Task) -> tuple[str, ...]:

@@ -38,7 +38,7 @@ class InvitationCalls(MemberService):
     @on_leader()
     async def Uninvite(self, request: pb.UninviteRequest, context: Context) -> pb.UninviteResponse:
         """Withdraw such a token; see admin.proto."""
-        command = Uninvite(request.name, proved_caller().user, request.now, with_attempts=True)
+        command = Uninvite(request.name, proved_caller().user, request.now)
         reply = await self._execute(command, context)
         assert isinstance(reply, Uninvited)
         return pb.UninviteResponse(workers={one.name: one.running for one in reply.workers})

@@ -412,7 +412,7 @@ class Submissions(MemberService):
         for index in map(array.index_at, {*created, array.size - 1}):
             await self._pause()
             values = array.values_at(index)
-            args = tuple([fill(arg, index, values, parts=spec.path_parts) for arg in spec.args])
+            args = tuple([fill(arg, index, values) for arg in spec.args])
             self._check(spec.kind, args, env)
 
     async def _check_one(self, spec: TaskSpec) -> None:

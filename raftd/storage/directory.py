@@ -48,7 +48,6 @@ from raftd.storage.identity import (
     Incarnation,
     check_condemned,
     check_identity,
-    check_version,
     find_inodes,
     is_copy,
     read_file,
@@ -154,7 +153,7 @@ def _opening_store(fs: FileSystem, path: str) -> Iterator[tuple[Lock, Identity]]
     """Lock a store, and yield the lock and its identity. The store stays locked unless the block raises an error."""
     try:
         check_initialised(fs, path)
-        check_version(fs, path)  # before the lock, which writes to the directory
+        read_identity(fs, path)  # refuses other formats before the lock writes to the directory
         with ExitStack() as unless_opened:
             lock = take_lock(fs, path)
             unless_opened.callback(lock.release)
@@ -301,7 +300,7 @@ class DataDirectory(OpenDirectory):
                 made, and the original must never be used again. The caller must then ask the other members whether the
                 original was started later, and call ``begin`` (see ``is_unconfirmed``).
 
-        Raises ``NotInitialised``, ``OldDirectory``, ``DataDirectoryLocked``, ``WrongIdentity``, ``Condemned``,
+        Raises ``NotInitialised``, ``DataDirectoryLocked``, ``WrongIdentity``, ``Condemned``,
         ``CopiedDirectory``, ``UnknownFormat``, ``DamagedLog``, ``LostEntries``, ``StorageFailed``.
         """
         fs = fs or RealFileSystem()
@@ -524,7 +523,7 @@ class WorkerDirectory(OpenDirectory):
             cluster_id: the cluster that the directory must belong to; None accepts every cluster.
             moved: as for ``DataDirectory.open``.
 
-        Raises ``NotInitialised``, ``OldDirectory``, ``DataDirectoryLocked``, ``WrongIdentity``, ``Condemned``,
+        Raises ``NotInitialised``, ``DataDirectoryLocked``, ``WrongIdentity``, ``Condemned``,
         ``CopiedDirectory``, ``UnknownFormat``, ``DamagedLog``, ``StorageFailed``.
         """
         fs = RealFileSystem()

@@ -20,7 +20,7 @@ from raftd.base.filesystem import FileSystem, Inode
 from raftd.base.formats import BASE_FORMAT, check_format
 from raftd.base.reading import MAX_BYTES, decode
 from raftd.errors import WrongIdentity
-from raftd.storage.refusals import Condemned, CopiedDirectory, DamagedLog, OldDirectory
+from raftd.storage.refusals import Condemned, CopiedDirectory, DamagedLog
 
 IDENTITY_FILE = "identity.json"
 INCARNATION_FILE = "incarnation.json"
@@ -79,16 +79,6 @@ def read_identity(fs: FileSystem, directory: str) -> Identity:
         )
     except (KeyError, TypeError, ValueError) as error:
         raise DamagedLog(path, 0, f"invalid identity fields: {error}") from error
-
-
-def check_version(fs: FileSystem, directory: str) -> None:
-    """Refuse a directory of version 0.2.0 or older. Change nothing, so that this version can still be started in it.
-
-    Raises ``OldDirectory``, ``DamagedLog``, ``UnknownFormat``; ``OSError``.
-    """
-    path = f"{directory}/{IDENTITY_FILE}"
-    if fs.exists(path) and int((fields := unseal(path, read_file(fs, path)))["format"]) < BASE_FORMAT:
-        raise OldDirectory(directory, str(fields.get("version", "0.1.0")))
 
 
 @dataclass(frozen=True, slots=True)

@@ -10,7 +10,6 @@ storage.
     ├── AlreadyInitialised      there is a store here, or something else that must not be overwritten
     ├── DataDirectoryLocked     another process uses the directory; carries the id of that process
     ├── NoFileLocks             the disk of the directory has no file locks
-    ├── OldDirectory            version 0.2.0 or older has created the directory; only ``raftd recover`` reads it
     ├── Condemned               this store must never start again, for example because two copies of it have run
     ├── CopiedDirectory         this is a copy of the directory that the store was last started in
     ├── LostStore               the directory is empty, but a store of this node was started before
@@ -26,7 +25,6 @@ from __future__ import annotations
 
 import errno
 
-from raftd import __version__
 from raftd.errors import REPLACE_STORE, StorageError
 
 START_MOVED = "start it with --moved"
@@ -80,22 +78,6 @@ class NoFileLocks(StorageError):
         super().__init__(
             f"{path} is on a disk without file locks ({found})",
             try_="choose a directory on a local disk with --data-dir",
-        )
-
-
-class OldDirectory(StorageError):
-    """Version 0.2.0 or older has created the directory. Nodes of its cluster cannot talk to nodes of this version."""
-
-    code = "old_directory"
-
-    def __init__(self, path: str, version: str) -> None:
-        super().__init__(
-            f"{path} was created by raftd {version}, which is too old for raftd {__version__}",
-            try_="stop all nodes, and copy the data directories of all members to one machine. There: raftd recover "
-            "DIR... --into old.backup; raftctl cluster prepare NAME HOST:PORT... --from old.backup. On each machine, "
-            "with old.backup and a new data directory: raftd run --join-file HOST.join. Then: raftctl --join-file "
-            "HOST.join node uncordon --all. Workers need a new directory, too, and a new file: "
-            "raftctl cluster invite NAME --role worker",
         )
 
 

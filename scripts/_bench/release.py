@@ -10,9 +10,8 @@ import tempfile
 from pathlib import Path
 
 from scripts._bench import peers, report
-from tests.old_versions import VERSION_0_2_0
 
-RELEASE = VERSION_0_2_0
+RELEASE = "d408e5131270a0fef8161b89993941b2b04ab981"  # version 0.2.0
 ROUNDS = 5
 TOLERANCE = 0.8
 """A figure may fall to this share of the expected speed."""

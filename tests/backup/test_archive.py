@@ -8,6 +8,7 @@ from pathlib import Path
 
 import pytest
 
+from raftd import __version__
 from raftd.backup.archive import (
     About,
     check_backup,
@@ -16,6 +17,7 @@ from raftd.backup.archive import (
     encode_end,
     encode_member,
 )
+from raftd.base.formats import BASE_FORMAT, FORMAT
 from raftd.blobs.ref import ref_of
 from raftd.codec.snapshot import encode_snapshot
 from raftd.errors import StorageError, UnknownFormat
@@ -74,11 +76,12 @@ def test_a_changed_byte_is_found_anywhere(tmp_path: Path) -> None:
         check_backup(path)
 
 
-def test_a_backup_of_a_newer_version_names_both_versions(tmp_path: Path) -> None:
+@pytest.mark.parametrize("number", [BASE_FORMAT - 1, FORMAT + 1])
+def test_a_backup_of_another_format_names_both_versions(number: int, tmp_path: Path) -> None:
     path = tmp_path / "a.backup"
-    about = {"format": 2, "version": "0.9.0", "something": "new"}
+    about = {"format": number, "version": "0.9.0", "something": "new"}
     path.write_bytes(content(encode_member("about.json", json.dumps(about).encode())))
-    with pytest.raises(UnknownFormat, match=r"has format 2 and was made by version 0\.9\.0; .* format 1"):
+    with pytest.raises(UnknownFormat, match=rf"raftd 0\.9\.0.* raftd {__version__}"):
         check_backup(path)
 
 

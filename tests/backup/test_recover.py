@@ -32,7 +32,6 @@ from raftd.scheduler.commands import (
     MembershipChangeKind,
     RecordBlob,
 )
-from raftd.scheduler.file_names import SURROUNDINGS_VARIABLE
 from raftd.scheduler.machine import StateMachine
 from raftd.scheduler.model import TaskSpec
 from raftd.storage.directory import DataDirectory
@@ -46,8 +45,6 @@ SEGMENT_BYTES = 16 * 1024
 DATE_MS = 1_800_000_000_000
 SMALL, LARGE = b"small", b"large" * SMALL_BYTES
 SUBMITTED = 8
-OLD_ENVIRONMENT = b"PASSWORD=tiger"
-OLD_FILE = f"surroundings/{ref_of(OLD_ENVIRONMENT).digest}"
 
 
 class Cluster:
@@ -56,8 +53,7 @@ class Cluster:
     def __init__(self, path: Path, cluster_id: str = "c1", members: tuple[str, ...] = MEMBERS) -> None:
         self.path = path
         self.stores = [path / name / "data" for name in ("n1", "n2", "n3")[: len(members)]]
-        env = ((SURROUNDINGS_VARIABLE, f"/moved/{OLD_FILE}"),)
-        payloads = [TaskSpec("python", payload_ref=ref_of(data), env=env) for data in (SMALL, LARGE)]
+        payloads = [TaskSpec("python", payload_ref=ref_of(data)) for data in (SMALL, LARGE)]
         specs = [*payloads, *(TaskSpec("noop", args=(f"<{number}>",)) for number in range(SUBMITTED - 2))]
         commands: list[Command] = [registration("n1", kinds=("noop", "python"))]
         commands += [RecordBlob(ref_of(data), ("n1", "n2")) for data in (SMALL, LARGE)]
@@ -174,15 +170,6 @@ def test_one_disk_of_three_is_enough(cluster: Cluster) -> None:
     assert (backup, backup.blob_count, backup.missing_count) == (found.backup, 2, 0)
     assert f"All entries up to {last} are here" in found.text()
     assert "Never start n2, n3 again" in found.text()
-
-
-def test_an_environment_that_version_0_2_has_kept_in_a_file_becomes_a_blob(cluster: Cluster) -> None:
-    file = cluster.path / OLD_FILE
-    file.parent.mkdir()
-    file.write_bytes(OLD_ENVIRONMENT)
-    backup = cluster.recover(1).backup
-    assert backup is not None
-    assert (backup.blob_count, backup.missing_count) == (3, 0)
 
 
 def test_another_file_is_not_replaced(cluster: Cluster) -> None:

@@ -8,23 +8,18 @@ from pathlib import Path
 import pytest
 
 from raftd.app import founding
-from raftd.backup.archive import Restoration, checksum_of, encode_about, encode_end, encode_member
+from raftd.backup.archive import Restoration, checksum_of
 from raftd.blobs.packs import SMALL_BYTES
-from raftd.blobs.ref import ContentMismatch, ref_of
+from raftd.blobs.ref import ContentMismatch
 from raftd.codec.snapshot import encode_snapshot
 from raftd.errors import ConfigError, StorageError
 from raftd.node.snapshotting import InitialState, load_initial_state
-from raftd.scheduler.file_names import NOT_IN_BACKUP, SURROUNDINGS, SURROUNDINGS_VARIABLE
-from raftd.scheduler.model import ArraySpec, TaskSpec, TaskState
+from raftd.scheduler.model import TaskState
 from raftd.storage.directory import BLOBS_DIRECTORY, DataDirectory
 from raftd.storage.refusals import NotInitialised
-from raftd.tasks.surroundings import Surroundings, encode
-from tests.backup.test_archive import ABOUT
 from tests.backups import Source
 from tests.blobs.fakes import local_blobs
 from tests.kills import in_new_process, kill_before_each_change
-from tests.scheduler.world import World, submission
-from tests.tasks.surroundings import decoded
 
 SEGMENT_BYTES = 256 * 1024
 MEMBERS = ("n1=b1@127.0.0.1:7001", "n2=b2@127.0.0.1:7002")
@@ -87,41 +82,6 @@ def test_all_members_begin_with_the_same_state_and_have_all_blobs(backup: Path) 
 
     for data in directories:
         assert blobs_in(data, first) == sorted(BLOBS)
-
-
-def test_environments_in_files_of_version_0_2_become_the_same_encrypted_blobs_on_all_members(
-    tmp_path: Path,
-) -> None:
-    content = encode(Surroundings(env={b"PASSWORD": b"tiger"}, further_env=({}, {b"SEED": b"7"})))
-    name, world = ref_of(content).digest, World(["n1"])
-    for request_id, value, array in (
-        ("array", name, ArraySpec(0, 1)),
-        ("second of its file", f"{name}:1", None),
-        ("without its file", "ab" * 32, None),
-    ):
-        spec = TaskSpec("noop", env=((SURROUNDINGS_VARIABLE, f"/old/surroundings/{value}"),))
-        world.accept(submission(request_id, spec, array))
-    members = (
-        encode_about(ABOUT)
-        + encode_member("state/0", b"".join(encode_snapshot(world.state.freeze())))
-        + encode_member(f"surroundings/{name}", content)
-    )
-    backup = tmp_path / "old.backup"
-    backup.write_bytes(members + encode_end(ref_of(members).digest))
-
-    data = found(backup, "n1")
-    first, second = start(data), start(found(backup, "n2"))
-    assert b"".join(encode_snapshot(first.state.freeze())) == b"".join(encode_snapshot(second.state.freeze()))
-    [blob] = blobs_in(data, first)
-    assert b"tiger" not in blob
-    *kept, lost = (task.spec for task in first.state.tasks.values())
-    assert {spec.files for spec in kept} == {((SURROUNDINGS, ref_of(blob).digest),)}
-    assert [decoded(spec.env[0][1], blob).env for spec in kept] == [
-        {b"PASSWORD": b"tiger"},
-        {b"PASSWORD": b"tiger"},
-        {b"PASSWORD": b"tiger", b"SEED": b"7"},
-    ]
-    assert lost.env == ((SURROUNDINGS_VARIABLE, NOT_IN_BACKUP),)
 
 
 def test_the_epoch_is_higher_than_in_the_backup_even_if_the_clock_is_wrong(backup: Path) -> None:

@@ -9,9 +9,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from raftd import __version__
-from raftd.base.formats import FORMAT, release_number
+from raftd.base.formats import BASE_FORMAT, FORMAT, release_number
 from raftd.codec.entries import (
-    GENESIS_FORMAT,
     decode_batch,
     decode_conf_change,
     decode_genesis,
@@ -100,7 +99,7 @@ SPEC = TaskSpec(
 )
 AFTER = (Dependency(17), Dependency(2**64 - 1, job=True, condition=Condition.ANY))
 
-# The golden files contain these values. Do not change them; add new ones at the end.
+# The golden files of released formats contain these values. So add new ones at the end.
 COMMANDS: list[Command] = [
     RegisterNode(
         "n1", 2**64 - 1, 3, NodeRole.WORKER, 4, (("zone", "a"),), ("noop", "sleep"), "127.0.0.1:7001"
@@ -193,11 +192,12 @@ def golden(name: str, data: bytes) -> bytes:
     """
     file = GOLDEN / name
     if "UPDATE_GOLDEN" in os.environ and not file.exists():
+        GOLDEN.mkdir(exist_ok=True)
         file.write_bytes(data)
     return file.read_bytes() if file.exists() else data
 
 
-@pytest.mark.parametrize("number", range(2, FORMAT + 1))
+@pytest.mark.parametrize("number", range(BASE_FORMAT, FORMAT + 1))
 def test_entries_of_older_builds_are_readable(number: int) -> None:
     batch = decode_batch(golden(f"entry-{number}", encode_batch(Batch(HEADER, tuple(COMMANDS)))))
     assert (batch.header.cluster_time_ms, batch.header.format) == (HEADER.cluster_time_ms, number)
@@ -207,7 +207,7 @@ def test_entries_of_older_builds_are_readable(number: int) -> None:
 
 def test_the_first_entry_has_the_same_bytes_in_all_versions() -> None:
     """Each founding member writes it itself."""
-    assert golden(f"genesis-{GENESIS_FORMAT}", encode_genesis(GENESIS)) == encode_genesis(GENESIS)
+    assert golden(f"genesis-{BASE_FORMAT}", encode_genesis(GENESIS)) == encode_genesis(GENESIS)
 
 
 @pytest.mark.parametrize("command", COMMANDS, ids=lambda command: type(command).__name__)
@@ -261,8 +261,6 @@ PLAIN_HEADER = (5, 6, FORMAT, 100)
         (encode((PLAIN_HEADER, ((14, "n1", 99),))), "a command"),
         (b"\xff\xff\xff", "the data of this entry"),
         (b"", "the data of this entry"),
-        # Protobuf, as entries were written before the first release.
-        (bytes.fromhex("0a0908011002180120"), "the data of this entry"),
     ],
 )
 def test_an_invalid_entry_raises_an_error(data: bytes, why: str) -> None:
@@ -276,7 +274,7 @@ def test_the_genesis_has_the_same_encoding_on_every_node() -> None:
     assert encode_genesis(decode_genesis(encode_genesis(GENESIS))) == encode_genesis(GENESIS)
 
 
-@pytest.mark.parametrize("data", [b"", b"\xff", encode((FORMAT + 1, GENESIS)), encode((GENESIS_FORMAT, 5))])
+@pytest.mark.parametrize("data", [b"", b"\xff", encode((FORMAT + 1, GENESIS)), encode((BASE_FORMAT, 5))])
 def test_a_genesis_of_a_later_version_raises_an_error(data: bytes) -> None:
     with pytest.raises(UnknownFormat):
         decode_genesis(data)

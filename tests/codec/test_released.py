@@ -8,109 +8,56 @@ import re
 from enum import IntEnum
 
 import pytest
-from hypothesis import example, given
-from msgspec import NODEFAULT, inspect
+from hypothesis import given
 
 from raftd import __version__
-from raftd.base.formats import FIRST_FORMAT, FORMAT
+from raftd.base.formats import BASE_FORMAT, FORMAT
 from raftd.codec.entries import encode_batch
 from raftd.codec.released import DIRECTORY, newer_parts
-from raftd.codec.snapshot import Slice
-from raftd.raft.types import Entry
-from raftd.scheduler.commands import Batch, Cancel, Header, MembershipChange, SetSettings, UseFormat
+from raftd.scheduler.commands import Batch, Cancel, Header, SetSettings, UseFormat
 from raftd.scheduler.machine import StateMachine
-from raftd.scheduler.members import Genesis
-from raftd.scheduler.model import RequestRecord, Task
 from raftd.scheduler.state import State
 from raftd.scheduler.tables import as_task
+from tests.codec.formats import describe, previous_format
 from tests.scheduler.histories import SMALL, Historian, lengths, play, seeds
 from tests.scheduler.world import GENESIS
 
-ROOTS = (Batch, Genesis, MembershipChange, Slice, Task, RequestRecord, Entry)
-"""Everything that nodes store as records. What they send to each other is in ``protos/``."""
+OLD = FORMAT - 1
 
 
-def describe() -> dict[str, list[str]]:
-    """Return all records with their fields, and all enums with their values, as in ``formats/N.json``."""
-    found: dict[str, list[str]] = {}
-    waiting = list(inspect.multi_type_info(ROOTS))
-    while waiting:
-        one = waiting.pop()
-        if isinstance(one, inspect.EnumType):
-            found[one.cls.__name__] = [f"{value.name} {value.value}" for value in one.cls]
-        elif isinstance(one, inspect.StructType) and one.cls.__name__ not in found:
-            found[one.cls.__name__] = []
-            if one.tag is not None:
-                found[f"tag of {one.cls.__name__}"] = [str(one.tag)]
-            for field in one.fields:
-                # The defaults in the header are the format and the version themselves.
-                has_default = field.default is not NODEFAULT and one.cls.__name__ != "Header"
-                default = f" = {field.default!r}" if has_default else ""
-                found[one.cls.__name__].append(f"{field.name} {name_of(field.type)}{default}")
-        waiting += parts_of(one)
-    return dict(sorted(found.items()))
-
-
-def parts_of(one: inspect.Type) -> list[inspect.Type]:
-    match one:
-        case inspect.StructType():
-            return [field.type for field in one.fields]
-        case inspect.UnionType():
-            return list(one.types)
-        case inspect.TupleType():
-            return list(one.item_types)
-        case inspect.VarTupleType():
-            return [one.item_type]
-        case inspect.DictType():
-            return [one.key_type, one.value_type]
-        case inspect.Metadata():
-            return [one.type]
-    return []
-
-
-def name_of(one: inspect.Type) -> str:
-    match one:
-        case inspect.StructType() | inspect.EnumType():
-            return str(one.cls.__name__)
-        case inspect.Metadata():
-            return name_of(one.type)
-        case inspect.UnionType():
-            return " | ".join(map(name_of, one.types))
-    inner = ", ".join(map(name_of, parts_of(one)))
-    return type(one).__name__.removesuffix("Type").lower() + (f"[{inner}]" if inner else "")
-
-
+@previous_format()
 def test_what_is_newer_than_a_format_is_found() -> None:
     class Condition(IntEnum):
         OK = 1
         LATER = 9
 
-    assert list(newer_parts((Cancel(1), Condition.OK), 3)) == []
-    later = (UseFormat(4), Cancel(1, by="ada"), Condition.LATER)
-    assert list(newer_parts(later, 3)) == ["UseFormat", "Cancel.by", "Condition.LATER"]
+    assert list(newer_parts((Cancel(1), Condition.OK), OLD)) == []
+    later = (UseFormat(FORMAT), Cancel(1, by="ada"), Condition.LATER)
+    assert list(newer_parts(later, OLD)) == ["UseFormat", "Cancel.by", "Condition.LATER"]
 
 
+@previous_format()
 def test_new_settings_are_found(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("raftd.codec.released._NAMES", ("max_queue", "later"))
     changes = SetSettings((("max_queue", 5), ("later", 1), ("of no version", 1)))
-    assert list(newer_parts(changes, 3)) == ["the setting later"]
+    assert list(newer_parts(changes, OLD)) == ["the setting later"]
 
 
+@previous_format()
 def test_commands_that_old_nodes_do_not_know_are_not_written() -> None:
-    header = Header(1, 1, format=3)
+    header = Header(1, 1, format=OLD)
     assert encode_batch(Batch(header, (Cancel(1),)))
-    with pytest.raises(ValueError, match="UseFormat is newer than format 3"):
-        encode_batch(Batch(header, (Cancel(1), UseFormat(4))))
+    with pytest.raises(ValueError, match=f"UseFormat is newer than format {OLD}"):
+        encode_batch(Batch(header, (Cancel(1), UseFormat(FORMAT))))
 
 
 @given(seeds, lengths)
-@example(420_418_011_193, 34)
 def test_the_state_contains_nothing_that_old_nodes_do_not_know(seed: int, length: int) -> None:
     """A node with an old version would lose it, and then have another state than the others.
 
     If this fails, a new rule must begin with a new format: look at ``State.format``.
     """
-    for number in range(FIRST_FORMAT, FORMAT):
+    for number in range(BASE_FORMAT, FORMAT):
         machine, historian = StateMachine(State(SMALL)), Historian(seed)
         machine.apply_genesis(1, GENESIS)
         machine.state.format = number
@@ -162,10 +109,11 @@ def test_changes_of_released_fields_are_found() -> None:
         assert changes(before, before | broken)
 
 
-@pytest.mark.parametrize("number", range(3, FORMAT + 1))
+@pytest.mark.parametrize("number", range(BASE_FORMAT, FORMAT + 1))
 def test_later_versions_still_read_every_released_format(number: int) -> None:
     file = DIRECTORY / f"{number}.json"
     if "UPDATE_GOLDEN" in os.environ and not file.exists():
+        DIRECTORY.mkdir(exist_ok=True)
         file.write_text(json.dumps(describe(), indent=1) + "\n", encoding="utf-8")
     if number == FORMAT and not file.exists():
         assert "dev" in __version__, "before a release: UPDATE_GOLDEN=1 scripts/test tests/codec"

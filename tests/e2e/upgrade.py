@@ -14,9 +14,8 @@ from pathlib import Path
 
 import pytest
 
-from tests.e2e.conftest import COMMAND_TIMEOUT_S, ROOT, Cluster, ClusterFactory, shell
-from tests.old_versions import VERSION_0_2_0, source_of
-from tests.support import wait_until
+from tests.e2e.conftest import COMMAND_TIMEOUT_S, ROOT, Cluster, ClusterFactory
+from tests.old_versions import source_of
 
 pytestmark = pytest.mark.timeout(900)
 
@@ -156,42 +155,3 @@ def test_nodes_are_upgraded_one_after_the_other_while_the_cluster_works(
             new.run("node", "start", "n1")
     assert made.tasks("--state", "failed") == []
     assert made.tasks("--state", "cancelled") == []
-
-
-@pytest.mark.parametrize("stops_first", [True, False], ids=["stop", "recover --force"])
-def test_a_running_cluster_of_0_2_0_becomes_a_new_one_with_its_tasks(
-    cluster: ClusterFactory, tmp_path: Path, stops_first: bool
-) -> None:
-    made = cluster(0)
-    old = Installed(made, source_of(VERSION_0_2_0, tmp_path / "old"))
-    large = "0123456789" * 100_000
-    (made.home / "large.txt").write_text(large)
-    (made.home / "here.txt").write_text("here")
-    old.run("cluster", "up", "-n", "3", "--workers", "1")
-    old.run("submit", "--wait", "--in", "large.txt", "--out", "copy.txt", *shell("cp large.txt copy.txt"))
-    old.run("submit", *shell("until [ -e go ]; do sleep 0.1; done"))
-    wait_until(lambda: json.loads(old.run("status", "-o", "json"))["executing"], 30, "t2 runs")
-    old.run("submit", "--after", "t2", *shell('echo "$NO_COLOR $(cat here.txt)"'))
-    old.run("submit", "--after", "t2", "--in", "t1:copy.txt", *shell("wc -c < copy.txt"))
-
-    assert "raftctl cluster recover" in made.run("status", code=1).stderr
-    if stops_first:
-        assert made.json("cluster", "stop")["stopped"] == ["n1", "n2", "n3", "w1"]
-    made.run("cluster", "recover", "--force", "--into", "old.backup")
-    assert made.processes() == ()
-    old.run("cluster", "start")  # there is a way back
-    made.run("cluster", "down")
-    assert made.processes() == ()
-
-    made.run("cluster", "up", "-n", "3", "--from", "old.backup")
-    (made.home / "go").touch()
-    made.run("node", "uncordon", "--all")
-    made.run("task", "wait", "t2", "t3", "t4")
-    assert made.run("logs", "t3").stdout == "1 here\n"
-    assert int(made.run("logs", "t4").stdout) == len(large)
-    made.run("task", "result", "t1", "--into", "results")
-    assert (made.home / "results" / "copy.txt").read_text() == large
-
-    made.run("cluster", "stop")
-    refused = old.start("-m", "raftd", "run", "--insecure", "--data-dir", str(made.directory / "n1" / "data"))
-    assert "this is raftd 0.2.0" in refused.communicate(timeout=COMMAND_TIMEOUT_S)[1]

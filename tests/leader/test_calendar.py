@@ -199,7 +199,7 @@ def test_a_restored_schedule_waits_for_an_uncordoned_node_and_can_still_be_withd
     world.set_eligibility("n1", Eligibility.READY)
     world.tick(NOON + HOUR)
     assert (world.dates, world.merged) == ([NOON + HOUR], 59)
-    world.apply(Invite("anna", "submitter", b"\1" * 32), Uninvite("anna", with_attempts=True))
+    world.apply(Invite("anna", "submitter", b"\1" * 32), Uninvite("anna"))
     assert world.task(1).state is TaskState.CANCELLED
 
 

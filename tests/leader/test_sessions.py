@@ -55,6 +55,7 @@ from raftd.scheduler.model import (
     Usage,
 )
 from raftd.scheduler.replies import Accepted
+from tests.codec.formats import previous_format
 from tests.node.cluster import Cluster, Member
 from tests.node.executors import FakeExecutor
 from tests.node.test_node import a_submit, run
@@ -543,6 +544,7 @@ def test_the_log_records_a_lack_of_memory_before_the_node_is_lost() -> None:
 # --- versions -----------------------------------------------------------------------------------------------------
 
 
+@previous_format()
 def test_the_cluster_uses_a_new_format_when_all_members_know_it() -> None:
     async def scenario() -> None:
         async with Cluster(3) as cluster:
@@ -581,6 +583,7 @@ def test_the_cluster_uses_a_new_format_when_all_members_know_it() -> None:
     run(scenario())
 
 
+@previous_format()
 def test_a_new_format_waits_for_workers_that_are_not_connected_at_the_moment() -> None:
     async def scenario() -> None:
         async with Cluster(1) as cluster:

@@ -30,6 +30,7 @@ from raftd.backup.archive import encode_about, encode_header, encode_member
 from raftd.backup.restore import check_restorable
 from raftd.base import config
 from raftd.base.filesystem import RealFileSystem
+from raftd.base.formats import BASE_FORMAT
 from raftd.codec.snapshot import encode_snapshot
 from raftd.errors import ConfigError, RaftdError, StorageError
 from raftd.security import join_file
@@ -147,7 +148,7 @@ def readers(cluster: Cluster) -> dict[str, Reader]:
         ClusterDirectory("c"),
         b'slots = 2\ndata_dir = "/d"\nallow = ["shell"]\n',
     )
-    about = json.dumps({"format": 1, **msgspec.to_builtins(ABOUT)}).encode()
+    about = json.dumps({"format": BASE_FORMAT, **msgspec.to_builtins(ABOUT)}).encode()
     first = {"id": 1, "kind": "sleep", "args": ["1"], "retries": 1, "delay": "1s"}
     graph = json.dumps({"tasks": [first, {"kind": "noop", "after": [1]}]}).encode()
     cuts = b'[["n1", "n2"]]'

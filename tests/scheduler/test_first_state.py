@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from raftd.base.formats import FIRST_FORMAT, FORMAT
+from raftd.base.formats import FORMAT
 from raftd.codec.snapshot import decode_snapshot, encode_snapshot
 from raftd.scheduler.blob_records import is_not_in_backup
 from raftd.scheduler.commands import Invite, NameBlob, RecordBlob, SetSettings
@@ -18,6 +18,7 @@ from raftd.scheduler.model import (
     TaskState,
 )
 from raftd.scheduler.replies import Refused
+from tests.codec.formats import previous_format
 from tests.scheduler.world import World, submission
 
 NEW = Genesis(0xC2, 7, (Member("n1", 1, "h:1"), Member("n2", 2, "h:2")))
@@ -111,9 +112,10 @@ def test_a_blob_that_is_not_in_the_backup_can_be_stored_again() -> None:
     assert not is_not_in_backup(world.state, lost.digest)
 
 
+@previous_format()
 def test_a_restored_cluster_uses_the_newest_format() -> None:
     world = World(["n1"])
-    world.state.format = FIRST_FORMAT
+    world.state.format = FORMAT - 1
     assert restore(world).state.format == FORMAT, "an older version would make another state of the backup"
 
 
@@ -129,5 +131,3 @@ def test_new_tasks_cannot_get_files_that_were_left_out_of_the_backup() -> None:
     reply = world.do(later)
     assert isinstance(reply, Refused)
     assert f"raftctl task retry t{task_id}" in reply.message
-    world.state.format = FIRST_FORMAT
-    world.accept(later)  # it was accepted in this format, so `recover` must accept it, too

@@ -122,13 +122,6 @@ def test_a_worker_of_a_withdrawn_invitation_only_finishes_its_tasks() -> None:
     assert world.state.nodes["w7"].is_ready
 
 
-def test_a_worker_that_is_older_than_invitations_cannot_use_a_withdrawn_one() -> None:
-    world = farm()
-    world.do(replace(worker("w8"), invitation=""))
-    world.do(Uninvite("farm"))
-    assert world.refused(worker("w8", 2)) == "store_removed"
-
-
 @pytest.mark.parametrize(
     "commands",
     [

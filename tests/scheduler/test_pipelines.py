@@ -407,14 +407,6 @@ def test_cancelled_tasks_have_a_limit_of_their_own_and_never_fill_the_queue(
     assert "a retry of its own" in world.task(last).reason
 
 
-def test_old_formats_erase_dependencies_and_bring_nothing_back(world: Pipeline) -> None:
-    world.state.format = 4
-    later = world.add(Dependency(world.add()))
-    world.fail(1)
-    assert (world.retry(1), world.task(1).replaced_by) == (Accepted(3, 1), None)
-    assert world.task(world.retry(later).first_task_id).after == ()
-
-
 @pytest.mark.parametrize("seed", range(6 * EFFORT))
 def test_with_random_failures_and_retries_each_step_succeeds_once_and_in_order(seed: int) -> None:
     random, world = Random(seed), Pipeline()

@@ -47,5 +47,3 @@ def test_the_state_machine_refuses_wrong_needs(needs: Needs) -> None:
 def test_the_state_machine_refuses_wrong_labels(label: tuple[str, str]) -> None:
     world = World(["n1"])
     assert isinstance(world.do(SetLabels("n1", (label,))), Refused)
-    world.state.format = 4  # the log of an older version must give the same state as it did there
-    assert not isinstance(world.do(SetLabels("n1", (label,))), Refused)

@@ -9,7 +9,7 @@ from msgspec.structs import replace
 
 from raftd.scheduler.model import ArraySpec, TaskSpec, Value
 from raftd.scheduler.queries import assignment
-from raftd.scheduler.values import MAX_TITLE_CHARS, fill, task_args, task_title
+from raftd.scheduler.values import MAX_TITLE_CHARS, PARTS, fill, task_args, task_title
 from tests.scheduler.world import World, job_resubmission, resubmission, submission
 
 NAMES = st.text("ab{}$.*\\", max_size=3)
@@ -56,25 +56,15 @@ def test_the_parts_of_a_value_are_those_of_gnu_parallel(value: str, parts: str) 
     assert fill("{f.}|{f/}|{f//}|{f/.}", 0, [Value("f", value)]) == parts
 
 
-def test_parts_stay_text_in_a_task_of_an_older_version() -> None:
-    for path_parts, args in ((False, ("a.txt", "{.}")), (True, ("a.txt", "a"))):
-        world = tasks_of(ArraySpec.each(["a.txt"]), TaskSpec("noop", ("{}", "{.}"), path_parts=path_parts))
-        assert task_args(world.task(1)) == args
-
-
-def test_a_variable_of_the_shell_is_replaced_in_a_task_of_an_older_version() -> None:
-    assert fill("${n}", 0, [Value("n", "7")], parts=False) == "$7"
-
-
-def test_braces_without_a_name_become_the_index_if_all_values_have_names() -> None:
-    assert fill("{lr}-{}", 3, (Value("lr", "0.1"),)) == "0.1-3"
+def test_a_variable_of_the_shell_is_not_replaced() -> None:
+    assert fill("{n} ${n}", 0, [Value("n", "7")]) == "7 ${n}"
 
 
 @given(st.text("ab{}$.*\\ "), st.dictionaries(NAMES, st.text(max_size=5)))
 def test_text_without_the_names_never_changes(text: str, values: dict[str, str]) -> None:
     wanted = tuple(Value(name, value) for name, value in values.items())
-    if not any(f"{{{name}}}" in text for name in {"", *values}):
-        assert fill(text, 1, wanted, parts=False) == text
+    if not any(f"{{{name}{part}}}" in text for name in {"", *values} for part in PARTS):
+        assert fill(text, 1, wanted) == text
 
 
 @given(st.lists(st.lists(st.text(max_size=3), min_size=1, max_size=4), min_size=1, max_size=3))

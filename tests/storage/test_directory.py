@@ -271,15 +271,10 @@ def test_a_file_system_that_computes_inodes_from_paths_has_no_copies() -> None:
     assert open_it("/n1", disk).incarnation == 2
 
 
-def test_a_renamed_directory_or_one_of_an_older_version_is_not_a_copy(tmp_path: Path) -> None:
+def test_a_renamed_directory_is_not_a_copy(tmp_path: Path) -> None:
     init(tmp_path / "n1")
     open_it(tmp_path / "n1").close()
     open_it((tmp_path / "n1").rename(tmp_path / "n2")).close()
-    counter = tmp_path / "n2" / "incarnation.json"
-    fields: dict[str, object] = {"format": 1, "store_id": f"{STORE:016x}", "incarnation": 2}
-    fields["checksum"] = f"{crc32(json.dumps(fields, sort_keys=True).encode()):08x}"
-    counter.write_text(json.dumps(fields))
-    assert open_it(copied(tmp_path / "n2")).incarnation == 3
 
 
 @pytest.mark.parametrize("file", ["identity.json", "incarnation.json", "starts.json", "own-starts.json"])

@@ -22,7 +22,7 @@ def test_what_looks_like_a_placeholder_is_refused(text: str) -> None:
     ):
         with pytest.raises(InvalidRequest, match="would not be replaced"):
             submission_to_wire(submission)
-    assert not submission_to_wire(Submission("shell", ("echo", text, "{.}"))).path_parts, "it has no values"
+    assert submission_to_wire(Submission("shell", (text, "{.}"))).args[0] == text, "it has no values"
 
 
 @pytest.mark.parametrize(
@@ -38,15 +38,11 @@ def test_what_looks_like_a_placeholder_is_refused(text: str) -> None:
 )
 def test_other_text_in_braces_stays(text: str) -> None:
     message = submission_to_wire(Submission("shell", (text, "{}"), array=ARRAY))
-    assert (message.args[0], message.path_parts) == (text, False), "older clusters accept it, too"
-
-
-def test_older_clusters_must_not_replace_a_variable_of_the_shell() -> None:
-    assert submission_to_wire(Submission("shell", ("lr={lr}; echo ${lr}",), array=ARRAY)).path_parts
+    assert message.args[0] == text
 
 
 def test_a_part_needs_a_value() -> None:
     named = ArrayRange.each({"file": ["a.txt"]})
-    assert submission_to_wire(Submission("shell", ("{file.}",), array=named)).path_parts
+    assert submission_to_wire(Submission("shell", ("{file.}",), array=named)).args == ["{file.}"]
     with pytest.raises(InvalidRequest, match="would not be replaced"):
         submission_to_wire(Submission("shell", ("{file}", "{.}"), array=named))

@@ -69,9 +69,7 @@ def test_prepare_writes_which_backup_the_members_need(capsys: pytest.CaptureFixt
 def test_prepare_warns_about_tasks_that_need_the_machine_of_a_local_cluster(
     capsys: pytest.CaptureFixture[str],
 ) -> None:
-    Path("local.backup").write_bytes(
-        content(encode_about(ABOUT), STATE, encode_member("surroundings/ab", b"HOME=/"))
-    )
+    Path("local.backup").write_bytes(content(encode_about(ABOUT), STATE, encode_member("one-machine", b"")))
     assert run(["cluster", "prepare", "farm", *HOSTS, "--from", "local.backup"]) == ExitCode.OK
     assert "warning: tasks of a local cluster need" in capsys.readouterr().err
 

@@ -10,14 +10,12 @@ from msgspec.structs import replace
 
 from raftctl import Client, Submission
 from raftctl.discovery.endpoints import Endpoints
-from raftd.app.credentials import accept_invitation
 from raftd.base.formats import FORMAT
 from raftd.errors import RaftdError, StoreRemoved, Unauthenticated
 from raftd.pb import admin_pb2
 from raftd.pb import scheduler_pb2 as pb
 from raftd.pb.scheduler_pb2_grpc import SchedulerStub
 from raftd.scheduler.commands import ForgetNode, NodeLost
-from raftd.security import join_file
 from raftd.security.certificates import create_key, issue, private_key, public_key, store_id_of
 from raftd.security.encryption import Encryption, Owner
 from raftd.services import gate
@@ -148,24 +146,12 @@ def test_a_member_with_an_old_log_does_not_end_a_new_worker(cluster: Cluster) ->
     )
 
 
-def test_a_certificate_without_an_invitation_is_replaced_with_the_token(cluster: Cluster) -> None:
+def test_a_certificate_without_an_invitation_is_refused(cluster: Cluster) -> None:
     node = cluster.start_worker("w1")
-    cluster.lose("w1")
-    path, file = str(node.config.data_dir), join_file.read(node.config.join_file)
-    key, store_id, state = (
-        private_key(read_own(path)),
-        int(node.store_id, 16),
-        cluster.nodes["n1"].member.state,
-    )
+    key, store_id = private_key(read_own(str(node.config.data_dir))), int(node.store_id, 16)
     own = key + issue(signer_of(CLUSTER_ID), public_key(key), Owner(store_id), datetime.now(UTC))
-    (node.config.data_dir / "certificate.pem").write_bytes(own)
-    state.put_node(replace(state.nodes["w1"], invitation=""))
-    old = LocalNode(CLUSTER_ID, store_id, "w1", Encryption(TRUSTED, own))
-    assert "names no invitation" in answer(cluster, old, key)
-    expire(cluster)
-    cluster.run(accept_invitation(path, file))
-    cluster.start_node("w1")
-    assert state.nodes["w1"].invitation == state.invitations[0].id
+    worker = LocalNode(CLUSTER_ID, store_id, "w1", Encryption(TRUSTED, own))
+    assert "names no invitation" in answer(cluster, worker, key)
 
 
 def test_a_worker_cannot_have_the_name_that_commands_use_for_the_leader(cluster: Cluster) -> None:
