@@ -83,7 +83,7 @@ def has_share(directory: ClusterDirectory, name: str) -> bool:
 
 
 def _read(directory: ClusterDirectory) -> Shares | None:
-    """Return the shares; None if an earlier version has started the nodes, which then offer nothing."""
+    """Return the shares; None if no node has got one yet."""
     try:
         return decode(read_small(directory.shares_file), Shares)
     except FileNotFoundError:
@@ -97,7 +97,7 @@ def _whole(given: Mapping[str, str], directory: ClusterDirectory) -> Share:
     labels = capacity.with_offers(given)
     try:
         resources.check_labels(labels.items())
-    except InvalidRequest as error:  # earlier versions accepted any value
+    except InvalidRequest as error:
         raise InvalidRequest(
             f"{error.message} (in {directory.config_file}, the copy of --config)", error.try_
         ) from None

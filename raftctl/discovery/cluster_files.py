@@ -77,12 +77,10 @@ class OldCluster(CliError):
     """The cluster has `OLD_FORMAT`. This version can neither start its nodes nor talk to them."""
 
     def __init__(self, record: ClusterRecord) -> None:
-        name = record.name
         super().__init__(
-            f"cluster {name!r} was made by version 0.2.0 or older, and this version cannot use it",
-            f"stop it and move its tasks to a new cluster: raftctl cluster recover {name} --force --into "
-            f"{name}.backup && raftctl cluster up {name}-2 -n {len(record.members)} --from {name}.backup && "
-            f"raftctl -c {name}-2 node uncordon --all. Or delete it with its tasks: raftctl cluster down {name}",
+            f"cluster {record.name!r} was made by version 0.3.0, and this version cannot use it",
+            "finish its work with the old version. To stop it and delete it with its tasks: "
+            f"raftctl cluster down {record.name}",
         )
 
 
@@ -91,7 +89,7 @@ class NodeProcess(Record):
 
     Attributes:
         directory: the inode of the cluster's directory.
-        host: empty if version 0.2.0 has written the file.
+        host: empty if the process was found by its lock, which shows only those of this machine.
     """
 
     pid: Annotated[int, msgspec.Meta(gt=0, lt=1 << 31)]
@@ -265,12 +263,10 @@ class ClusterDirectory:
             found = decode(text, dict[str, Any])
             if found["format"] not in (OLD_FORMAT, FORMAT):
                 self._refuse(f"has format {found['format']!r:.20}, but this raftctl reads format {FORMAT}")
-            for node in found["nodes"]:
-                node.pop("leaving", None)  # earlier versions wrote this key
-            return decode(msgspec.json.encode(found), ClusterRecord, strict=False)
+            return decode(text, ClusterRecord, strict=False)
         except ValueError as error:
             self._refuse(f"cannot be read: {error}")
-        except (KeyError, TypeError, AttributeError, RecursionError):
+        except KeyError:
             self._refuse("cannot be read")
 
     def require(self, *, may_be_old: bool = False) -> ClusterRecord:

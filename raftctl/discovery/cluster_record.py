@@ -11,9 +11,9 @@ from raftctl.base.record import Record
 from raftctl.errors import CliError
 from raftd.errors import ExitCode
 
-FORMAT: Final = 3
-OLD_FORMAT: Final = 2
-"""The format of versions 0.1.0 and 0.2.0. Such a cluster can only be stopped, recovered and deleted."""
+FORMAT: Final = 4
+OLD_FORMAT: Final = 3
+"""The format of version 0.3.0. Such a cluster can only be listed, stopped and deleted."""
 HOST: Final = "127.0.0.1"
 
 DEFAULT_ALLOW: Final = ("python", "shell")
@@ -120,7 +120,7 @@ class ClusterRecord(Record, forbid_unknown_fields=True):
 
     @property
     def is_old(self) -> bool:
-        """Return whether version 0.2.0 or older has made the cluster (`OldCluster`)."""
+        """Return whether version 0.3.0 has made the cluster (`OldCluster`)."""
         return self.format == OLD_FORMAT
 
     @property

@@ -26,7 +26,7 @@ import typer
 from typer.core import TyperCommand, TyperOption
 
 from raftd import __version__
-from raftd.base.config import HOW_TO_JOIN, IN_JOIN_FILE, SETTINGS, load, replaced_by_join_file
+from raftd.base.config import HOW_TO_JOIN, SETTINGS, load
 from raftd.errors import (
     ConfigError,
     NameTaken,
@@ -190,12 +190,7 @@ def version() -> None:
 
 
 def _words(words: list[str]) -> list[str]:
-    """Insert ``run`` if the command is missing: ``raftd --join-file FILE``. Refuse what only 0.2.0 knows."""
-    if words[:1] == ["init"]:
-        raise replaced_by_join_file("`raftd init`")
-    for option in (word.partition("=")[0] for word in words if word.startswith("--")):
-        if option.removeprefix("--").replace("-", "_") in IN_JOIN_FILE:
-            raise replaced_by_join_file(option)
+    """Insert ``run`` if the command is missing: ``raftd --join-file FILE``."""
     return ["run", *words] if words and words[0].startswith("--") and words[0] != "--help" else words
 
 

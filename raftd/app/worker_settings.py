@@ -25,7 +25,7 @@ from raftd.base.filesystem import LockHeld, NoLocks, RealFileSystem, lock_file
 from raftd.errors import StorageError
 from raftd.slot.kernel import boottime_ms
 from raftd.slot.work_dirs import remove_tree
-from raftd.storage.directory import LOCK_FILE, NODES_FILE, take_lock
+from raftd.storage.directory import LOCK_FILE, take_lock
 
 log = logging.getLogger(__name__)
 
@@ -47,9 +47,8 @@ def for_start(config: Config) -> Iterator[Config]:
     """
     if config.any_port:
         config = replace(config, listen=_free_address(config.listen))
-    # Earlier versions gave workers a lasting directory by default. Such a worker keeps its name, cordon and labels.
-    if not config.temporary or os.path.exists(config.data_dir / NODES_FILE):
-        yield replace(config, temporary=False)
+    if not config.temporary:
+        yield config
         return
     with _temporary_directory() as directory:
         yield replace(config, data_dir=directory / "data")

@@ -285,25 +285,10 @@ SETTINGS = {
     if get_origin(field.type) is Annotated
 }
 
-REMOVED = frozenset({"fault_injection", "lease_reads"})
-"""Settings of earlier versions. They have no effect, but files that contain them must still load."""
-
-IN_JOIN_FILE = frozenset(
-    {"cluster_id", "insecure", "join", "member", "restore", "role", "store_id", "token_file"}
-)
-"""Settings and options of 0.2.0 that said who a node is. To ignore one could start another node than the user means."""
-
 HOW_TO_JOIN = (
     "raftd run --join-file FILE. To write the file, for a new cluster: raftctl cluster prepare NAME HOST:PORT...; "
-    "for a new member: raftctl node add NAME; for workers: raftctl cluster invite NAME --role worker. "
-    "To keep the tasks of a cluster of 0.2.0: "
-    "docs/operations.md#upgrade-from-020"
+    "for a new member: raftctl node add NAME; for workers: raftctl cluster invite NAME --role worker"
 )
-
-
-def replaced_by_join_file(what: str) -> ConfigError:
-    """Return the error for a command, an option or a setting that the join file has replaced."""
-    return ConfigError(f"{what} does not exist any more: the join file says who a node is", try_=HOW_TO_JOIN)
 
 
 def parse_hex_id(source: str, value: object) -> int:
@@ -418,12 +403,9 @@ def load(
         take(key, value, f"{key} in the join file")
     if file is not None:
         for key, value in _read_file(file).items():
-            if key in SETTINGS:
-                take(key, value, f"{file}: {key}")
-            elif key in IN_JOIN_FILE:
-                raise replaced_by_join_file(f"{file}: {key}")
-            elif key not in REMOVED:
+            if key not in SETTINGS:
                 raise ConfigError(f"{file}: unknown setting {key!r}", try_=_suggest(key))
+            take(key, value, f"{file}: {key}")
     for key in SETTINGS:
         variable = ENVIRONMENT_PREFIX + key.upper()
         if variable in environment:

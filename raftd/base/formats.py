@@ -1,7 +1,7 @@
 """The number of the format in which nodes store and exchange data. docs/internals/formats.md says how to change it.
 
-The log, snapshots, data directories and the ``Hello`` of each executor contain this number, together with the version
-of raftd that wrote it. So a version that does not know a format refuses it, and the error names both versions.
+The log, snapshots, data directories, backups, join files and the ``Hello`` of each executor contain this number. Most
+of them also name the version of raftd that wrote it, so that a refusal can name both versions.
 """
 
 from __future__ import annotations
@@ -11,7 +11,7 @@ from raftd.errors import UnknownFormat
 
 BASE_FORMAT = 6
 """The oldest format that this version can read. Every node that can take part in a cluster knows it, so new clusters,
-data directories and backups begin with it. It stays the same when ``FORMAT`` is raised."""
+data directories, backups and join files have it. It stays the same when ``FORMAT`` is raised."""
 
 FORMAT = 6
 """The newest format that this version can read. The cluster uses it as soon as all nodes can read it."""
@@ -46,9 +46,9 @@ def check_format(what: str, number: int, version: str) -> None:
         UnknownFormat: the data is too old or too new.
     """
     if number < BASE_FORMAT:
+        writer = f"raftd {version}" if version else "an earlier version"
         raise UnknownFormat(
-            f"{what} was written by raftd {version or '(unknown version)'}, which is too old for raftd {__version__}",
-            try_=FINISH_OLD_WORK,
+            f"{what} is from {writer}, and too old for raftd {__version__}", try_=FINISH_OLD_WORK
         )
     if number > FORMAT:
         raise UnknownFormat(

@@ -18,7 +18,7 @@ from collections.abc import Sequence
 from typing import TypeAlias
 
 from msgspec import to_builtins
-from msgspec.structs import astuple, replace
+from msgspec.structs import replace
 
 from raftd.scheduler.commands import GraphTask, Retry, Submit, SubmitGraph, Variant
 from raftd.scheduler.file_names import SURROUNDINGS, SURROUNDINGS_VARIABLE
@@ -87,19 +87,7 @@ def compared(spec: TaskSpec) -> TaskSpec:
 
 def request_digest(spec: TaskSpec, array: ArraySpec | None = None, after: Sequence[Dependency] = ()) -> bytes:
     """Return a digest of the content of a submission. It is the same on every node and in every version."""
-    listed = None if array is None else _listed(array)
-    return _digest("submit", compared(spec), listed, tuple(after))
-
-
-def _listed(array: ArraySpec) -> tuple[object, ...]:
-    # A client may repeat a request after an upgrade. So an array that uses no newer field must get the same digest as
-    # in the versions of raftd without these fields.
-    fields = astuple(array)
-    if array.partial or array.reused or any(one.zipped for one in array.parameters):
-        return fields
-    if array.parameters:
-        return *fields[:5], [(one.name, one.values) for one in array.parameters]
-    return fields[:5] if array.further_indexes or array.max_running else fields[:3]
+    return _digest("submit", compared(spec), array, tuple(after))
 
 
 def graph_digest(name: str, tasks: Sequence[GraphTask], max_failures: int) -> bytes:

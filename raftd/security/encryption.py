@@ -119,7 +119,7 @@ _NO_MEMBER = "is a worker, or another node than expected", "use the address of a
 _REFUSALS = (
     (
         "WRONG_VERSION_NUMBER",
-        "does not encrypt its connections: it is another program, or raftd 0.2.0",
+        "does not encrypt its connections: it is another program",
         "check the address, and which program listens there",
     ),
     ("certificate has expired", "has a certificate that has expired", _CLOCKS),

@@ -5,7 +5,7 @@ or for a person. ``raftctl cluster up`` writes those of a local cluster. A join 
 
     # Member m1 of cluster farm. This file contains secrets.
     # To use it: raftd run --join-file m1.join
-    join_file = 1
+    join_file = 6
     signing_checksum = "..."
     role = "member"
     name = "m1"
@@ -17,8 +17,8 @@ or for a person. ``raftctl cluster up`` writes those of a local cluster. A join 
     signing_certificates = '''...'''
     signing_key = '''...'''
 
-Only its owner may read it. ``join_file`` is the version of the format: raise it if older versions of raftd would
-misunderstand a file.
+Only its owner may read it. ``join_file`` is the format (``raftd.base.formats``). So a node of a version that cannot
+take part in the cluster refuses the file, before it creates a data directory or calls a member.
 """
 
 from __future__ import annotations
@@ -45,14 +45,14 @@ from raftd.base.config import (
     parse_member,
     split_reachable_address,
 )
+from raftd.base.formats import BASE_FORMAT, check_format
 from raftd.base.reading import decode, read_small
 from raftd.base.replacing import replacing
-from raftd.errors import ConfigError, UnknownFormat
+from raftd.errors import ConfigError
 
 if TYPE_CHECKING:
     from raftd.security.certificates import Signer
 
-FORMAT = 1
 FORMAT_KEY = "join_file"
 CHECKSUM_KEY = "signing_checksum"
 
@@ -322,7 +322,7 @@ def read(path: Path, *, verify: bool = False) -> JoinFile:
 
     Raises:
         ConfigError: the file cannot be read, is damaged or is not a join file, or other users can read it.
-        UnknownFormat: a newer version wrote the file.
+        UnknownFormat: the file is too old or too new for this version.
     """
     try:
         mode, data = path.stat().st_mode, read_small(path)
@@ -334,13 +334,9 @@ def read(path: Path, *, verify: bool = False) -> JoinFile:
         document = decode(data, dict[str, Any], toml=True)
     except ValueError as error:
         raise ConfigError(f"{path} is damaged, or is not a join file: {error}", try_=_COPY_AGAIN) from None
-    if FORMAT_KEY not in document:
+    if not isinstance(number := document.pop(FORMAT_KEY, None), int):
         raise ConfigError(f"{path} is not a join file", try_="raftctl cluster prepare writes join files")
-    if (found := document.pop(FORMAT_KEY)) != FORMAT:
-        raise UnknownFormat(
-            f"the join file {path} has format {found!r:.20}, and this version of raftd knows only format {FORMAT}",
-            try_="install the version of raftd with which the file was written",
-        )
+    check_format(f"the join file {path}", number, "")
     checksum = document.pop(CHECKSUM_KEY, None)
     try:
         content = decode(msgspec.json.encode(document), JoinFile)
@@ -388,7 +384,7 @@ def _encode(file_name: str, content: JoinFile) -> str:
     lines = [
         f"# {content.role.capitalize()} {content.name} of cluster {content.cluster}. This file contains secrets.",
         f"# To use it: {content.command(file_name)}",
-        f"{FORMAT_KEY} = {FORMAT}",
+        f"{FORMAT_KEY} = {BASE_FORMAT}",
         f'{CHECKSUM_KEY} = "{_checksum(content)}"',
     ]
     if content.backup:

@@ -9,10 +9,7 @@ from dataclasses import dataclass
 
 from raftd.scheduler.model import FencingToken, Invitation
 
-_INVITATION = re.compile(
-    rb"(invited-[a-z]+-([A-Za-z0-9._-]{1,64})-[0-9a-f]{32}(?:-[0-9a-f]{64})?)(?:@([0-9]{1,18}))?"
-)
-_UNKNOWN_INDEX = 10**18
+_INVITATION = re.compile(rb"(invited-[a-z]+-([A-Za-z0-9._-]{1,64})-[0-9a-f]{32})@([0-9]{1,18})")
 _ATTEMPT = re.compile(rb"attempt-t([0-9]{1,18})-([0-9]{1,18})\.([0-9]{1,18})-[0-9a-f]{32}")
 
 
@@ -23,8 +20,7 @@ class InvitationToken:
     Attributes:
         name: the name in the secret, only for error messages.
         digest: SHA-256 of the secret.
-        index: a node that has applied the log up to this index has seen the invitation. Older tokens have no index,
-            and a longer secret. Only the leader can be sure that such a token is not valid.
+        index: a node that has applied the log up to this index has seen the invitation.
     """
 
     name: str
@@ -48,7 +44,7 @@ class InvitationToken:
         if found is None:
             return None
         digest = hashlib.sha256(found[1]).digest()
-        return InvitationToken(found[2].decode(), digest, int(found[3] or _UNKNOWN_INDEX))
+        return InvitationToken(found[2].decode(), digest, int(found[3]))
 
 
 @dataclass(frozen=True, slots=True)

@@ -163,19 +163,8 @@ def test_a_node_that_joins_gets_a_new_store_id_and_an_empty_log(
     assert one.identity.store_id != other.identity.store_id
 
 
-@pytest.mark.parametrize(
-    "words",
-    [
-        ("init", "--data-dir", "d", "--join"),
-        ("--role", "worker", "--join", "m1:7411"),
-        ("run", "--data-dir", "d", "--token-file=token"),
-        ("run", "--insecure"),
-        ("run", "--cluster-id", "c1"),
-        ("run", "--data-dir", "d"),
-    ],
-)
-def test_commands_without_a_join_file_say_how_to_get_one(raftd: Raftd, words: tuple[str, ...]) -> None:
-    code, _, err = raftd(*words)
+def test_a_node_without_a_join_file_says_how_to_get_one(raftd: Raftd) -> None:
+    code, _, err = raftd("run", "--data-dir", "d")
     assert (code, "raftd run --join-file FILE" in err, "raftctl cluster prepare" in err) == (2, True, True)
 
 

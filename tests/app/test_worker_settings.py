@@ -83,15 +83,9 @@ def test_the_directory_of_another_machine_stays(tmp_path: Path, monkeypatch: pyt
         assert directory.exists()
 
 
-def test_a_given_directory_and_the_default_one_of_an_earlier_version_stay(tmp_path: Path) -> None:
-    earlier = settings(tmp_path)
-    earlier.data_dir.mkdir(parents=True)
-    with for_start(earlier) as config:
-        assert config.temporary, "this may be the directory of a member with the same name"
-    (earlier.data_dir / "nodes.json").touch()
-    for given in (earlier, settings(tmp_path, data_dir=tmp_path / "own")):
-        with for_start(given) as config:
-            assert (config.temporary, config.data_dir) == (False, given.data_dir)
+def test_a_given_directory_is_not_temporary(tmp_path: Path) -> None:
+    with for_start(settings(tmp_path, data_dir=tmp_path / "own")) as config:
+        assert (config.temporary, config.data_dir) == (False, tmp_path / "own")
 
 
 def test_other_ports_are_taken_only_if_the_user_has_chosen_none(tmp_path: Path) -> None:

@@ -173,7 +173,6 @@ def test_addresses_are_split_into_host_and_port() -> None:
         ('listen = "a..b:7000"', "is not the name or the address of a machine"),
         ("slots = ", "is not valid TOML"),
         ("slot = 1", "unknown setting 'slot'"),
-        ('role = "worker"', "role does not exist any more: the join file says who a node is"),
         ("slots = 1.5", "slots = 1.5 must be a whole number"),
         ("[slots]\na = 1", "must be a whole number"),
     ],
@@ -197,12 +196,6 @@ def test_the_error_for_a_misspelt_setting_suggests_a_name(tmp_path: Path, key: s
     with pytest.raises(ConfigError) as caught:
         load(DATA, {}, toml(tmp_path, f"{key} = true"))
     assert caught.value.try_.startswith(said)
-
-
-@pytest.mark.parametrize("key", sorted(config.REMOVED))
-def test_a_file_with_a_setting_of_an_earlier_version_still_loads(tmp_path: Path, key: str) -> None:
-    file = toml(tmp_path, f"{key} = true\nslots = 3")
-    assert load(DATA, {}, file) == load({**DATA, "slots": 3}, {}, None)
 
 
 def test_an_unreadable_settings_file_is_reported(tmp_path: Path) -> None:

@@ -1,11 +1,9 @@
-"""Upgrades: a rolling one while clients work, and that of a running cluster of 0.2.0 through a backup.
-
-Only ``scripts/nightly`` runs this file, because it needs the history of the repository.
-"""
+"""A rolling upgrade while clients work. Only ``scripts/nightly`` runs this file, because it takes minutes."""
 
 from __future__ import annotations
 
 import json
+import shutil
 import subprocess
 import sys
 from collections.abc import Iterator
@@ -14,13 +12,11 @@ from pathlib import Path
 
 import pytest
 
+from raftd.base.formats import FORMAT
+from tests.codec.formats import describe
 from tests.e2e.conftest import COMMAND_TIMEOUT_S, ROOT, Cluster, ClusterFactory
-from tests.old_versions import source_of
 
 pytestmark = pytest.mark.timeout(900)
-
-ROLLING_FROM = "5b8393d9e6331e04d7c28ed5cc3a8b7192559195"
-"""The oldest commit whose nodes can be in one cluster with those of this version."""
 
 FUNCTIONS = """
 import sys
@@ -91,7 +87,7 @@ class Installed:
         return stdout + stderr
 
     def nodes(self) -> set[str]:
-        """Return the nodes that run this source code. Two commits can have the same version number."""
+        """Return the nodes that run this source code."""
         variable = f"PYTHONPATH={self._source}".encode()
         return {
             name
@@ -128,30 +124,36 @@ def working(cluster: Cluster, *versions: Installed) -> Iterator[None]:
             client.communicate()
 
 
+def next_version(directory: Path) -> Path:
+    """Copy this checkout as if its format had been released, and a later version had raised it."""
+    for name in ("raftd", "raftctl"):
+        shutil.copytree(ROOT / name, directory / name, ignore=shutil.ignore_patterns("__pycache__"))
+    formats = directory / "raftd/base/formats.py"
+    formats.write_text(formats.read_text().replace(f"\nFORMAT = {FORMAT}\n", f"\nFORMAT = {FORMAT + 1}\n"))
+    released = directory / f"raftd/codec/formats/{FORMAT}.json"
+    released.parent.mkdir(exist_ok=True)
+    released.write_text(json.dumps(describe()))
+    return directory
+
+
 def test_nodes_are_upgraded_one_after_the_other_while_the_cluster_works(
     cluster: ClusterFactory, tmp_path: Path, patient: tuple[str, str]
 ) -> None:
     made = cluster(0)
-    old, new = Installed(made, source_of(ROLLING_FROM, tmp_path / "old")), Installed(made, ROOT)
-    new.run("cluster", "up", "fresh", "-n", "1")
-    new_format = new.format("-c", "fresh")
-    new.run("cluster", "down", "fresh")
+    old, new = Installed(made, ROOT), Installed(made, next_version(tmp_path / "new"))
     old.run("cluster", "up", "-n", "3", "--slots", "2", *patient)
-    old_format = old.format()
+    assert old.format() == FORMAT
     with working(made, old, new):
         new.run("node", "restart", "n1")
         new.run("node", "restart", "n2")
         assert (new.nodes(), old.nodes()) == ({"n1", "n2"}, {"n3"})
         old.run("node", "restart", "n1")
         assert old.nodes() == {"n1", "n3"}, "a node can go back until the last one has been upgraded"
-        assert new.format() == old_format
+        assert new.format() == FORMAT
         new.run("cluster", "restart", "--rolling", "--drain")
         assert new.nodes() == {"n1", "n2", "n3"}
-        assert new.format() == new_format
-        if new_format == old_format:
-            old.run("node", "restart", "n1")
-        else:
-            assert f"has format {new_format}" in old.run("node", "restart", "n1", code=1)
-            new.run("node", "start", "n1")
+        assert new.format() == FORMAT + 1
+        assert f"has format {FORMAT + 1}" in old.run("node", "restart", "n1", code=1)
+        new.run("node", "start", "n1")
     assert made.tasks("--state", "failed") == []
     assert made.tasks("--state", "cancelled") == []

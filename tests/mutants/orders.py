@@ -106,8 +106,8 @@ DEPENDENCIES_AND_QUEUE = (
         (
             Edit(
                 "raftd/scheduler/request_ids.py",
-                '_digest("submit", compared(spec), listed, tuple(after))',
-                '_digest("submit", compared(spec), listed)',
+                '_digest("submit", compared(spec), array, tuple(after))',
+                '_digest("submit", compared(spec), array)',
             ),
         ),
         checks=WHERE,

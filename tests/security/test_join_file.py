@@ -9,8 +9,8 @@ from pathlib import Path
 import pytest
 
 from raftd.base.config import Config, load
+from raftd.base.formats import BASE_FORMAT, FORMAT
 from raftd.errors import ConfigError, UnknownFormat
-from raftd.security import join_file
 from raftd.security.certificates import Signer, create_key, issue, public_key
 from raftd.security.encryption import Owner
 from raftd.security.join_file import JoinFile, prepare, read, write
@@ -147,9 +147,10 @@ def test_other_files_are_refused(file: Path, tmp_path: Path) -> None:
         read(tmp_path / "missing.join")
 
 
-def test_files_of_newer_versions_are_refused(file: Path) -> None:
-    file.write_text(file.read_text().replace(f"join_file = {join_file.FORMAT}", "join_file = 2\nnew = 1"))
-    with pytest.raises(UnknownFormat, match="has format 2, and this version of raftd knows only format 1"):
+@pytest.mark.parametrize("number", [1, FORMAT + 1])
+def test_files_of_other_formats_are_refused(file: Path, number: int) -> None:
+    file.write_text(file.read_text().replace(f"join_file = {BASE_FORMAT}", f"join_file = {number}\nnew = 1"))
+    with pytest.raises(UnknownFormat):
         read(file)
 
 

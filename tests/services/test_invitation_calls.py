@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import hashlib
 from pathlib import Path
 
 import grpc
@@ -11,7 +10,6 @@ from cryptography.x509 import load_pem_x509_certificate
 
 from raftd.pb import admin_pb2 as pb
 from raftd.pb.admin_pb2_grpc import AdminStub
-from raftd.scheduler.commands import Invite
 from raftd.security.certificates import create_key, public_key, store_id_of
 from raftd.security.encryption import store_name
 from raftd.services.tokens import InvitationToken
@@ -50,19 +48,6 @@ def test_a_token_is_valid_until_it_is_withdrawn(tmp_path: Path) -> None:
             await leader.admin.Uninvite(pb.UninviteRequest(name="anna"))
             await invite(leader)
             assert await code_of(leader, token) == "unauthenticated", "a new invitation has the same name"
-
-    run(scenario())
-
-
-def test_a_token_of_the_older_form_stays_valid(tmp_path: Path) -> None:
-    token = f"invited-viewer-a-b.c-{'1' * 32}-{'2' * 64}"
-
-    async def scenario() -> None:
-        async with served_cluster(tmp_path, 1) as served:
-            leader = await served.leader()
-            command = Invite("a-b.c", "viewer", hashlib.sha256(token.encode()).digest())
-            await leader.member.node.propose((command,), timeout=10)
-            assert await code_of(leader, token) == ""
 
     run(scenario())
 

@@ -88,7 +88,6 @@ def test_a_small_request_does_not_overtake_a_large_one(tmp_path: Path) -> None:
 
 
 def test_the_digest_does_not_depend_on_the_submission_before() -> None:
-    """Request ids that earlier versions have recorded must still be recognized."""
     common = {
         "env": {"A": "", SURROUNDINGS_VARIABLE: "key"},
         "files": {SURROUNDINGS: "ab" * 32},

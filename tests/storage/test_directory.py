@@ -22,7 +22,7 @@ from raftd.base.filesystem import Inode
 from raftd.errors import UnknownFormat, WrongIdentity
 from raftd.raft.types import HardState
 from raftd.storage.directory import DataDirectory, init_directory
-from raftd.storage.identity import Identity, replace_file, seal
+from raftd.storage.identity import Identity
 from raftd.storage.refusals import (
     AlreadyInitialised,
     Condemned,
@@ -489,10 +489,3 @@ def test_the_latest_start_of_each_store_is_on_disk() -> None:
     disk.power_off()
     again = Starts(disk, "/n1", 0)
     assert [again.latest(store) for store in (2, 3, 4)] == [Start(5, 77), Start(1, 88), Start()]
-
-
-def test_the_starts_of_an_older_version_have_no_numbers() -> None:
-    disk = SimulatedDisk()
-    init("/n1", disk)
-    replace_file(disk, "/n1", "starts.json", seal({"starts": {f"{2:016x}": 5}}))
-    assert open_it("/n1", disk).starts.latest(2) == Start(5)

@@ -44,22 +44,18 @@ async def recover(
 
     `raftctl cluster up NAME --from FILE` makes a new cluster from it.
 
-    This is also the way to upgrade a cluster of version 0.2.0. --force stops such a cluster first.
-
     Examples:
       raftctl cluster recover farm --lost n1,n2 --into farm.backup --dry-run
       raftctl cluster recover farm --lost n1,n2 --into farm.backup
     """
     with launching(asked) as launcher:
         directory = launcher.directory
-        record = directory.require(may_be_old=True)
+        record = directory.require()
         if record.on_hosts:
             raise UsageError(
                 f"the data directories of {record.name} are on its hosts, below ~/.local/state/raftd",
                 "stop it, copy them to one machine, and type there: raftd recover DIR... --into FILE",
             )
-        if record.is_old and force and not dry_run and (stopped := await launcher.stop()):
-            say(asked, f"{directory.name}: stopped {', '.join(stopped)}")
         directories = _directories(directory, record, [node for node in lost.split(",") if node])
         arguments = ["recover", *directories, "--into", str(into), "-o", "json"]
         arguments += ["--dry-run"] * dry_run + ["--accept-loss"] * accept_loss + ["--force"] * force

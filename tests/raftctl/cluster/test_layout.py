@@ -41,22 +41,10 @@ def test_a_cluster_reads_back_as_it_was_written(directory: ClusterDirectory) -> 
     assert directory.require() == replace(RECORD, complete=True)
 
 
-def test_a_cluster_of_version_020_can_be_read_and_recognised(directory: ClusterDirectory) -> None:
-    directory.create(replace(RECORD, format=2))
-    assert json.loads((directory.path / "cluster.json").read_text())["format"] == 2
-    assert directory.read() == replace(RECORD, format=2)
-
-
-def test_a_record_with_the_earlier_key_leaving_is_read_and_other_keys_are_refused(
-    directory: ClusterDirectory,
-) -> None:
+def test_a_record_with_wrong_keys_or_values_is_refused(directory: ClusterDirectory) -> None:
     directory.create(COMPLETE)
     file = directory.path / "cluster.json"
     text = file.read_text()
-    file.write_text(
-        text.replace('"port": 4001', '"port": 4001, "joined": true, "worker": false, "leaving": true')
-    )
-    assert directory.read() == COMPLETE
     for right, wrong in (
         ('"complete"', '"compl3te"'),
         ("4001", '"port"'),

@@ -16,11 +16,12 @@ from msgspec.structs import replace
 
 from raftctl.cluster import machines, ports
 from raftctl.discovery.cluster_files import MARK_VARIABLE, ClusterDirectory
-from raftctl.discovery.cluster_record import ClusterRecord
+from raftctl.discovery.cluster_record import OLD_FORMAT, ClusterRecord
 from raftctl.discovery.locks import exclusive, trying
 from raftctl.discovery.process import LINUX, ProcessIdentity, identify, is_alive
 from raftd.base.filesystem import RealFileSystem
 from raftd.errors import ExitCode
+from tests.old_versions import tree_of
 from tests.raftctl.cluster.conftest import Raftctl
 
 Start = Callable[..., ProcessIdentity]
@@ -95,6 +96,32 @@ def test_processes_that_ignore_signals_and_those_of_ended_nodes_are_killed(
     assert raftctl("kill n3").out == "n3: already down\n"
     assert raftctl("cluster stop").out == "c: stopped n1\n"
     assert (is_alive(deaf), is_alive(left), is_alive(bystander)) == (False, not LINUX, True)
+
+
+def test_a_cluster_of_the_old_version_can_only_be_listed_stopped_and_deleted(
+    raftctl: Raftctl,
+    directory: ClusterDirectory,
+    stopped: ClusterRecord,
+    start: Start,
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr(machines, "STOP_GRACE_S", 0.1)
+    directory.write(replace(stopped, format=OLD_FORMAT))
+    for path in directory.path.glob("*.join"):
+        path.write_text("join_file = 1")
+    node = start()
+    directory.write_process("n1", node)
+    before = tree_of(directory.path)
+    for words in ("up", "start", "restart", "info", "recover --force --into old.backup"):
+        assert "the old version" in raftctl(f"cluster {words}", ExitCode.ERROR).err
+    for words in ("status", "node start n2", "node add", "kill n1"):
+        assert "the old version" in raftctl(words, ExitCode.ERROR).err
+    assert [row["old_version"] for row in raftctl("cluster list -o json").value] == [True]
+    assert (tree_of(directory.path), is_alive(node)) == (before, True)
+    raftctl("cluster stop")
+    assert not is_alive(node)
+    raftctl("cluster down")
+    assert not directory.exists()
 
 
 def test_a_copy_of_a_cluster_does_not_control_the_original(
