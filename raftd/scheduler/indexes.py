@@ -618,7 +618,7 @@ K = TypeVar("K", bound=Comparable)
 _BLOCK = 512
 
 
-class OrderedKeys(Generic[K]):  # noqa: PLW1641  # it changes, so it has no hash
+class OrderedKeys(Generic[K]):  # noqa:PLW1641  # it changes, so it has no hash
     """A set of keys in ascending order, stored as a list of short sorted lists.
 
     The cost of an operation hardly grows with the number of keys. A removed key leaves no trace, so an index that is
