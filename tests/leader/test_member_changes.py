@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Sequence
 from dataclasses import replace
 from types import SimpleNamespace
@@ -9,6 +10,7 @@ from typing import cast
 
 import pytest
 
+from raftd.leader import member_changes
 from raftd.leader.blob_upkeep import Upkeep
 from raftd.leader.member_changes import MemberChanges
 from raftd.node.member import Member
@@ -21,6 +23,7 @@ from raftd.scheduler.members import MemberRecord, Standing
 from raftd.scheduler.state import State
 from tests.node.cluster import NothingToCopy
 from tests.node.test_node import run
+from tests.support import eventually
 
 LEARNER = ProgressStatus(4, "replicate", 50, 51, 0, 0, True, True)
 
@@ -47,6 +50,8 @@ def status(commit: int, learner: ProgressStatus) -> Status:
 
 class ToldNode:
     """A fake leader. Each call of `status` returns the next of the given answers."""
+
+    leads = True
 
     def __init__(self, *answers: Status) -> None:
         self.answers = list(answers)
@@ -96,3 +101,27 @@ def test_a_learner_is_promoted_when_it_has_what_was_committed_before() -> None:
 def test_a_learner_that_does_not_get_the_log_is_not_promoted(learner: ProgressStatus) -> None:
     level = replace(LEARNER, match_index=100)
     assert promoted_after(status(100, learner), status(100, learner), status(100, level)) == 3
+
+
+def test_a_learner_replaces_a_member_only_after_its_blobs_are_copied(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(member_changes, "CHECK_S", 0)
+    monkeypatch.setattr(member_changes, "COPY_AGAIN_S", 0)
+    state = State()
+    state.members = (
+        MemberRecord("n2", 2, "h:2", Standing.VOTER),
+        MemberRecord("n4", 4, "h:4", Standing.LEARNER, promote=True, replaces=2),
+    )
+    node, upkeep = ToldNode(), NothingToCopy()
+    monkeypatch.setattr(node, "status", lambda: status(50, LEARNER))
+    upkeep.with_only_copy.add("n2")
+    member = SimpleNamespace(node=node, members=Members(StateMachine(state), 1), calls=None)
+
+    async def scenario() -> None:
+        promoting = asyncio.create_task(MemberChanges(cast("Member", member), cast("Upkeep", upkeep)).run())
+        await eventually(lambda: node.changes or upkeep.refused_count > 1, 10, "two tries")
+        assert not node.changes
+        upkeep.with_only_copy.clear()
+        await eventually(lambda: node.changes, 10, "the promotion")
+        promoting.cancel()
+
+    run(scenario())

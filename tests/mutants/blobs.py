@@ -39,4 +39,11 @@ MUTANTS = (
         checks=(TESTS,),
         tests=("tests/blobs/test_store.py",),
     ),
+    Mutant(
+        "promote a learner before the blobs are copied",
+        "a member is replaced only when others have its blobs",
+        (Edit("raftd/leader/member_changes.py", "await self._save_data(member.replaces, None)", "pass"),),
+        checks=(TESTS,),
+        tests=("tests/leader/test_member_changes.py",),
+    ),
 )

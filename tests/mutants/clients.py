@@ -54,4 +54,37 @@ MUTANTS = (
         checks=(TESTS,),
         tests=("tests/backup/test_make.py",),
     ),
+    Mutant(
+        "send a cancelled chunk again",
+        "calls whose task was cancelled do not run",
+        (
+            Edit(
+                "raftctl/client/calls/chunks.py",
+                "task.cancelled() or isinstance(error, errors.TaskCancelled)",
+                "task.cancelled()",
+            ),
+        ),
+        checks=(TESTS,),
+        tests=("tests/raftctl/client/test_chunks.py",),
+    ),
+    Mutant(
+        "send the calls of a cancelled chunk again singly",
+        "calls whose task was cancelled do not run",
+        (
+            Edit(
+                "raftctl/client/calls/chunks.py",
+                "len(members) == 1 or isinstance(error, errors.TaskCancelled)",
+                "len(members) == 1",
+            ),
+        ),
+        checks=(TESTS,),
+        tests=("tests/raftctl/client/test_chunks.py",),
+    ),
+    Mutant(
+        "go on with a chunk in a forked child",
+        "each call of a chunk runs once",
+        (Edit("raftd/tasks/chunks.py", "RESULTS_BYTES or os.getpid() != pid", "RESULTS_BYTES"),),
+        checks=(TESTS,),
+        tests=("tests/raftctl/client/test_chunks.py",),
+    ),
 )

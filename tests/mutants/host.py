@@ -480,4 +480,17 @@ MUTANTS = (
         checks=WHERE,
         tests=("tests/node/test_own_membership.py",),
     ),
+    Mutant(
+        "count a receipt for all batches before it",
+        "a follower sends only a few batches that its leader has not read",
+        (
+            Edit(
+                "raftd/transport/raft_sender.py",
+                "unconfirmed_count -= BATCHES_PER_RECEIPT",
+                "unconfirmed_count = 0",
+            ),
+        ),
+        checks=(TESTS,),
+        tests=("tests/transport/test_raft_sender.py",),
+    ),
 )

@@ -363,6 +363,13 @@ NEEDS = (
         checks=WHERE,
         tests=("tests/scheduler/test_needs.py",),
     ),
+    Mutant(
+        "count similar tasks once for their limit",
+        "a limit keeps its number as long as any task uses it",
+        (Edit(INDEXES, "task.spec.needs, count)", "task.spec.needs, 1)"),),
+        checks=(TESTS,),
+        tests=("tests/scheduler/test_needs.py",),
+    ),
 )
 
 MUTANTS = (*DEPENDENCIES_AND_QUEUE, *RESERVATIONS, *OPERATIONS, *NEEDS)

@@ -208,4 +208,15 @@ MUTANTS = (
         checks=WHERE,
         tests=MEMBER_TESTS,
     ),
+    Mutant(
+        "merge submissions with other dependencies",
+        "merged submissions have the same result as single ones",
+        (
+            Edit(
+                "raftd/scheduler/merging.py", "created_ms=0, spec=spec)", "created_ms=0, spec=spec, after=())"
+            ),
+        ),
+        checks=(TESTS,),
+        tests=("tests/scheduler/test_merging.py",),
+    ),
 )

@@ -39,6 +39,12 @@ def test_only_similar_neighbours_are_merged() -> None:
     assert split(merged[0]) == [a, b]
 
 
+def test_submissions_with_other_dependencies_are_not_merged() -> None:
+    a, b, c = numbered(3)
+    wanted = [a, replace(b, after=(Dependency(1),)), replace(c, after=(Dependency(2),))]
+    assert merge(wanted) == wanted
+
+
 def test_a_full_queue_refuses_exactly_the_submissions_that_do_not_fit() -> None:
     world, wanted = World(["n1"], settings=Settings(max_queue=3)), numbered(5)
     world.accept(wanted[4])

@@ -221,6 +221,16 @@ def test_a_limit_has_one_number_as_long_as_tasks_use_it() -> None:
     world.accept(job_resubmission("r", 2))
 
 
+def test_a_limit_lasts_until_the_last_task_of_an_array_has_ended() -> None:
+    world = cluster()
+    world.accept(submission("array", TaskSpec("noop", needs=needs(db=1)), ArraySpec(0, 4)))
+    other = submission("other", TaskSpec("noop", needs=needs(db=2)))
+    while world.queue():
+        assert world.refused(other) == "invalid_request"
+        world.run(world.queue()[0])
+    world.accept(other)
+
+
 def limited(owner: str, *names: str) -> TaskSpec:
     return TaskSpec("noop", owner=owner, needs=needs(0, 0, **dict.fromkeys(names, 1)))
 

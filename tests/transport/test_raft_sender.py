@@ -544,13 +544,19 @@ def test_messages_that_wait_for_a_write_share_the_next_batch(tmp_path: Path) -> 
     run(scenario())
 
 
-def test_messages_for_a_busy_peer_share_few_batches(tmp_path: Path) -> None:
+@pytest.mark.parametrize("earlier_count", [0, 40])
+def test_messages_for_a_busy_peer_share_few_batches(tmp_path: Path, earlier_count: int) -> None:
     """Otherwise the reply to a heartbeat would wait until the peer has read all earlier batches, one at a time."""
 
     async def scenario() -> None:
         sender, receiver = Sender(tmp_path), Receiver(tmp_path)
         async with connected(sender, receiver), channel_between(sender, receiver) as channel:
             await eventually(lambda: receiver.batches, 10, "the stream")
+            for _ in range(earlier_count):  # the limit must not grow with the age of the stream
+                receiver.batches.clear()
+                sender.network.send([AppendEntriesReply(sender=1, receiver=2, term=1, success=True)])
+                await eventually(lambda: receiver.terms, 10, "an earlier batch")
+            receiver.batches.clear()
             metadata = call_metadata(sender.local, receiver.remote)
             async with receiver.busy:
                 for term in range(1, 41):

@@ -6,11 +6,13 @@ import concurrent.futures
 import gc
 import io
 import itertools
+import os
 import sys
 import threading
 from collections.abc import Iterator
 from functools import partial
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -18,6 +20,7 @@ import pytest
 from raftctl.client import errors
 from raftctl.client.executor import RaftExecutor
 from raftctl.client.pickling import dump_arguments, load_value
+from raftctl.client.sync_client import Client
 from raftd.tasks import chunks
 from tests.raftctl.harness.cluster import Cluster
 from tests.raftctl.harness.functions import Functions
@@ -152,6 +155,40 @@ def test_no_call_inherits_the_surroundings_that_the_call_before_it_has_changed(
     rows = [dump_arguments((what,), by_name=False)[0] for what in ("nothing", changed, "nothing")]
     ends, _ = chunks.run_chunk(lambda: (change, (), {}), rows, is_fixed=False)
     assert [has_succeeded for has_succeeded, _ in ends] == [True, True]
+
+
+@pytest.mark.usefixtures("slots")
+def test_a_child_that_a_call_has_forked_does_not_go_on_with_the_chunk(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    def return_as_child(error: Exception | None) -> None:
+        child = os.getpid() + 1
+        monkeypatch.setattr(chunks, "os", SimpleNamespace(**vars(os) | {"getpid": lambda: child}))
+        if error:
+            raise error
+
+    def run(error: Exception | None) -> int:
+        monkeypatch.setattr(chunks, "os", os)  # a real fork is not safe beside the threads of gRPC
+        rows = dump_arguments((error,), by_name=False) * 3
+        return len(chunks.run_chunk(lambda: (return_as_child, (), {}), rows, is_fixed=True)[0])
+
+    assert run(None) == 1
+    with pytest.raises(KeyError):
+        run(KeyError())
+
+
+@pytest.mark.parametrize("progress", [False, True], ids=["one future", "a future for each call"])
+def test_a_chunk_that_is_cancelled_while_it_runs_is_not_sent_again(
+    cluster: Cluster, executor: RaftExecutor, progress: bool
+) -> None:
+    results = executor.map(note, range(3), chunksize=3, progress=progress)
+    wait_until(lambda: " 3 running" in repr(executor), DEADLINE_S, "the chunk runs")
+    with Client(cluster.endpoints) as client:
+        client.cancel("t1")
+    gate.set()
+    with pytest.raises(errors.TaskCancelled):
+        next(results)
+    assert len(cluster.tasks) == 1
 
 
 @pytest.mark.parametrize("how", ["timeout", "shutdown"])
