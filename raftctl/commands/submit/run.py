@@ -24,7 +24,7 @@ from raftctl.commands.submit.misunderstood import note_not_waiting, note_termina
 from raftctl.commands.submit.resuming import compare, resume
 from raftctl.commands.submit.run_program import AttachedProgram
 from raftctl.commands.submit.sending import submit_and_return, submit_and_wait
-from raftctl.commands.submit.shell_values import quoted_line, shell_words, user_shell
+from raftctl.commands.submit.shell_values import quoted_line, shell_words
 from raftctl.commands.submit.submission import new_submission
 from raftctl.commands.submit.task_options import TaskOptions, path_option, with_task_options
 from raftctl.commands.waiting.downloads import Downloads
@@ -201,5 +201,5 @@ async def _program_submission(
         instead = as_run(asked.words) if as_program([program]) else "put the whole command line in quotes"
         raise UsageError(f"there is no program {program!r}", instead)
     submission = await new_submission(asked, client, options, "shell", ["sh", "-c", program])
-    env = {SHELL_VARIABLE: user_shell(asked, submission.array), **submission.env}
+    env = {SHELL_VARIABLE: os.environ.get("SHELL", "sh"), **submission.env}
     return replace(submission, args=shell_words(program, submission.array), env=env)

@@ -4,13 +4,10 @@ In ``raftctl run --each-line files.txt 'sort {} | uniq'``, the shell must not re
 split ``a b.txt`` into two words, and run the command in ``$(id).txt``. So the shell gets such values in variables.
 """
 
-import os
 import re
 import shlex
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 
-from raftctl.cli.options import Invocation
-from raftctl.cli.output import say
 from raftctl.client.models import ArrayRange, Value
 from raftctl.client.placeholders import PARTS, any_of, fill, used_in
 from raftctl.errors import UsageError
@@ -20,17 +17,32 @@ _REFERENCES = {"": '"${%s}"', '"': "${%s}", "'": "'\"${%s}\"'"}
 _LITERALS = {"": "%s", '"': '"%s"', "'": "'%s'"}
 """The same for a value that has its own quotes."""
 
+_EVALUATES = re.compile(r"""(?x)
+      \$?\(\( | \$\[ | \[\[(?=\s)                   # arithmetic, and conditions
+    | \$\{(?!\w+\})                                 # ${x:1}, ${!x} and others, but not ${x}
+    | \$\#?\w+\[ | \]\+?= | \w=\(                   # the subscripts of arrays
+    | >&(?=\s*[^\s;&|)]*\$)                          # bash expands this name of a file twice
+    | \b(?: S?RANDOM | SECONDS | OPTIND | HISTCMD | LINES | COLUMNS | SHLVL | E?[UG]ID ) (?=\+?=\S*\$)  # numbers
+    | (?<![^\s;&|(){`'"\\]) (?:
+          (?: let | declare | typeset | integer | float ) (?=\s)
+        | (?: local | export | readonly ) (?=\s+-)
+        # An argument is the name of a variable, which can have a subscript; or a number, which zsh computes.
+        | (?: local | export | readonly | read | unset | getopts | wait
+            | exit | return | shift | break | continue | repeat ) (?=(?:[ \t][^\n;&|<>]*)?[ \t][^\s=;&|<>]*\$)
+        | (?: test | \[ ) (?=\s(?:[^\n;&|]*\s)?(?:-[vt]|["']?\$\S*)\s+["']?\$)
+        # With -v, with a format that contains a value, or with a format for a number.
+        | printf? (?=\s+(?:--\s+)? (?: -[vf] | (?:\$?'[^']*|"[^"]*|[^\s'"]*) (?:\$(?!')|%[-+ \#\d.]*[*ldiouxXeEfgGn]) ))
+    )""")
+"""Finds the syntax with which bash or zsh run a command in the value of a variable, as in ``a[$(id)]``.
 
-def user_shell(asked: Invocation, array: ArrayRange | None) -> str:
-    """Return the shell that should run a command line: that of the user, unless it could run a value as code.
+Each placeholder must be replaced by ``$?`` first. Quotes do not count, because of ``sh -c 'echo $(($1))' sh {}``.
+"""
 
-    Wherever bash and zsh expect a number, as in ``[[ "$n" -gt 1 ]]``, they run the command in ``a[$(id)]``.
-    """
-    for parameter in array.parameters if array is not None else ():
-        if risky := next(filter(re.compile(r"(?s)\[.*[$`]").search, parameter.values), ""):
-            say(asked, f"note: this runs in sh, because bash and zsh could run the value {risky!r} as code")
-            return "sh"
-    return os.environ.get("SHELL", "sh")
+_RISKY = re.compile(r"[$`\\]|(?<![^<>=])\(")
+"""Finds the start of a command in a value. Half of it is enough, because the next value can contain the rest.
+
+``echo`` can turn a backslash and a number into ``$``.
+"""
 
 
 def shell_words(line: str, array: ArrayRange | None) -> tuple[str, ...]:
@@ -39,16 +51,49 @@ def shell_words(line: str, array: ArrayRange | None) -> tuple[str, ...]:
     Values without special characters stay in the command line, so that lists show a shorter command.
 
     Raises:
-        UsageError: a value has special characters, and the command line uses a syntax with other rules for quotes.
+        UsageError: the shell could run a value as code. Or a value has special characters, and the command line uses
+            a syntax with other rules for quotes.
     """
-    values = {one.name: one.values for one in array.parameters} if array is not None else {}
+    if array is None:
+        return _words(line, {})
+    texts = _texts(line, array)
+    if texts and (syntax := _EVALUATES.search(any_of(tuple(texts)).sub("$?", line))):
+        for placeholder, values in texts.items():
+            if risky := next(filter(_RISKY.search, values), ""):
+                raise UsageError(
+                    f"the shell could run the value {risky!r} of {placeholder} as code, "
+                    f"because the command line contains {syntax[0]!r}",
+                    f"leave out this value, or write the command line without {syntax[0]!r}",
+                )
     variables = {
         placeholder: variable
-        for placeholder, variable, name, part in _variables(line, array)
-        # zsh replaces =ls by the path of this program.
-        if any(shlex.quote(text) != text or text[0] == "=" for text in map(PARTS[part], values.get(name, ())))
+        for placeholder, variable in _variables(line, array).items()
+        if _needs_variable(line, placeholder, texts[placeholder])
     }
-    return _words(line, variables)
+    words = _words(line, variables)
+    # The node replaces each placeholder that is left. The name of a column can be chosen to match a reference.
+    if left := used_in(words[-1:], array.names).keys() - (texts.keys() - variables.keys()):
+        raise UsageError(f"{min(left)} cannot be put into this command line", "give the value another name")
+    return words
+
+
+def _texts(line: str, array: ArrayRange) -> dict[str, list[str]]:
+    """Return the values of each placeholder of a command line. One number stands for all indexes."""
+    values = {one.name: one.values for one in array.parameters}
+    used = used_in([line], array.names)
+    return {one: [*map(PARTS[part], values.get(name, ["0"]))] for one, (name, part) in used.items()}
+
+
+def _needs_variable(line: str, placeholder: str, texts: Sequence[str]) -> bool:
+    """Return whether the shell would not read one of these values as plain text, if it stood in the command line."""
+    one = re.escape(placeholder)
+    # In `$dir{}`, the value would be a part of the name. In `echo {}>file`, a number would be a file descriptor.
+    if re.search(rf"\$\w+{one}|\s{one}[<>]", line):
+        return True
+    # At the start of a line, a value could end a here-document. The shell would run the lines after it.
+    ends = " ".join(re.findall(r"<<-?\s*(\S+)", line)) if re.search(rf"\n\t*\w*{one}", line) else ""
+    # zsh replaces =ls by the path of this program.
+    return any(shlex.quote(text) != text or text[0] == "=" or text in ends for text in texts)
 
 
 def words_like(line: str, array: ArrayRange | None, earlier: Sequence[str]) -> tuple[str, ...]:
@@ -57,15 +102,16 @@ def words_like(line: str, array: ArrayRange | None, earlier: Sequence[str]) -> t
     One new value with a blank changes the arguments of all tasks of an array, but not what they do.
     """
     assigned = {word.partition("=")[0] for word in earlier}
-    return _words(
-        line, {one: variable for one, variable, *_ in _variables(line, array) if variable in assigned}
-    )
+    try:
+        return _words(line, {one: name for one, name in _variables(line, array).items() if name in assigned})
+    except UsageError:  # so the earlier task has another command line
+        return _words(line, {})
 
 
-def _variables(line: str, array: ArrayRange | None) -> list[tuple[str, str, str, str]]:
-    """Return each placeholder of a command line with its variable, its name, and its key in `PARTS`."""
+def _variables(line: str, array: ArrayRange | None) -> dict[str, str]:
+    """Return the variable for each placeholder of a command line."""
     used = used_in([line], array.names if array is not None else ())
-    return [(one, f"RAFTCTL_VALUE_{number}", *used[one]) for number, one in enumerate(used, 1)]
+    return {one: f"RAFTCTL_VALUE_{number}" for number, one in enumerate(used, 1)}
 
 
 def _words(line: str, variables: Mapping[str, str]) -> tuple[str, ...]:
@@ -86,26 +132,31 @@ def quoted_line(line: str, index: int | None, values: Sequence[Value]) -> str:
 
 def _with_references(line: str, variables: Mapping[str, str], forms: Mapping[str, str] = _REFERENCES) -> str:
     """Replace each placeholder by a reference to its variable, quoted as its position requires."""
-    placeholders = any_of(tuple(variables)).pattern
-    # $'...' needs no rules of its own, unless it contains \' or a placeholder.
-    token = re.compile(rf"(?s)[\\$]?(?:{placeholders})|\\.|\$\(|<<<?|\$'(?=[^']*(?:\\'|{placeholders}))|.")
+    placeholders = any_of(tuple(variables))
+    token = re.compile(
+        rf"(?s)[\\$]?(?:{placeholders.pattern})|\\.|\$\(|<<<?|(?<![^\s;&|(])case(?=\s)"
+        r"""|\$\{[^{}'"`$\\]*"""  # in ${x%% #*} and ${x%)}, no comment begins and no parenthesis ends
+        rf"|\$'(?=[^']*(?:\\'|{placeholders.pattern}))|."  # other $'...' need no rules of their own
+    )
     quotes = [""]  # the open quote of the command line, and that of each open parenthesis in it
-    result, at = "", 0
+    result, at, begins_word = "", 0, True
     while found := token.match(line, at):
         text, quote = found[0], quotes[-1]
         if text in variables:
-            result, at = result + forms[quote] % variables[text], found.end()
+            result, at, begins_word = result + forms[quote] % variables[text], found.end(), False
+            continue
+        if text == "#" and begins_word and not quote:  # a line break in a value would end the comment
+            comment = line[at:].partition("\n")[0]
+            result += placeholders.sub(lambda one: forms[""] % variables[one[0]], comment)
+            at += len(comment)
             continue
         if quote == "'":  # only a further single quote has a meaning here
             text = text[0]
             quotes[-1] = "" if text == "'" else quote
         elif text == "`" or text[1:] in variables or (text in ("<<", "$'") and not quote):
-            raise UsageError(
-                f"values with blanks or special characters cannot be put into a command line that contains {text!r}",
-                f"""sh -c '... "$1" ...' sh {next(iter(variables))}""",
-            )
-        elif not quote and re.fullmatch(r"[\s;&|(]?#", line[max(at - 1, 0) : found.end()]):  # a comment
-            text = line[at:].partition("\n")[0]
+            raise _other_rules(text, variables)
+        elif text == "case" and not quote and '"' in quotes:  # its patterns end with a single parenthesis
+            raise _other_rules('"$(case', variables)
         elif text in ("'", '"'):
             quotes[-1] = {"": text, text: ""}.get(quote, quote)
         elif text == "$(" or (text == "(" and not quote):
@@ -113,4 +164,16 @@ def _with_references(line: str, variables: Mapping[str, str], forms: Mapping[str
         elif text == ")" and not quote and len(quotes) > 1:
             quotes.pop()
         result, at = result + text, at + len(text)
+        if text != "\\\n":
+            begins_word = text in (*" \t\n;&|(", "$(")
+    if quotes[-1]:  # for example, the quote is in a comment that follows a parenthesis without a blank
+        raise _other_rules(f"an unmatched {quotes[-1]}", variables)
     return result
+
+
+def _other_rules(syntax: str, placeholders: Iterable[str]) -> UsageError:
+    first = next(iter(placeholders))
+    return UsageError(
+        f"values that need quotes cannot be put into a command line that contains {syntax}",
+        f"""sh -c '... "$1" ...' sh {first}""",
+    )

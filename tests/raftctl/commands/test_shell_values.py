@@ -2,15 +2,17 @@
 
 from __future__ import annotations
 
+import itertools
 import os
 import subprocess
 from collections.abc import Sequence
+from contextlib import suppress
+from pathlib import Path
 
 import pytest
 
-from raftctl.cli.options import Invocation
 from raftctl.client.models import ArrayRange
-from raftctl.commands.submit.shell_values import shell_words, user_shell
+from raftctl.commands.submit.shell_values import shell_words, words_like
 from raftctl.errors import UsageError
 from raftd.scheduler.model import Value
 from raftd.scheduler.values import fill
@@ -36,8 +38,10 @@ def printed_by(shell: str, line: str, value: str) -> str:
         ("""printf '<%s>' "a {}" 'b {}'""", f"<a {VALUE}><b {VALUE}>"),
         ("""printf '<%s>' "it's {}" 'a "{}'""", f"<it's {VALUE}><a \"{VALUE}>"),
         ("""printf '<%s>' "$(printf '(%s)' {}) {}" """, f"<({VALUE}) {VALUE}>"),
-        ("""(printf '<%s>' \\' '\\' {}); printf %s $(({n} + 1))""", f"<'><\\><{VALUE}>8"),
+        ("""(printf '<%s>' \\' '\\' {}); printf %s {n}""", f"<'><\\><{VALUE}>7"),
         ("f() { printf '<%s>' {}; }; set -- x; f", f"<{VALUE}>"),
+        ("printf '<%s>' \\ #'{}'", f"< #{VALUE}>"),
+        ("case a in a) printf '<%s>' {};; esac", f"<{VALUE}>"),
         ("# don't {}\nprintf '<%s>' a#{} '#' \"#'{}\" '`<<'", f"<a#{VALUE}><#><#'{VALUE}><`<<>"),
     ],
 )
@@ -57,20 +61,111 @@ def test_values_work_with_the_syntax_of_bash_and_zsh() -> None:
     assert printed_by("zsh", "echo {}", "=ls") == "=ls\n"
 
 
+LINES = [
+    "echo $(( {v} * 2 ))",
+    "(( {v}{w} ))",
+    "echo $[{v}]",
+    "let x={v}",
+    "echo {v}; echo $(({w}))",
+    "x=$(echo {v}); echo $((x))",
+    "[[ {v} -gt 1 ]]",
+    "x=abc; echo ${x:{v}}",
+    "x={v}; echo ${!x} ${x@P}",
+    "a[{v}]=1",
+    "echo $path[{v}]",
+    "x=(); export -- x={v}; f() { local y=(); local y={v}; }; f",
+    "declare -a x={v}{w}",
+    "typeset -i x; x={v}",
+    "export -a x={v}",
+    "f() { local {v}; }; f",
+    "echo 1 | read -r x {v}",
+    "unset {v}",
+    "exit {v}",
+    "RANDOM={v}; :",
+    "test -v {v}",
+    "[ {w} {v} ]",
+    "printf -v {v} 1",
+    "printf {w} {v} 1",
+    "printf '%05d' {v}",
+    "echo >&log{v}",
+    "echo 1 # {v}",
+    "(true)#{v}",
+    "cat <<E\n{v}\n{w} ran\nE",
+    "[ {v} -gt 1 ] || case {v} in {w}) ;; esac",
+    "export X={v}; printf '%s' {v} \"${X}\" | read -r x || exit 1",
+]
+ATTACKS = [
+    ("path[$(>ran)]", "-v"),
+    ("DIRSTACK[`>ran`]=1", "RAFTCTL_VALUE_1"),
+    ("path[$", "(>ran)]"),
+    (r"path[\0044(>ran)]", "1"),
+    ("(<", "(>ran))"),
+    ("($(>ran))", "1"),
+    ("a\n>ran\n", "1"),
+    ("E", "touch"),
+    ("{w}", "\n>ran\n"),
+]
+
+
+@pytest.mark.parametrize("shell", ["sh", "bash", "zsh"])
+def test_a_value_is_refused_or_does_not_run(shell: str, tmp_path: Path) -> None:
+    for line, (v, w) in itertools.product(LINES, ATTACKS):
+        with suppress(UsageError):
+            words = shell_words(line, ArrayRange.each({"v": [v], "w": [w]}))
+            filled = [fill(word, 0, [Value("v", v), Value("w", w)]) for word in words]
+            command = with_shell(filled, shell, os.environ["PATH"])
+            subprocess.run(command, cwd=tmp_path, capture_output=True, check=False)
+            assert not (tmp_path / "ran").exists(), (line, v, w)
+
+
 @pytest.mark.parametrize(
-    ("value", "shell"),
-    [(VALUE, "/bin/bash"), ("a[1].txt", "/bin/bash"), ("a[$(id)]", "sh"), ("a[`id`]", "sh")],
+    ("line", "value"),
+    [
+        ("grep {} file | wc", r"^(a|b)\.[$`]$"),
+        ("export LC_ALL=C P={}; grep {} ${HOME}/local 2>&1 | tr -d '[[:space:]]' || exit 1", "[a-z]$"),
+        ("while read -r x; do [ -f {} ] && printf '%s\\n' {}; done < {}; convert {}[0] $x", "$(a)"),
+        ("[[ -f {} ]] && echo $((1 + 2))", "it's a[1] (copy).txt"),
+    ],
 )
-def test_a_value_that_bash_would_run_in_place_of_a_number_gets_sh(
-    value: str, shell: str, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
-) -> None:
-    monkeypatch.setenv("SHELL", "/bin/bash")
-    assert user_shell(Invocation(("run",)), ArrayRange.each(["1", value])) == shell
-    assert (value in capsys.readouterr().err) is (shell == "sh")
+def test_a_value_is_refused_only_if_both_it_and_the_command_line_are_risky(line: str, value: str) -> None:
+    assert shell_words(line, ArrayRange.each({"": [value], "unused": ["a[$(id)]"]}))[0] == "env"
+
+
+def test_a_refusal_names_the_value_and_the_syntax() -> None:
+    with pytest.raises(UsageError, match=r"'\(id\)' of \{/\}.*'declare'"):
+        shell_words("declare -a x={/}", ArrayRange.each(["1", "a/(id)"]))
+
+
+def test_the_name_of_a_column_cannot_put_a_value_into_the_command_line() -> None:
+    with pytest.raises(UsageError):
+        shell_words("echo {a,{v}}", ArrayRange.each({"v": ["a b"], 'a,"${RAFTCTL_VALUE_1}"': ["$(id)"]}))
+
+
+def test_a_harmless_value_does_not_join_the_syntax_beside_it() -> None:
+    assert printed_by("sh", "x=a; echo $x{}; echo {n}>&1", "b") == "ab\n7\n"
+
+
+def test_a_number_sign_in_an_expansion_begins_no_comment() -> None:
+    assert printed_by("sh", "x='a #b'; echo ${x%% #*} '{}'", "b  c") == "a b  c\n"
+
+
+def test_an_earlier_task_with_variables_does_not_make_resume_refuse_a_command_line() -> None:
+    earlier = shell_words("cat {}", ArrayRange.each(["a b"]))
+    assert words_like("echo `cat {}`", ArrayRange.each(["a"]), earlier) == ("sh", "-c", "echo `cat {}`")
 
 
 @pytest.mark.parametrize(
-    "line", ["cat <<E\n{}\nE", 'echo "`ls {}`"', "echo \\{}", "echo ${}", "echo $'{}\\n'", "echo $'\\'' {}"]
+    "line",
+    [
+        "cat <<E\n{}\nE",
+        'echo "`ls {}`"',
+        "echo \\{}",
+        "echo ${}",
+        "echo $'{}\\n'",
+        "echo $'\\'' {}",
+        'echo "$(case a in a) ls {};; esac)"',
+        "(true)# don't\necho {}",
+    ],
 )
 def test_a_syntax_with_other_rules_for_quotes_is_refused(line: str) -> None:
     with pytest.raises(UsageError, match="cannot be put into a command line"):
