@@ -12,7 +12,7 @@ from __future__ import annotations
 
 import os
 import sys
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from fnmatch import fnmatchcase
 from hashlib import sha256
 from pathlib import Path
@@ -186,18 +186,23 @@ def _environment(inherit: Sequence[str], *, everything: bool) -> dict[bytes, byt
         everything: whether tasks get all variables.
     """
     names = [name for name in os.environ if not name.startswith("RAFTD_") and name not in _CREDENTIALS]
-    for pattern in inherit:
-        if not any(fnmatchcase(name, pattern) for name in names):
-            raise InvalidRequest(
-                f"no environment variable has the name {pattern}",
-                "set the variable first, for example with export",
-            )
+    check_inherited(inherit, names)
     patterns = ("*",) if everything else (*SENT, *inherit)
     return {
         os.fsencode(name): os.environb[os.fsencode(name)]
         for name in names
         if any(fnmatchcase(name, pattern) for pattern in patterns)
     }
+
+
+def check_inherited(patterns: Sequence[str], names: Collection[str]) -> None:
+    """Raise InvalidRequest if a name or pattern of ``--inherit-env`` matches none of these variables."""
+    for pattern in patterns:
+        if not any(fnmatchcase(name, pattern) for name in names):
+            raise InvalidRequest(
+                f"no environment variable has the name {pattern}",
+                "set the variable first, for example with export",
+            )
 
 
 def _is_shared(device: int) -> bool:

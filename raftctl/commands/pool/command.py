@@ -22,6 +22,7 @@ from raftctl.commands.pool.engines import (
     slurm_time_ms,
 )
 from raftctl.commands.pool.loop import PoolLoop
+from raftctl.commands.pool.variables import withheld_from_workers
 from raftctl.commands.submit.option_values import pair
 from raftctl.discovery.choice import NAME
 from raftctl.errors import UsageError
@@ -52,6 +53,10 @@ async def pool(
     label: Annotated[
         list[str] | None, _option("--label", "K=V", "A label of each worker; repeatable.")
     ] = None,
+    inherit_env: Annotated[
+        list[str] | None,
+        _option("--inherit-env", "NAME", "Give all tasks this variable, or 'AWS_*'; repeatable."),
+    ] = None,
     time_limit: Annotated[str, _option("--time-limit", "8h", "Each worker ends after this time.")] = "",
     idle_timeout: Annotated[str, _option("--idle-timeout", "TIME", "An idle worker ends after this.")] = "5m",
     worker_file: Annotated[
@@ -79,6 +84,8 @@ async def pool(
         raise UsageError(f"{name!r} is not a valid name", "up to 40 lower-case letters, digits and dashes")
     if is_slurm == bool(image):
         raise UsageError("kubernetes needs --image, and slurm takes none", "raftctl pool --help")
+    if inherit_env and not is_slurm:
+        raise UsageError("pods get no variables of the pool", "raftctl run --inherit-env NAME, for each task")
     limits_ms = (time_limit and _ms("--time-limit", time_limit), is_slurm and slurm_time_ms(options or ()))
     workers = Workers(
         pool=name,
@@ -90,6 +97,7 @@ async def pool(
         idle_timeout_ms=_ms("--idle-timeout", idle_timeout),
         time_limit_ms=min([ms for ms in limits_ms if ms], default=0),
         image=image,
+        withheld=withheld_from_workers(inherit_env or (), options or ()) if is_slurm else (),
     )
     allocations = Allocations(engine, JOB_PREFIX + name if is_slurm else name, options or ())
     loop = PoolLoop(asked, client, allocations, workers, most, _ms("--interval", interval) / 1000)

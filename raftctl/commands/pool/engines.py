@@ -15,6 +15,7 @@ from subprocess import PIPE
 
 from raftctl.base.record import Record
 from raftctl.base.text import to_json
+from raftctl.commands.pool.variables import for_commands
 from raftctl.errors import CliError, UsageError
 
 COMMAND_TIMEOUT_S = 120
@@ -34,6 +35,7 @@ class Workers(Record):
         file: the path of their join file, or the name of their secret.
         memory_mib, gpus, time_limit_ms: 0 if the pool was not told.
         image: only for Kubernetes.
+        withheld: the names of the pool's environment variables that they must not get.
     """
 
     pool: str
@@ -45,10 +47,14 @@ class Workers(Record):
     idle_timeout_ms: int
     time_limit_ms: int
     image: str = ""
+    withheld: tuple[str, ...] = ()
 
     def command(self, join_file: str) -> str:
         """Return the line of a shell that becomes one worker. It finds out itself which GPUs it was given."""
-        words = ["exec", "raftd", "run", "--join-file", join_file, "--slots", str(self.slots)]
+        # Unlike `unset`, env also removes exported functions and names such as a.b. After exec, no shell is left whose
+        # variables a task could read in /proc.
+        env = ["env", *(word for name in self.withheld for word in ("-u", name))] if self.withheld else []
+        words = ["exec", *env, "raftd", "run", "--join-file", join_file, "--slots", str(self.slots)]
         words += [word for name, value in self.labels.items() for word in ("--label", f"{name}={value}")]
         for option, ms in (("--idle-timeout", self.idle_timeout_ms), ("--time-limit", self.time_limit_ms)):
             words += [option, f"{-(-ms // 1000)}s"] if ms else []
@@ -58,7 +64,7 @@ class Workers(Record):
 def _script(workers: Workers) -> str:
     name = JOB_PREFIX + workers.pool
     lines = [
-        "#!/bin/sh",
+        "#!/usr/bin/env bash",  # dash would not pass the function `module` on
         f"#SBATCH --job-name={name} --output={name}-%j.out",  # for a wrapper that --submit names
         "#SBATCH --nodes=1 --ntasks=1 --no-requeue",
         f"#SBATCH --cpus-per-task={workers.slots}",
@@ -203,7 +209,7 @@ class Allocations:
         # Without pipefail, `qstat | awk ...` would print an empty list if qstat fails.
         bash = ("bash", "-o", "pipefail", "-c", line)
         process = await asyncio.create_subprocess_exec(
-            *bash, stdin=PIPE, stdout=PIPE, stderr=PIPE, env=_environment(), start_new_session=True
+            *bash, stdin=PIPE, stdout=PIPE, stderr=PIPE, env=for_commands(), start_new_session=True
         )
         try:
             printed = await asyncio.wait_for(process.communicate(os.fsencode(stdin)), COMMAND_TIMEOUT_S)
@@ -222,14 +228,3 @@ class Allocations:
             raise CommandFailed(message)
         self._have_worked.add(template)
         return out
-
-
-def _environment() -> dict[str, str]:
-    """Return the variables for the commands, which ``sbatch`` passes on to the worker and so to all tasks."""
-    left_out = [
-        r"RAFT(D|CTL)_.*",  # the pool's own token and join file
-        r".*_VISIBLE_DEVICES|SLURM_(MEM|GPUS)_.*",  # the worker would offer what the pool's process has
-        r"(SQUEUE|SCANCEL)_.*",  # filters, which would hide allocations
-        *[r".*_THREADS"] * ("RAFTD_TASK_ID" in os.environ),  # those of the pool's slot
-    ]
-    return {name: value for name, value in os.environ.items() if not re.fullmatch("|".join(left_out), name)}

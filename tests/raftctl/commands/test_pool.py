@@ -3,6 +3,8 @@
 import json
 import os
 import re
+import subprocess
+import sys
 from pathlib import Path
 
 import grpc
@@ -199,6 +201,45 @@ def test_workers_get_the_options_but_nothing_of_the_pools_own(
     assert not [name for name in passed if name in own or name.startswith("RAFT")]
 
 
+@pytest.mark.parametrize("reader", [[], ["sh"]], ids=["its first line", "sh"])
+def test_a_worker_gets_only_usual_and_named_variables_and_those_of_its_job(
+    engine: Engine, cluster: Cluster, monkeypatch: pytest.MonkeyPatch, reader: list[str]
+) -> None:
+    secrets = ["AWS_SECRET_ACCESS_KEY", "DATABASE_URL", "SLURM_JWT", "LC_TOKEN", "a.b", "-i", "it's $(odd)"]
+    kept = {"SLURM_CONF": "/etc/s", "MODULEPATH": "/m", "LC_TIME": "C", "HF_HOME": "/h", "HF_TOKEN": "named"}
+    of_job = {"SLURM_JOB_ID": "8", "CUDA_VISIBLE_DEVICES": "1", "SET_BY_PROLOG": "x"}
+    functions = {"BASH_FUNC_login%%": "() { echo hunter2; }", "BASH_FUNC_module%%": "() { :; }"}
+    of_own_job = {"SLURM_JOB_ID": "7", "CUDA_VISIBLE_DEVICES": "0"}
+    for name, value in (dict.fromkeys(secrets, "hunter2") | kept | functions | of_own_job).items():
+        monkeypatch.setenv(name, value)
+    Path("raftd").write_text(
+        f"#!{sys.executable}\nimport json, os\nprint(json.dumps([os.getppid(), dict(os.environ)]))"
+    )
+    monkeypatch.setattr(sys, "executable", str(Path("python").absolute()))  # the script finds raftd beside it
+    cluster.submit()
+    engine.run("--inherit-env", "HF_*", rounds=1)
+    assert "AWS_SECRET_ACCESS_KEY=hunter2" in Path("env").read_text(), "the engine's command has it"
+    assert "hunter2" not in Path("script-1").read_text()
+
+    for file in ("raftd", "script-1"):
+        Path(file).chmod(0o755)
+    printed = subprocess.check_output([*reader, "./script-1"], env=os.environ | of_job, text=True)
+    parent, variables = json.loads(printed)
+    assert "hunter2" not in printed
+    assert variables.items() >= (kept | of_job | {"HOME": os.environ["HOME"]}).items()
+    assert reader or "BASH_FUNC_module%%" in variables
+    assert parent == os.getpid(), "no shell is left that has the secrets"
+
+
+def test_a_variable_that_sbatch_should_export_is_not_removed_silently(
+    engine: Engine, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("DATA", "/data")
+    export = ("--dry-run", "--", "--export=ALL,NEW=1,DATA")
+    assert "--inherit-env DATA" in engine.run(*export).err
+    assert engine.run("--inherit-env", "DATA", *export).code == 0
+
+
 def test_other_jobs_with_the_name_of_the_pool_are_not_cancelled(engine: Engine) -> None:
     Path("queue").write_text("1 cpu PENDING\n2 raft-cpu PENDING\n")
     engine.run(list_="awk '$2 == \"{name}\"' queue", rounds=1)
@@ -260,6 +301,8 @@ def test_the_engine_checks_the_options_before_anything_is_submitted(
         "slurm cpu --max 1 --mem 8",
         "slurm cpu --max 1 --idle-timeout 0",
         "slurm cpu --max 1 --label pool=x",
+        "slurm cpu --max 1 --list true --submit true --dry-run --inherit-env NO_SUCH_VARIABLE",
+        "kubernetes cpu --max 1 --image raft --inherit-env HOME",
         "slurm a;b --max 1",
         "kubernetes cpu --max 1",
         "pbs cpu --max 1",
