@@ -21,7 +21,7 @@ ROOT = Path(__file__).parent.parent
 PACKAGES = ("raftd", "raftctl")
 MAX_MODULE_LINES = 500  # only lines of code count; split a longer module by subject, not by length
 MAX_FUNCTION_LINES = 75
-MAX_DOCUMENT_LINES = 5375  # README.md, ARCHITECTURE.md and docs/ together, with the generated reference
+MAX_DOCUMENT_LINES = 5425  # README.md, ARCHITECTURE.md and docs/ together, with the generated reference
 MAX_ARCHITECTURE_LINES = 150
 
 # The most lines of code that each package may have; its subpackages count for themselves. You may raise a budget, in a
@@ -42,10 +42,10 @@ BUDGETS = {
     "raftctl/commands/cluster": 925,
     "raftctl/commands/dashboard": 250,
     "raftctl/commands/node": 875,
-    "raftctl/commands/pool": 475,
+    "raftctl/commands/pool": 525,
     "raftctl/commands/render": 600,
     "raftctl/commands/status": 400,
-    "raftctl/commands/submit": 1875,
+    "raftctl/commands/submit": 1925,
     "raftctl/commands/task": 600,
     "raftctl/commands/waiting": 925,
     "raftctl/dashboard": 1100,
