@@ -318,11 +318,15 @@ class Schedule(Record):
     Attributes:
         next_at_ms: its next date. This is in the past if its last run has not ended in time.
         last_run, last_run_at_ms: the task that it has created last, and the date of this task.
+        submitted_by: the person, user or task that has submitted it.
+        submitted_on: if a task has submitted it, the node of this attempt.
     """
 
     next_at_ms: int
     last_run: str | None
     last_run_at_ms: int | None
+    submitted_by: str | None = None
+    submitted_on: str | None = None
 
 
 class Task(Answer):

@@ -82,6 +82,12 @@ def next_date(task: Task) -> str:
     )
 
 
+def _submitter(task: Task) -> str:
+    """Return who has submitted a schedule, if that was a task; empty otherwise."""
+    one = task.schedule
+    return f"{one.submitted_by} on {one.submitted_on}" if one is not None and one.submitted_on else ""
+
+
 def last_run(task: Task) -> str:
     """Return the last run of a schedule with its date; empty if there is none."""
     if task.schedule is None or task.schedule.last_run_at_ms is None:
@@ -137,6 +143,7 @@ def detail(task: Task, now: int) -> Group:
         ("cron", f"{task.cron}  ({task.zone or 'UTC'})" if task.cron else None),
         ("next date", next_date(task) or None),
         ("last run", last_run(task) or None),
+        ("submitted by", _submitter(task) or None),
         ("run of", f"{task.schedule_id} for {iso(task.scheduled_at_ms)}" if task.schedule_id else None),
         ("priority", str(task.priority) if task.priority else None),
         ("retries", str(task.retries) if task.retries else None),

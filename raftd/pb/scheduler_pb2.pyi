@@ -1789,22 +1789,30 @@ class Schedule(_message.Message):
     NEXT_AT_MS_FIELD_NUMBER: _builtins.int
     LAST_RUN_FIELD_NUMBER: _builtins.int
     LAST_RUN_AT_MS_FIELD_NUMBER: _builtins.int
+    SUBMITTED_BY_FIELD_NUMBER: _builtins.int
+    SUBMITTED_ON_FIELD_NUMBER: _builtins.int
     next_at_ms: _builtins.int
     """its next date; this is in the past while its last run keeps it waiting"""
     last_run: _builtins.str
     """the task that it has created last"""
     last_run_at_ms: _builtins.int
     """the date of that task"""
+    submitted_by: _builtins.str
+    """the person, user or task that has submitted it"""
+    submitted_on: _builtins.str
+    """if a task has submitted it: the node of this attempt"""
     def __init__(
         self,
         *,
         next_at_ms: _builtins.int = ...,
         last_run: _builtins.str = ...,
         last_run_at_ms: _builtins.int = ...,
+        submitted_by: _builtins.str = ...,
+        submitted_on: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["last_run", b"last_run", "last_run_at_ms", b"last_run_at_ms", "next_at_ms", b"next_at_ms"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["last_run", b"last_run", "last_run_at_ms", b"last_run_at_ms", "next_at_ms", b"next_at_ms", "submitted_by", b"submitted_by", "submitted_on", b"submitted_on"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -565,6 +565,8 @@ class Schedule(Record):
         invitation: the id of the invitation with which it ends; empty if there is none.
         last_run, run_date_ms: the task that it has created last, and the date of this task.
         used_dates_ms: for each of the latest times that ``last_date_ms`` went back, the date of the last run before.
+        submitted_by: the person, user or task that has submitted it (``commands.Cancel``).
+        submitted_on: if a task has submitted it, the node of this attempt. That node had the token of the attempt.
     """
 
     last_date_ms: int
@@ -573,6 +575,8 @@ class Schedule(Record):
     last_run: TaskId | None = None
     run_date_ms: int = 0
     used_dates_ms: tuple[int, ...] = ()
+    submitted_by: str = ""
+    submitted_on: str = ""
 
 
 class Task(Record):

@@ -97,6 +97,8 @@ def _create_tasks(
     """Create tasks with these specs and request ids. All of them need the same blobs."""
     state, (spec, request_id) = ctx.state, new[0]
     _record_payload(state, spec, command.payload_holders)
+    if command.schedule is not None:
+        ctx.by = f"{command.schedule.submitted_by} on {command.schedule.submitted_on}".removesuffix(" on ")
     task = add_task(
         ctx, spec, request_id, state.next_task_id, after=resolution.unmet, schedule=command.schedule
     )

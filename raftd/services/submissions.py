@@ -239,7 +239,11 @@ class Submissions(MemberService):
         clock = self._member.cluster_clock
         invitation = owners.invitation_for_schedule(self._member.state, clock.now_ms())
         date_ms = max(0, clock.date_ms())
-        return Schedule(date_ms, next(dates_after(spec.cron, spec.zone, date_ms)), invitation)
+        next_date_ms, caller = next(dates_after(spec.cron, spec.zone, date_ms)), proved_caller()
+        # If its attempt has ended meanwhile, ``check_still_allowed`` refuses the caller before the proposal.
+        task = None if caller.attempt is None else self._member.state.tasks.get(caller.attempt.task_id)
+        node = "" if task is None else task.attempts[-1].node
+        return Schedule(date_ms, next_date_ms, invitation, submitted_by=caller.user, submitted_on=node)
 
     async def _answer(
         self,

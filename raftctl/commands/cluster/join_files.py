@@ -1,6 +1,6 @@
 """The commands of ``raftctl cluster`` that write join files, and manage invitations and keys."""
 
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
 from contextlib import suppress
 from pathlib import Path
 from typing import Annotated, Any
@@ -14,7 +14,7 @@ from raftctl.cli import interrupts
 from raftctl.cli.options import Invocation
 from raftctl.cli.output import emit, say
 from raftctl.client.async_client import AsyncClient
-from raftctl.client.errors import Unauthenticated
+from raftctl.client.errors import RaftdError, Unauthenticated
 from raftctl.client.models import TaskState
 from raftctl.client.nodes import Membership
 from raftctl.cluster import join_files
@@ -194,6 +194,8 @@ async def uninvite(
     if any(workers.values()):
         at_once = f"to lock them out at once: raftctl cluster uninvite {name} --now"
         say(asked, "note: their tasks start elsewhere when their leases have ended" if now else at_once)
+    if now and workers:
+        await note_schedules_from(asked, client, workers)
     with suppress(Unauthenticated):  # the caller may have withdrawn its own invitation
         ended = [
             task.task_id async for task in client.tasks(task_ids=schedules, states=[TaskState.CANCELLED])
@@ -205,6 +207,33 @@ async def uninvite(
             listing = f"raftctl -q task list --owner {name} --state pending --state running"
             say(asked, f"note: the tasks of {name} are not cancelled")
             say(asked, f"to cancel them: raftctl cancel $({listing})")
+
+
+async def note_schedules_from(asked: Invocation, client: AsyncClient, nodes: Collection[str]) -> None:
+    """List the schedules that attempts on these nodes have submitted. A hostile node may have done that itself.
+
+    Call this after the nodes are locked out, so that they cannot add any more.
+    """
+    try:
+        found = [task async for task in client.tasks(states=[TaskState.SCHEDULED])]
+    except RaftdError as error:  # the nodes are gone all the same, so the command has not failed
+        say(
+            asked,
+            f"warning: cannot list the schedules that tasks on {', '.join(nodes)} have submitted: {error}",
+        )
+        say(asked, "to look for submitted_on later: raftctl task list --state scheduled -o json")
+        return
+    ids = []
+    for task in found:
+        if (one := task.schedule) is not None and one.submitted_on in nodes:
+            ids.append(task.task_id)
+            source = f"{one.submitted_by} on {one.submitted_on}"
+            say(
+                asked,
+                f"note: {source} has submitted the schedule {task.task_id}, which goes on: {task.title}",
+            )
+    if ids:
+        say(asked, f"to cancel these schedules: raftctl cancel {' '.join(ids)}")
 
 
 async def invitations(asked: Invocation, client: AsyncClient) -> None:

@@ -28,7 +28,7 @@ from raftctl.client.polling import Wait
 from raftctl.cluster import membership
 from raftctl.cluster.launcher import Launcher
 from raftctl.cluster.start_errors import HostsFailed
-from raftctl.commands.cluster.join_files import member_words, used_file
+from raftctl.commands.cluster.join_files import member_words, note_schedules_from, used_file
 from raftctl.commands.cluster.local import launching, local_directory
 from raftctl.commands.node.names import Node
 from raftctl.discovery.cluster_record import NodeRecord
@@ -163,6 +163,7 @@ async def remove(
     """Remove a node from the cluster, and delete its files.
 
     The node may be down. If it is the leader, another node takes over first.
+    With --force, list the schedules that tasks on this node have submitted.
 
     Examples:
       raftctl node remove n2
@@ -206,6 +207,8 @@ async def remove(
     _note_kept_files(asked, name, kept)
     _note_even_voters(asked, members)
     _note_old_secrets(asked, "" if is_worker else name)
+    if force:
+        await note_schedules_from(asked, client, (name,))
 
 
 async def _lock_out(asked: Invocation, client: AsyncClient, wait: Wait, name: str) -> None:

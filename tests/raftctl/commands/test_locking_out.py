@@ -181,3 +181,21 @@ def test_a_worker_cannot_be_added_as_a_member(cluster: Cluster) -> None:
         with pytest.raises(RaftdError, match="is a worker"):
             client.admin.add_member("w1", worker.store_id, worker.address, learner=True, timeout_s=1)
         assert client.admin.members().member("w1") is None
+
+
+@pytest.mark.parametrize("words", ["node remove w1 --force", "cluster uninvite for-w1 --now"])
+def test_the_schedules_from_a_locked_out_worker_are_listed(
+    shell: Shell, cluster: Cluster, words: str
+) -> None:
+    cluster.start_worker("w1")
+    cluster.submit(2)
+    for task_id, node in (("t1", "n1"), ("t2", "w1")):
+        token = cluster.start(task_id, on=node).credentials["RAFTCTL_TOKEN"]
+        with Client(Endpoints(cluster.endpoints.addresses, token, CERTIFICATES, "farm")) as task:
+            task.submit(Submission("noop", cron="0 0 29 2 *"))
+        cluster.end(task_id)
+    assert shell("task", "purge", "t2").code == 0
+    assert "by t2 on w1" in shell("events", "--task", "t4").out
+    ran = shell(*words.split())
+    assert (ran.code, "raftctl cancel t4\n" in ran.err, "t3" in ran.err) == (0, True, False)
+    assert isinstance(cluster.refusal_of("w1"), StoreRemoved)
