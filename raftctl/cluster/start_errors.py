@@ -11,9 +11,9 @@ from pathlib import Path
 from raftctl.cluster.readiness import NOT_STARTED, SILENT, sentence
 from raftctl.discovery.cluster_files import MOVED, REPLACE, ClusterDirectory
 from raftctl.discovery.cluster_record import ClusterRecord
-from raftctl.discovery.endpoints import NO_FILES, after_lost_majority
+from raftctl.discovery.endpoints import NO_FILES, after_failed_entry, after_lost_majority
 from raftctl.errors import CliError, is_full, system_error
-from raftd.errors import ExitCode
+from raftd.errors import UNABLE_TO_APPLY, ExitCode
 
 AGAIN = "fix the cause, then run the same command again"
 
@@ -93,7 +93,9 @@ class Degraded(NotStarted):
         self.exit_code = ExitCode.UNAVAILABLE
         # `node replace` needs a quorum, so advise a recovery instead. Keep advice that also names --moved: that option
         # works without a quorum, unless another member is lost.
-        if any("node replace" in one.try_ and "--moved" not in one.try_ for one in failures):
+        if UNABLE_TO_APPLY in self.message:
+            self.try_ = after_failed_entry(record.name)
+        elif any("node replace" in one.try_ and "--moved" not in one.try_ for one in failures):
             self.try_ = after_lost_majority(record.name)
 
 
@@ -179,7 +181,10 @@ def _suggested_fix(
     directory: ClusterDirectory, node_name: str, exit_code: int | None, log_lines: Sequence[str]
 ) -> str:
     """Return what raftd suggests to repair the node, as a raftctl command with the node's name; empty if nothing."""
-    if _REMOVED in text_after("error: ", log_lines):  # `node remove` or `node replace` was interrupted
+    reason = text_after("error: ", log_lines)
+    if UNABLE_TO_APPLY in reason:
+        return directory.wake_command(node_name)
+    if _REMOVED in reason:  # `node remove` or `node replace` was interrupted
         return f"raftctl node remove {node_name}"
     advice = text_after("try: ", log_lines)
     if exit_code not in (None, _STORAGE_EXIT_CODE) or not advice:

@@ -53,7 +53,7 @@ from raftctl.discovery.cluster_record import ClusterRecord
 from raftctl.discovery.endpoints import NO_FILES
 from raftctl.discovery.process import ProcessState, started_with
 from raftctl.views.status import all_cordoned
-from raftd.errors import ExitCode, RaftdError
+from raftd.errors import UNABLE_TO_APPLY, ExitCode, RaftdError
 from raftd.tasks.render import INSTALL, PACKAGE
 
 app = Commands()
@@ -143,6 +143,7 @@ class Situation(StrEnum):
     DISK_FULL = "disk-full"
     DISK_LOST = "disk-lost"
     MAJORITY_LOST = "two-disks-lost"
+    FAILED_ENTRY = "failed-entry"
     WRONG_CLOCK = "wrong-clock"
     SLOW_NODE = "slow-node"
     CERTIFICATE = "certificate"
@@ -371,18 +372,19 @@ def _finding_of(error: RaftdError) -> Finding:
         errors.NoQuorum: Situation.NODE_DOWN,
         errors.NodeUnreachable: Situation.NODE_DOWN,
     }
-    return Finding(ERROR, error.message, error.try_, situations.get(type(error)))
+    situation = Situation.FAILED_ENTRY if UNABLE_TO_APPLY in error.message else situations.get(type(error))
+    return Finding(ERROR, error.message, error.try_, situation)
 
 
 def _check_silent(view: ClusterView, node: NodeRow) -> Finding:
     """Return the finding for a node that does not answer."""
-    name, why = node.name, view.absent.get(node.name)
-    if why == NO_FILES:
+    name, why = node.name, view.absent.get(node.name, "")
+    if why == NO_FILES or why.startswith(UNABLE_TO_APPLY):
         if view.status.quorum.ok:
             return Finding(ERROR, f"{name} is {why}", f"raftctl node replace {name}", Situation.DISK_LOST)
         # Without a quorum, no node can be replaced. The finding about the leader says what to do first.
         return Finding(ERROR, f"{name} is {why}")
-    if why is not None:
+    if why:
         repair = f"raftctl node {'resume' if why == 'paused' else 'start'} {name}"
         return Finding(ERROR, f"{name} is {why}", repair, Situation.NODE_DOWN)
     return Finding(

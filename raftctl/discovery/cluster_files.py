@@ -33,6 +33,7 @@ from raftctl.discovery.endpoints import (
     NO_FILES,
     RUNNING_ON,
     Endpoints,
+    after_failed_entry,
     after_lost_majority,
     start_command,
 )
@@ -51,7 +52,7 @@ from raftctl.discovery.process import (
 from raftctl.errors import CliError
 from raftd.base.reading import decode, read_small
 from raftd.base.replacing import replacing
-from raftd.errors import ExitCode
+from raftd.errors import UNABLE_TO_APPLY, ExitCode
 from raftd.security import join_file
 
 DATA: Final = "data"
@@ -382,7 +383,11 @@ class ClusterDirectory:
 
     def wake_command(self, name: str) -> str:
         """Return the command for a node that does not answer: resume it, start it, or replace it if it is lost."""
-        word = self.absent().get(name)
+        absent = self.absent()
+        word = absent.get(name, "")
+        if word.startswith(UNABLE_TO_APPLY):
+            has_quorum = self.require().has_quorum_without(absent)
+            return f"raftctl node replace {name}" if has_quorum else after_failed_entry(self.name)
         if word == "paused":
             return f"raftctl node resume {name}"
         return f"raftctl node replace {name}" if word == NO_FILES else start_command(name)
@@ -447,31 +452,33 @@ class ClusterDirectory:
         return CliError(f"{where}: {', '.join(names)} cannot be seen from here", try_, ExitCode.REJECTED)
 
     def absent(self) -> dict[str, str]:
-        """Return the nodes whose processes cannot answer, and why: ``down``, ``paused``, `NO_FILES` or `place`."""
+        """Return the nodes whose processes cannot answer, and why (`Endpoints.absent`)."""
         record = self.read()
         found = {}
         for node in record.nodes if record is not None else ():
             status = self.status(node.name)
             if status.state not in (ProcessState.RUNNING, ProcessState.UNKNOWN):
-                is_lost = status.state is ProcessState.GONE and self._is_lost(node)
-                found[node.name] = NO_FILES if is_lost else status.word
+                why = self._why_unusable(node) if status.state is ProcessState.GONE else ""
+                found[node.name] = why or status.word
         return found
 
-    def _is_lost(self, node: NodeRecord) -> bool:
-        """Return whether a member that is down can never start again.
+    def _why_unusable(self, node: NodeRecord) -> str:
+        """Return why a member that is down cannot start again; empty if it can.
 
-        Its files are missing, or raftd refused them at the last start and advised to replace the node. A worker creates
-        missing files again.
+        Its files are missing, it was unable to apply an entry, or raftd refused its files at the last start and advised
+        to replace the node. A worker creates missing files again.
         """
         if node.worker:
-            return False
+            return ""
         if not self.has_store(node.name):
-            return True
+            return NO_FILES
         try:
             said = self.stderr(node.name).read_text(encoding="utf-8", errors="replace")
         except FileNotFoundError:
-            return False
-        return REPLACE in said and MOVED not in said
+            return ""
+        if failed := re.search(rf"^error: .*?({UNABLE_TO_APPLY} .*)", said, re.MULTILINE):
+            return failed[1]
+        return NO_FILES if REPLACE in said and MOVED not in said else ""
 
     def forget_process(self, name: str) -> None:
         """Delete ``pid.json`` of a node, because the node's process has ended."""

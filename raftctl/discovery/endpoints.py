@@ -37,6 +37,11 @@ def after_lost_majority(cluster: str) -> str:
     )
 
 
+def after_failed_entry(cluster: str) -> str:
+    """Return what to do if the members of a cluster are unable to apply an entry of the log."""
+    return f"{after_lost_majority(cluster)} --accept-loss"
+
+
 def _ignore(*_: str) -> None:
     """Do nothing. The default of `Endpoints.note_leader`."""
 
@@ -51,7 +56,8 @@ class Endpoints(Record):
         cluster: the cluster's name; empty if it is not a local cluster.
         wake: returns the command to suggest for a node that does not answer, such as ``raftctl node start n1``.
         absent: returns the nodes whose processes cannot answer now, by name, and why: ``down``, ``paused``,
-            `NO_FILES` or `RUNNING_ON`. Empty if this machine does not run the nodes.
+            `NO_FILES`, `RUNNING_ON`, or which entry they are unable to apply. Empty if this machine does not run the
+            nodes.
         state: the directory of the cluster's files; None if this machine does not run the nodes.
         name_in_file: the cluster's name according to `join_file`.
         own_node: the address and the store id of the node that runs this program as a task. A task may send its token

@@ -8,7 +8,7 @@ Exit codes:
     1    an error that no other code describes
     2    a wrong flag or setting
     3    the data directory cannot be used: it belongs to another node, was removed from the cluster, is in use, is
-         damaged, or its disk has failed
+         damaged, has an entry that cannot be applied, or its disk has failed
     130  interrupted
 """
 
@@ -160,7 +160,10 @@ def recover(
         bool, typer.Option("--dry-run", help="Only say what can be recovered, and write nothing.")
     ] = False,
     accept_loss: Annotated[
-        bool, typer.Option("--accept-loss", help="Go on if a part of the log is lost on all of these disks.")
+        bool,
+        typer.Option(
+            "--accept-loss", help="Go on if a part of the log is lost on all disks, or cannot be applied."
+        ),
     ] = False,
     force: Annotated[
         bool, typer.Option("--force", help="Go on even if a majority of the nodes seems able to start.")
@@ -171,6 +174,9 @@ def recover(
 
     Use this only if the lost disks cannot be repaired: tasks that only they know are missing in the backup. The
     directories are only read. All of their nodes must be stopped.
+
+    This also helps if the members are unable to apply an entry of the log. With --accept-loss, the backup contains
+    everything before this entry.
 
     `raftctl cluster up NAME --from FILE` makes a new cluster from the backup.
     """

@@ -41,6 +41,7 @@ from raftd.scheduler.resources import check_labels
 from raftd.security.join_file import WORKER, JoinFile
 from raftd.slot.kernel import leave_out_sleep
 from raftd.storage.directory import DataDirectory, WorkerDirectory
+from raftd.storage.refusals import EntryFailed
 
 if TYPE_CHECKING:
     from raftd.app.member_server import MemberServer
@@ -193,8 +194,8 @@ def end_process(error: BaseException) -> None:
     """
     if not _ending.acquire(blocking=False):
         return  # another thread is already ending the process
-    expected = isinstance(error, RaftdError)
-    log.critical("the node cannot continue: %s", error, exc_info=None if expected else error)
+    is_bug = isinstance(error, EntryFailed) or not isinstance(error, RaftdError)
+    log.critical("the node cannot continue: %s", error, exc_info=error if is_bug else None)
     message = error.message if isinstance(error, RaftdError) else f"{type(error).__name__}: {error}"
     print(f"error: the node cannot continue: {message}", file=sys.stderr)
     if isinstance(error, RaftdError) and error.try_:

@@ -1,7 +1,8 @@
 """Make a backup from what is left of a cluster after a majority of its disks is lost. Nothing on the disks is changed.
 
 ``raftd.backup.choice`` puts the logs together. The result is applied to the newest intact snapshot, and becomes a
-backup like that of a running cluster (``raftd.backup.make``). A new cluster can be made from it.
+backup like that of a running cluster (``raftd.backup.make``). A new cluster can be made from it. If an entry cannot be
+applied, the backup has the state before this entry.
 """
 
 from __future__ import annotations
@@ -24,21 +25,26 @@ from raftd.base.filesystem import DamagedFileSystem
 from raftd.blobs.disk import open_left
 from raftd.blobs.local import Frames
 from raftd.blobs.packs import Packs
+from raftd.codec.contents import NO_OP, content_of
+from raftd.codec.entries import decode_batch
 from raftd.codec.snapshot import decode_snapshot
-from raftd.errors import ConfigError, StorageError, WrongIdentity
+from raftd.errors import ConfigError, StorageError, UnknownFormat, WrongIdentity
 from raftd.node.snapshotting import InitialState, committed_state
 from raftd.raft.quorum import has_quorum
-from raftd.raft.types import Configuration
+from raftd.raft.types import Configuration, Entry, EntryType
 from raftd.scheduler import queries
+from raftd.scheduler.commands import Submit, SubmitGraph
 from raftd.scheduler.indexes import blob_key, blobs_of
 from raftd.scheduler.model import BlobRecord, BlobRef
 from raftd.scheduler.state import State
+from raftd.scheduler.values import array_title
 from raftd.storage.directory import BLOBS_DIRECTORY, LOCK_FILE, check_initialised, take_lock
 from raftd.storage.identity import Identity, read_identity
+from raftd.storage.refusals import EntryFailed
 from raftd.storage.snapshot_files import MAX_BLOCK_BYTES, open_snapshot
 
 SHOWN = 20
-"""How many tasks or blobs to name. ``-o json`` has all of them."""
+"""How many tasks, blobs or entries to name. ``-o json`` has all of them."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -50,6 +56,8 @@ class Recovery:
         last_date_ms: when it was written, by the clock of the leader, in Unix milliseconds.
         commit_index: the entries up to this one are known to be committed.
         end_index: the last entry that any of the logs is known to have had.
+        failure: why the entry after ``index`` cannot be applied; empty if there is no such entry.
+        left_out: what this entry and the later ones contain, by index.
         lost_nodes: the members whose directories were not given.
         unusable: the members that cannot start from the given directories, and why. If a directory is a copy, its node
             may still start from the original.
@@ -64,6 +72,8 @@ class Recovery:
     last_date_ms: int
     commit_index: int
     end_index: int
+    failure: str
+    left_out: dict[int, str]
     lost_nodes: tuple[str, ...]
     unusable: dict[str, str]
     other_logs: dict[str, queries.Counts]
@@ -86,8 +96,15 @@ class Recovery:
             f"{certain} Tasks that were accepted later may be missing.",
             f"{_describe(self.counts)}.",
         ]
-        if self.end_index > self.index:
-            lines.append(f"warning: entries {self.index + 1:,} to {self.end_index:,} are lost.")
+        if self.failure:
+            # Each start of the members that has failed has added a no-op.
+            rows = [f"  {index}: {what}" for index, what in self.left_out.items() if what != NO_OP]
+            lines.append(f"warning: {self.failure}. It is left out, with all later entries:")
+            lines += rows[:SHOWN]
+            if len(rows) > SHOWN:
+                lines.append(f"  and {len(rows) - SHOWN} more; -o json shows all")
+        if self.end_index > (last_intact := self.index + len(self.left_out)):
+            lines.append(f"warning: entries {last_intact + 1:,} to {self.end_index:,} are lost.")
         if self.commit_index < self.index:
             lines.append(
                 f"The entries after {self.commit_index:,} are included, but perhaps no client was told that they were "
@@ -133,7 +150,8 @@ def recover(
     Args:
         directories: the data directories that are left, of members and workers. Their nodes must be stopped.
         into: the backup; None to write nothing.
-        accept_loss: whether to go on if an entry is damaged or missing in all logs. Then all later entries are lost.
+        accept_loss: whether to go on if an entry is damaged or missing in all logs, or cannot be applied. Then all
+            later entries are lost.
         force: whether to go on if the directories seem to be enough for a normal start.
 
     Raises:
@@ -167,27 +185,32 @@ def _recover(
         if not stores:
             raise ConfigError("none of the directories belongs to a member: workers have no log")
         chosen = _choose(stores, accept_loss)
-        if chosen.last == START:
+        last, failure = _apply(fs, stores, chosen, chosen.last.index)
+        state = last.state
+        if not state.applied_index:
             raise StorageError("nothing can be recovered: the beginning of the log is damaged or missing")
         commit_index = max(chosen.base.index, *(store.log.commit_index for store in stores))
-        committed = _apply(fs, stores, chosen, commit_index)
+        committed = (
+            last if commit_index >= state.applied_index else _apply(fs, stores, chosen, commit_index)[0]
+        )
         unusable = _unusable(stores, committed)
-        if not force:
+        if not force and failure is None:
             _check_majority(stores, unusable, committed.configuration)
         if not accept_loss:
-            _check_loss(stores, chosen)
+            _check_loss(stores, chosen, failure)
         other_logs = _other_logs(fs, stores, chosen, commit_index)
-        state = committed_state(committed, chosen.entries, chosen.last.index).state
         blobs = _Blobs(fs, directories)
         backup = asyncio.run(_write(state, blobs, into))
     given = {store.identity.store_id for store in stores}
     lost = [one.name for one in committed.members if one.store_id not in given]
     lost += [one.name for one in state.members if one.store_id not in given and one.name not in lost]
     return Recovery(
-        index=chosen.last.index,
+        index=state.applied_index,
         last_date_ms=state.dates.date_ms(state.cluster_time_ms),
         commit_index=commit_index,
         end_index=chosen.end_index,
+        failure=failure.message if failure else "",
+        left_out={one.index: _content(one) for one in chosen.entries if one.index > state.applied_index},
         lost_nodes=tuple(lost),
         unusable=unusable,
         other_logs=other_logs,
@@ -249,7 +272,7 @@ def _other_logs(
         # Entries that differ from committed ones are wrong, unless this log has committed them, too. That can happen
         # after an old copy of a directory has voted.
         if shared < alone.last.index and not store.log.commit_index <= shared < commit_index:
-            found[store.identity.name] = queries.counts(_apply(fs, [store], alone, alone.last.index).state)
+            found[store.identity.name] = queries.counts(_apply(fs, [store], alone, alone.last.index)[0].state)
     return found
 
 
@@ -282,8 +305,13 @@ def _check_majority(
         )
 
 
-def _check_loss(stores: Sequence[StoreRemains], chosen: ChosenLog) -> None:
+def _check_loss(stores: Sequence[StoreRemains], chosen: ChosenLog, failure: EntryFailed | None) -> None:
     """Stop if something is lost that these disks had."""
+    if failure is not None:
+        raise StorageError(
+            f"{failure.message}. So entries {failure.index:,} to {chosen.end_index:,} cannot be recovered",
+            try_="add --accept-loss to write everything before them to a backup, and to see what they contain",
+        )
     try_ = "find another copy of a data directory; or add --accept-loss"
     if chosen.lost_index:
         raise StorageError(
@@ -303,8 +331,17 @@ def _check_loss(stores: Sequence[StoreRemains], chosen: ChosenLog) -> None:
 
 def _apply(
     fs: DamagedFileSystem, stores: Sequence[StoreRemains], chosen: ChosenLog, index: int
-) -> InitialState:
-    """Return the state and the members after the entry with this index."""
+) -> tuple[InitialState, EntryFailed | None]:
+    """Return the state after the entry with this index. If an entry fails, return the state before it, and why."""
+    try:
+        return committed_state(_base(fs, stores, chosen), chosen.entries, index), None
+    except EntryFailed as failure:
+        # The entry may have changed a part of the state before it failed. So begin again.
+        return committed_state(_base(fs, stores, chosen), chosen.entries, failure.index - 1), failure
+
+
+def _base(fs: DamagedFileSystem, stores: Sequence[StoreRemains], chosen: ChosenLog) -> InitialState:
+    """Return the state and the members before the chosen entries."""
     state, configuration = State(), Configuration(())
     trusted_first = sorted(stores, key=lambda store: store.has_wrong_state)
     path = next(
@@ -317,8 +354,22 @@ def _apply(
             state = decode_snapshot(iter(lambda: reader.read(MAX_BLOCK_BYTES), b""))
         finally:
             reader.close()
-    base = InitialState(state, (chosen.base.index, chosen.base.term), configuration, None, ())
-    return committed_state(base, chosen.entries, index)
+    return InitialState(state, (chosen.base.index, chosen.base.term), configuration, None, ())
+
+
+def _content(entry: Entry) -> str:
+    """Return the commands in an entry, and whose work they submit."""
+    try:
+        parts = [content_of(entry)]
+        commands = decode_batch(entry.data).commands if entry.type is EntryType.NORMAL and entry.data else ()
+    except UnknownFormat as error:
+        return error.message
+    for one in commands:
+        if isinstance(one, Submit):
+            parts.append(f"{array_title(one.spec)!r} of {one.spec.owner!r}")
+        elif isinstance(one, SubmitGraph):
+            parts += [f"graph {one.name!r} of {task.spec.owner!r}" for task in one.tasks[:1]]
+    return "; ".join(dict.fromkeys(parts))
 
 
 class _Blobs:

@@ -29,6 +29,16 @@ from raftd.scheduler.model import Record, encode
 T = TypeVar("T")
 
 
+class Undecodable(UnknownFormat):
+    """An entry that this version cannot read although it knows the format. That is a bug of the node that wrote it."""
+
+    def __init__(self, what: str) -> None:
+        super().__init__(
+            f"raftd {__version__} cannot read {what}",
+            try_="upgrade this node to the version that the rest of the cluster runs",
+        )
+
+
 class _Genesis(Record):
     format: int
     genesis: Genesis
@@ -75,7 +85,7 @@ def decode_batch(data: bytes) -> Batch:
         batch = _BATCH.decode(data)
     except msgspec.DecodeError:
         _check_format(_decode(_BATCH_HEADER, data, "the data of this entry").header)
-        raise unknown("a command in this entry") from None
+        raise Undecodable("a command in this entry") from None
     _check_format(batch.header)
     return batch
 
@@ -142,7 +152,7 @@ def decode_conf_change(data: bytes) -> tuple[MembershipChange, ...]:
     try:
         _check_changes(found.changes)
     except ValueError:
-        raise unknown("the data of a membership change") from None
+        raise Undecodable("the data of a membership change") from None
     return found.changes
 
 
@@ -165,12 +175,4 @@ def _decode(decoder: msgspec.msgpack.Decoder[Any], data: bytes, what: str) -> An
     try:
         return decoder.decode(data)
     except msgspec.DecodeError:
-        raise unknown(what) from None
-
-
-def unknown(what: str) -> UnknownFormat:
-    """Return the error for stored data that this version cannot read although it knows the format."""
-    return UnknownFormat(
-        f"raftd {__version__} cannot read {what}",
-        try_="upgrade this node to the version that the rest of the cluster runs",
-    )
+        raise Undecodable(what) from None

@@ -57,6 +57,9 @@ from collections.abc import Iterator
 from enum import IntEnum
 from typing import ClassVar
 
+# raftctl looks for these words in the last error of a node that ended (``raftd.storage.refusals.EntryFailed``).
+UNABLE_TO_APPLY = "unable to apply entry"
+
 # raftctl looks for "node replace" in the last error of a node that ended, and then suggests this command.
 REPLACE_STORE = (
     "do not start a node on this directory again: its state may be wrong, or a vote may be missing. Keep a copy of it, "

@@ -12,7 +12,8 @@ from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass
 from typing import Protocol
 
-from raftd.codec.entries import decode_batch, decode_conf_change, decode_genesis, to_core
+from raftd.codec.entries import Undecodable, decode_batch, decode_conf_change, decode_genesis, to_core
+from raftd.errors import UnknownFormat
 from raftd.node.clock import Clock, ClusterClock
 from raftd.node.proposals import Proposer
 from raftd.node.protocols import Received
@@ -22,6 +23,7 @@ from raftd.raft.types import Configuration, Entry, EntryType, entry_bytes
 from raftd.scheduler.machine import StateMachine
 from raftd.scheduler.replies import Effect, Reply
 from raftd.scheduler.state import State
+from raftd.storage.refusals import EntryFailed
 
 EffectsListener = Callable[[int, Sequence[Effect]], None]
 """Called on the event loop with the index of an applied entry and the changes (effects) that it has made."""
@@ -103,10 +105,21 @@ class Applier:
     def apply(self, entry: Entry) -> tuple[Reply, ...]:
         """Apply one committed entry; return the replies to its commands, in order.
 
+        After an error, the process must end, because a replica that skips an entry differs from the others.
+
         Raises:
-            UnknownFormat: a newer version wrote the entry. The process must end, because a replica that skips an
-                entry differs from the others.
+            UnknownFormat: the entry has a format that this version does not know.
+            EntryFailed: the entry cannot be decoded, or a rule or a listener has raised an exception.
         """
+        try:
+            return self._apply(entry)
+        except Exception as error:
+            # With another version or with more memory, the entry can be applied. So it must not be left out.
+            if isinstance(error, UnknownFormat | MemoryError) and not isinstance(error, Undecodable):
+                raise
+            raise EntryFailed(entry.index, error) from error
+
+    def _apply(self, entry: Entry) -> tuple[Reply, ...]:
         replies: tuple[Reply, ...] = ()
         effects: Sequence[Effect] = ()
         if entry.type is EntryType.CONFIGURATION:

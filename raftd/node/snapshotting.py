@@ -10,12 +10,13 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Iterator
+from contextlib import suppress
 from dataclasses import dataclass
 from typing import Any, Protocol
 
 from raftd.base.config import Config
 from raftd.base.pauses import GrowingPause
-from raftd.codec.entries import decode_genesis, registrations
+from raftd.codec.entries import Undecodable, decode_genesis, registrations
 from raftd.codec.snapshot import decode_snapshot, encode_snapshot
 from raftd.errors import RaftdError, ShuttingDown, StorageError, Unavailable, UnknownFormat
 from raftd.node.applier import Applier, OfflineCore
@@ -443,7 +444,10 @@ def load_initial_state(directory: DataDirectory) -> InitialState:
 
 
 def committed_state(start: InitialState, entries: Iterable[Entry], commit_index: int) -> InitialState:
-    """Return the state and the members after the committed entries of a log. This changes ``start.state``."""
+    """Return the state and the members after the committed entries of a log. This changes ``start.state``.
+
+    Raises the errors of ``Applier.apply``.
+    """
     core = OfflineCore(start.configuration)
     applier = Applier(StateMachine(start.state), ClusterClock(SystemClock()), start.applied)
     applier.bind(core)
@@ -463,8 +467,11 @@ def registered_incarnations(entries: Iterable[Entry]) -> dict[NodeId, int]:
     found: dict[NodeId, int] = {}
     for entry in entries:
         if entry.type is EntryType.NORMAL and entry.data:
-            for store_id, incarnation in registrations(entry.data):
-                found[store_id] = max(incarnation, found.get(store_id, 0))
+            with suppress(
+                Undecodable
+            ):  # if this entry is committed, applying it raises an error with its index
+                for store_id, incarnation in registrations(entry.data):
+                    found[store_id] = max(incarnation, found.get(store_id, 0))
     return found
 
 

@@ -16,6 +16,7 @@ storage.
     ├── DamagedLog              the disk returns other bytes than were written; carries file and offset
     ├── LostEntries             the end of the log is missing (``raftd.raft.types``: the consensus core detects it too)
     ├── WrongState              the replicated state of this node differs from that of a majority
+    ├── EntryFailed             applying an entry of the log has raised an exception; carries its index
     ├── StorageFull             no room for a segment or a snapshot; the log is unchanged, so the call can be repeated
     ├── SnapshotGone            the requested snapshot was replaced by a newer one
     └── StorageFailed           a write or an fsync failed: the process must end, and must not retry
@@ -25,7 +26,7 @@ from __future__ import annotations
 
 import errno
 
-from raftd.errors import REPLACE_STORE, StorageError
+from raftd.errors import REPLACE_STORE, UNABLE_TO_APPLY, StorageError
 
 START_MOVED = "start it with --moved"
 
@@ -169,6 +170,25 @@ class WrongState(StorageError):
             f"after entry {index} of the log, {self.what}",
             try_=REPLACE_STORE,
         )
+
+
+class EntryFailed(StorageError):
+    """Applying an entry has raised an exception, which is a bug. It happens again at each start.
+
+    The entry may have changed a part of the state, so this state must not be used any more.
+    """
+
+    code = "entry_failed"
+
+    def __init__(self, index: int, cause: Exception) -> None:
+        # The text of the exception can come from a submission. As a repr, it is one line.
+        super().__init__(
+            f"{UNABLE_TO_APPLY} {index} ({type(cause).__name__}: {str(cause)!r:.200})",
+            try_="report this bug with the traceback in the log. If the other members still have a leader: raftctl "
+            "node replace NODE. Otherwise stop them, and write everything before this entry to a backup: raftd "
+            "recover DIR... --into FILE --accept-loss",
+        )
+        self.index = index
 
 
 class StorageFull(StorageError):

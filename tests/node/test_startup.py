@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import pytest
 
+from raftd.base.formats import FORMAT
 from raftd.codec.entries import encode_batch, encode_genesis
 from raftd.codec.snapshot import encode_snapshot
 from raftd.errors import StorageError, UnknownFormat
@@ -70,9 +71,11 @@ def test_the_latest_incarnations_are_known_before_the_log_is_applied() -> None:
     assert registered_incarnations(log) == {1: 3, 2: 5}
 
 
-def test_an_entry_of_an_unknown_format_raises_an_error() -> None:
-    with pytest.raises(UnknownFormat, match="the data of this entry"):
-        registered_incarnations([FOUNDING, Entry(1, 2, EntryType.NORMAL, b"\xff")])
+def test_a_newer_format_stops_the_start_and_an_undecodable_entry_is_left_to_the_applier() -> None:
+    newer = encode_batch(Batch(Header(0, 0, FORMAT + 1), ()))
+    with pytest.raises(UnknownFormat):
+        registered_incarnations([FOUNDING, Entry(1, 2, EntryType.NORMAL, newer)])
+    assert registered_incarnations([FOUNDING, Entry(1, 2, EntryType.NORMAL, b"\xff")]) == {}
 
 
 def test_a_node_that_joins_starts_with_an_empty_state() -> None:

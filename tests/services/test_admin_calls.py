@@ -12,6 +12,7 @@ import grpc
 import pytest
 from msgspec import structs
 
+from raftd.codec.contents import content_of
 from raftd.codec.entries import encode_batch, encode_conf_change
 from raftd.pb import admin_pb2 as pb
 from raftd.raft.types import Entry, EntryType
@@ -27,7 +28,6 @@ from raftd.scheduler.commands import (
 )
 from raftd.scheduler.model import Eligibility, NodeRole, Settings
 from raftd.scheduler.replies import NodeChanged
-from raftd.services.raft_calls import content_of
 from raftd.transport.caller import CallFailed
 from raftd.transport.channels import USER_KEY
 from tests.scheduler.world import registration

@@ -9,7 +9,14 @@ from raftctl.client import errors
 from raftctl.client.nodes import NodeInfo
 from raftctl.client.routing import limits, survey
 from raftctl.client.routing.router import Router
-from raftctl.discovery.endpoints import GO_THERE, NO_FILES, RUNNING_ON, after_lost_majority
+from raftctl.discovery.endpoints import (
+    GO_THERE,
+    NO_FILES,
+    RUNNING_ON,
+    after_failed_entry,
+    after_lost_majority,
+)
+from raftd.errors import UNABLE_TO_APPLY
 
 
 def no_node_answers(router: Router) -> errors.NodeUnreachable:
@@ -34,6 +41,8 @@ def no_node_answers(router: Router) -> errors.NodeUnreachable:
     )
     if RUNNING_ON in known:
         try_ = GO_THERE
+    elif UNABLE_TO_APPLY in known:
+        try_ = after_failed_entry(router.endpoints.cluster)
     return errors.NodeUnreachable(f"{message}; {known}" if known else message, try_)
 
 
@@ -65,6 +74,11 @@ async def _explained(router: Router, failure: errors.Unavailable) -> errors.Raft
     if up <= len(voters) // 2:
         problem = f"no quorum: {up} of {len(voters)} voters are up"
         absent = router.endpoints.absent()
+        for name, why in absent.items():
+            if why.startswith(UNABLE_TO_APPLY):
+                return errors.NoQuorum(
+                    f"{problem}; {name} is {why}", after_failed_entry(router.endpoints.cluster)
+                )
         lost = [name for name in down if absent.get(name) == NO_FILES]
         if len(voters) - len(lost) <= len(voters) // 2:
             return errors.MajorityLost(

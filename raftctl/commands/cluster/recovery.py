@@ -31,7 +31,10 @@ async def recover(
     into: Annotated[Path, typer.Option(metavar="FILE", help="The backup to write.")],
     dry_run: Annotated[bool, typer.Option("--dry-run", help="Only say what can be recovered.")] = False,
     accept_loss: Annotated[
-        bool, typer.Option("--accept-loss", help="Go on if a part of the log is lost on all disks.")
+        bool,
+        typer.Option(
+            "--accept-loss", help="Go on if a part of the log is lost on all disks, or cannot be applied."
+        ),
     ] = False,
     force: Annotated[
         bool, typer.Option("--force", help="Go on even if a majority of the nodes seems able to start.")
@@ -41,6 +44,9 @@ async def recover(
 
     Stop all nodes first. The command reads their files, also damaged ones, and writes a backup. Tasks that only the
     lost disks know are missing in it.
+
+    This also helps if the members are unable to apply an entry of the log. With --accept-loss, the backup contains
+    everything before this entry.
 
     `raftctl cluster up NAME --from FILE` makes a new cluster from it.
 

@@ -9,10 +9,12 @@ from msgspec.structs import replace
 from raftctl.client.nodes import NodeInfo
 from raftctl.cluster.readiness import sentence, why_not_ready
 from raftctl.cluster.start_errors import Degraded, NotReady, StartFailed, ended_early, lost_store
-from raftctl.discovery.cluster_files import ClusterDirectory
+from raftctl.discovery.cluster_files import ClusterDirectory, NodeStatus
 from raftctl.discovery.cluster_record import ClusterRecord
+from raftctl.discovery.process import ProcessState
 from raftd.errors import ExitCode
-from raftd.storage.refusals import CopiedDirectory, NotInitialised
+from raftd.storage.refusals import CopiedDirectory, EntryFailed, NotInitialised
+from tests.raftctl.cluster.conftest import Raftctl
 from tests.raftctl.views import samples
 
 LEADER = replace(samples.node_info("n1", "leader"), leader="n1", term=4, last_applied=9, slots_ready=True)
@@ -62,6 +64,22 @@ def test_a_lost_node_is_replaced_while_the_others_are_a_quorum(
     without_quorum = Degraded(stopped, [second, failure])
     assert without_quorum.message.startswith("no quorum: 1 of 3 members run; n2 cannot be started")
     assert (without_quorum.exit_code, without_quorum.try_) == (ExitCode.UNAVAILABLE, second.try_)
+
+
+def test_members_that_cannot_apply_an_entry_are_recovered_unless_the_others_are_a_quorum(
+    directory: ClusterDirectory, stopped: ClusterRecord, raftctl: Raftctl
+) -> None:
+    error = EntryFailed(17, ZeroDivisionError("a bug"))
+    directory.seen |= dict.fromkeys(("n2", "n3"), NodeStatus(ProcessState.RUNNING, "running"))
+    first = refused(directory, "n1", error.try_, error.message)
+    del directory.seen["n2"]
+    assert first.try_ == "raftctl node replace n1"
+    second = refused(directory, "n2", error.try_, error.message)
+    assert second.try_.endswith("--accept-loss")
+    assert Degraded(stopped, [first, second]).try_ == second.try_
+    said = raftctl("status --timeout 0.1s", ExitCode.UNAVAILABLE).err
+    assert error.message in said
+    assert second.try_ in said
 
 
 def test_moved_nodes_are_sent_to_recover_if_a_member_is_lost(

@@ -23,6 +23,7 @@ from raftd.errors import ExitCode
 from raftd.pb.admin_pb2 import PeerProgress
 from raftd.scheduler.commands import SetEligibility
 from raftd.scheduler.model import Eligibility
+from raftd.storage.refusals import EntryFailed
 from tests.operations import rows, shape
 from tests.raftctl.commands.conftest import Shell
 from tests.raftctl.harness.cluster import Cluster
@@ -81,7 +82,7 @@ FAULTS: dict[Situation, Callable[[Cluster], object]] = {
     Situation.UPGRADE: lambda cluster: cluster.nodes["n2"].lie("NodeInfo", version="0.0.9"),
     Situation.RESTORE: cordon_all,
 }
-"""What a test does to a cluster for each situation. A lost majority needs files, and has a test of its own."""
+"""What a test does to a cluster for each situation. Those that need files have tests of their own."""
 
 
 def test_the_page_has_a_row_for_each_situation() -> None:
@@ -115,6 +116,29 @@ def test_a_lost_majority_is_named(
     ((message, see),) = ((one["message"], one["see"]) for one in found if one["see"])
     assert see == "docs/operations.md#two-disks-lost"
     assert rows()[Situation.MAJORITY_LOST].messages[0] in shape(message)
+
+
+@pytest.mark.usefixtures("_impatient")
+@pytest.mark.cluster(3)
+def test_an_entry_that_has_ended_a_majority_is_named(
+    cluster: Cluster, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch, tmp_path: Path
+) -> None:
+    monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path))
+    monkeypatch.setattr(doctor, "check_machine", lambda: iter(()))
+    cluster.register("default")
+    cluster.no_leader()
+    cluster.stop("n2", "n3")
+    directory, error = ClusterDirectory("default"), EntryFailed(17, ZeroDivisionError("a bug"))
+    for name in ("n2", "n3"):
+        directory.data(name).mkdir(parents=True, exist_ok=True)
+        directory.identity_file(name).write_text("{}")
+        directory.stderr(name).write_text(f"error: {error.message}\ntry: {error.try_}\n")
+    assert run(["doctor", "-o", "json"]) == ExitCode.ERROR
+    errors = [one for one in json.loads(capsys.readouterr().out) if one["level"] == "error"]
+    assert all(error.message in one["message"] for one in errors)
+    ((message, try_, see),) = ((one["message"], one["try"], one["see"]) for one in errors if one["try"])
+    assert (try_.endswith("--accept-loss"), see) == (True, "docs/operations.md#failed-entry")
+    assert rows()[Situation.FAILED_ENTRY].messages[0] in shape(message)
 
 
 @pytest.mark.cluster(3)
