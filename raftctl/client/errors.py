@@ -13,6 +13,7 @@
     ├── WaitTimedOut                    the task continues                                   exit 124
     ├── ResultUnreadable                a result cannot be unpickled in this process         exit 1
     ├── ClientClosed                    the client was closed first; the task continues      exit 1
+    ├── PathRefused                     a file of a task would leave the chosen directory    exit 1
     └── BlobDamaged                     the bytes do not match the blob's digest             exit 1
 """
 
@@ -64,6 +65,10 @@ class WaitTimedOut(RaftdError):
     """A task, job or call did not end in time. The wait has ended, but the task, job or call continues."""
 
     exit_code = ExitCode.WAIT_TIMED_OUT
+
+
+class PathRefused(RaftdError):
+    """A value or a file name from the cluster could lead out of the directory that the user has chosen."""
 
 
 class BlobDamaged(RaftdError):

@@ -8,10 +8,11 @@ from __future__ import annotations
 import re
 from collections.abc import Sequence
 from difflib import get_close_matches
+from itertools import product
 
 from raftctl.client.errors import InvalidRequest
 from raftd.scheduler.file_names import from_utf8
-from raftd.scheduler.model import MAX_KIND_CHARS
+from raftd.scheduler.model import MAX_KIND_CHARS, ArraySpec
 from raftd.scheduler.values import PARTS, any_of, fill, placeholders
 
 __all__ = [
@@ -20,6 +21,8 @@ __all__ = [
     "any_of",
     "fill",
     "from_utf8",
+    "placeholders",
+    "refuse_escape",
     "refuse_mistakes",
     "unknown_in",
     "used_in",
@@ -72,6 +75,36 @@ def refuse_mistakes(texts: Sequence[str], names: tuple[str, ...]) -> None:
                 f"{wrong} would not be replaced, so all tasks would get the same text",
                 f"one of {own}; if you mean the text itself, write {{text}} and add --each 'text={wrong}'",
             )
+
+
+def refuse_escape(option: str, path: str, array: ArraySpec | None) -> None:
+    """Raise InvalidRequest if a value would lead out of the directory with which a path such as ``logs/{}`` begins.
+
+    If the path begins with a placeholder, the user wants the values to choose the directory.
+    """
+    if array is None or any_of(tuple(placeholders(array.names))).match(path):
+        return
+    columns = {one.name: one.values for one in array.parameters}
+    choices = {
+        one: [PARTS[part](value) for value in columns[name]]
+        for one, (name, part) in used_in([path], array.names).items()
+        if name in columns
+    }
+    wrong = [text for texts in choices.values() for text in texts if ".." in text.split("/")]
+    # Values can also add up to `..`, as in `{a}{b}`. Only the dots and slashes at their ends matter for that, so few
+    # combinations need to be tried.
+    ends = [{re.sub(r"(?s)[^./](.*[^./])?", "x", text) for text in texts} for texts in choices.values()]
+    for combination in product(*ends):
+        filled = path
+        for one, text in zip(choices, combination, strict=True):
+            filled = filled.replace(one, text)
+        if filled.split("/").count("..") > path.split("/").count(".."):
+            wrong.append("..")
+    if wrong:
+        raise InvalidRequest(
+            f"{option} {path}: a value would put {wrong[0][:200]!r} into the path, and so leave its directory",
+            "change the value, or use only its last part, as in {/} and {name/}",
+        )
 
 
 def _is_similar(word: str, names: Sequence[str]) -> bool:

@@ -14,7 +14,7 @@ from msgspec.structs import fields, replace
 from raftctl.client import models as m
 from raftctl.client import nodes as n
 from raftctl.client.errors import InvalidRequest, RaftdError, Refused, from_code
-from raftctl.client.placeholders import refuse_mistakes
+from raftctl.client.placeholders import refuse_escape, refuse_mistakes
 from raftd.base import cron
 from raftd.codec.mirror import Mirror
 from raftd.pb import admin_pb2
@@ -81,6 +81,8 @@ def submission_to_wire(submission: m.Submission) -> pb.Submission:
     if submission.array is not None:
         texts = (*message.args, *message.outputs, *message.inputs, message.stdout, message.stderr)
         refuse_mistakes(texts, submission.array.names)
+        refuse_escape("stdout", message.stdout, submission.array)
+        refuse_escape("stderr", message.stderr, submission.array)
     return message
 
 

@@ -25,7 +25,7 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from fnmatch import fnmatchcase
 from pathlib import Path
 from types import MappingProxyType
-from typing import TYPE_CHECKING, TypeAlias
+from typing import TYPE_CHECKING, BinaryIO, TypeAlias
 
 from raftd.base.replacing import replacing
 from raftd.errors import InvalidArguments
@@ -209,45 +209,56 @@ def pack(files: Mapping[str, Path], archive: Path) -> None:
             tar.members.clear()  # type: ignore[attr-defined]  # as above; otherwise memory grows with each file
 
 
-def unpack(archive: Path, directory: Path, check: Callable[[str], None] = lambda _: None) -> None:
-    """Write the files of an archive to a directory. Existing files with the same names are replaced.
+def unpack(archive: Path, directory: Path) -> None:
+    """Write the files of an archive to a directory, which is created if necessary. See ``unpack_to``."""
+    directory.mkdir(parents=True, exist_ok=True)
+    with archive.open("rb") as file:
+        unpack_to(file, directory.joinpath, archive.name)
+
+
+def unpack_to(archive: BinaryIO, path_of: Callable[[str], Path | None], title: str) -> None:
+    """Write the files and directories of an archive. Existing files with the same names are replaced.
 
     Files and new empty directories get the modification times that they had when they were packed. A file
-    appears only when it is complete.
+    appears only when it is complete. Together, the files are never larger than the archive.
 
     Args:
-        check: called with the name of each file before it is written. It can raise an exception.
+        path_of: returns the path for the name of an entry, or None to leave it out. The name of a directory ends with
+            ``/``. It can raise an exception.
+        title: what errors call the archive.
 
     Raises:
-        OSError: the archive is invalid, or would write outside of the directory; or a file cannot be written.
+        OSError: the archive is invalid, or has an entry that ``pack`` does not write; or a file cannot be written.
     """
     import tarfile
 
-    directory.mkdir(parents=True, exist_ok=True)
+    left_bytes = archive.seek(0, os.SEEK_END)
+    archive.seek(0)
     try:
-        with tarfile.open(archive, "r:") as tar:
+        with tarfile.open(fileobj=archive, mode="r:") as tar:
             while (member := tar.next()) is not None:
                 tar.members.clear()  # type: ignore[attr-defined]  # as in `pack`
-                _extract(tar, member, directory, check)
-    except tarfile.TarError as error:
-        raise OSError(f"{archive.name} is not a valid archive: {error}") from error
+                # A sparse file can claim any size. After a negative size, tarfile reads the same entry for ever.
+                fits = 0 <= member.size <= left_bytes
+                left_bytes -= member.size
+                is_relative = {"", ".", ".."}.isdisjoint(member.name.split("/"))
+                if not (fits and is_relative and (member.isreg() or member.isdir())):
+                    raise OSError(f"{title} has an entry that is not allowed: {member.name[:80]!r}")
+                if target := path_of(f"{member.name}/" if member.isdir() else member.name):
+                    _extract(tar, member, target)
+    except (tarfile.TarError, ValueError, OverflowError, MemoryError, RecursionError) as error:
+        # tarfile does not check the numbers in headers, or how many headers an entry has.
+        raise OSError(f"{title} is not a valid archive: {error!r}") from error
 
 
-def _extract(
-    tar: tarfile.TarFile, member: tarfile.TarInfo, directory: Path, check: Callable[[str], None]
-) -> None:
+def _extract(tar: tarfile.TarFile, member: tarfile.TarInfo, target: Path) -> None:
     import shutil
 
-    parts = member.name.split("/")
-    if "" in parts or "." in parts or ".." in parts or not (member.isreg() or member.isdir()):
-        raise OSError(f"the archive has an entry that is not allowed: {member.name[:80]!r}")
-    target = directory / member.name
     if member.isdir():
         if not target.is_dir():  # an existing directory may belong to another user, and keeps its time
             target.mkdir(parents=True, exist_ok=True)
             os.utime(target, (member.mtime, member.mtime))
         return
-    check(member.name)
     target.parent.mkdir(parents=True, exist_ok=True)
     source = tar.extractfile(member)
     assert source is not None, "a regular file"
@@ -433,7 +444,8 @@ class TaskFiles(Mapping[str, Path]):
             return
         files: dict[str, Path] = {}
         for name, path in found.items():
-            files |= files_below(path, name) if name.endswith("/") else {name: path}
+            # A file and an empty directory have nothing below them, and are entries themselves.
+            files |= files_below(path, name) or {name.removesuffix("/"): path}
         self._store_archive(files, HERE)
 
     def _store_archive(self, files: Mapping[str, Path], name: str) -> None:

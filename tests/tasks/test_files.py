@@ -170,11 +170,12 @@ def test_many_outputs_are_one_archive(tmp_path: Path) -> None:
     names = [f"frame_{number:03}" for number in range(101)]
     task = fill(tmp_path / "task", *names, "parts/a")
     files = files_of(slot := LocalSlot(tmp_path / "slot"), {})
-    files.add_matching(["frame_*", "parts"], task)
+    (task / "empty").mkdir()
+    files.add_matching(["frame_*", "parts", "empty"], task)
     [(name, (digest, size_bytes, _))] = files.outputs.items()
     assert (name, size_bytes) == ("./", slot.fetch_blob(digest).stat().st_size)
     unpack(slot.fetch_blob(digest), tmp_path / "copy")
-    assert sorted(files_below(tmp_path / "copy")) == [*names, "parts/a"]
+    assert sorted(files_below(tmp_path / "copy")) == ["empty", *names, "parts/a"]
 
 
 def test_only_files_that_the_task_has_written_or_changed_are_returned(tmp_path: Path) -> None:

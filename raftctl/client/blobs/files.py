@@ -9,11 +9,14 @@ import subprocess
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import contextmanager
 from pathlib import Path
-from tempfile import TemporaryDirectory
+from tempfile import TemporaryDirectory, TemporaryFile, gettempdir
 
 from raftctl.client import errors, wire
+from raftctl.client.blobs.destination import Destination
 from raftctl.client.blobs.store import BlobStore
 from raftctl.client.models import ArrayRange, BlobRef, Task
+from raftctl.errors import naming_file
+from raftd.base.replacing import replacing
 from raftd.scheduler.file_names import INLINE_BYTES, PROJECT, STDIN, files_for, name_for_index
 from raftd.scheduler.model import MAX_FILES
 from raftd.scheduler.values import fill, has_placeholder
@@ -24,10 +27,9 @@ from raftd.tasks.files import (
     check_special,
     files_below,
     inputs_of,
-    is_output,
     pack,
     special_below,
-    unpack,
+    unpack_to,
 )
 
 __all__ = [
@@ -39,7 +41,6 @@ __all__ = [
     "files_for",
     "input_names",
     "inputs_of",
-    "is_output",
     "special_below",
 ]
 
@@ -104,39 +105,62 @@ class FileTransfers(BlobStore):
             return await self.blob_put_file(archive)
 
     async def download_files(
-        self, task: Task, directory: str | os.PathLike[str], *, check: Callable[[str], None] | None = None
+        self,
+        task: Task,
+        directory: str | os.PathLike[str] | Destination,
+        *,
+        check: Callable[[str], None] | None = None,
     ) -> list[Path]:
         """Write the output files of a task to a directory, and return their paths. Existing files are replaced.
 
         Args:
             task: a task that has succeeded, as `task` and `wait` return it.
-            directory: created if it does not exist. A file appears there only when it is complete.
+            directory: created if it does not exist. A file appears there only when it is complete. Do not build this
+                path from `Task.values`: the submitter of the task has chosen them.
             check: called with the name of each file before it is written. It can raise an exception.
 
         Raises:
+            PathRefused: the name of a file is absolute, contains ``..``, or passes through a link in `directory`.
             BlobNotFound: no node has a file any more.
+            BlobDamaged: a file does not have the size and the digest that `task` names.
             NotInBackup: the cluster was made from a backup without the files.
             OSError: a file cannot be written.
         """
         wire.refuse_hidden(task)
-        written = []
-        for name, ref in sorted(task.output_files.items()):
-            target = Path(directory, check_name(name))
-            with naming_task(task.task_id):
-                await self._download(name, ref, target, check or (lambda _: None))
-            written.append(target)
-        return written
+        destination = (
+            directory if isinstance(directory, Destination) else Destination(task.task_id, Path(directory))
+        )
 
-    async def _download(self, name: str, ref: BlobRef, target: Path, check: Callable[[str], None]) -> None:
-        if name.endswith("/"):
-            with TemporaryDirectory(prefix="raftctl-") as temporary:
-                archive = Path(temporary, "archive.tar")
-                await self.blob_get_file(ref.digest, archive)
-                await asyncio.to_thread(unpack, archive, target, lambda inner: check(str(Path(name, inner))))
-        else:
-            check(name)
-            await asyncio.to_thread(os.makedirs, target.parent, exist_ok=True)
-            await self.blob_get_file(ref.digest, target, executable=ref.executable)
+        def prepare(name: str) -> Path | None:
+            if (path := destination.path_of(name)) and not name.endswith("/"):
+                if check is not None:
+                    check(name)
+                self._clean(path.parent)
+            return path
+
+        targets = {name: path for name in sorted(task.output_files) if (path := prepare(name))}
+        # Archives come first, so that none replaces a file whose digest is in the record.
+        for name in sorted(targets, key=lambda name: not name.endswith("/")):
+            with naming_task(task.task_id):
+                await self._download(task, name, targets[name], prepare)
+        return list(targets.values())
+
+    async def _download(
+        self, task: Task, name: str, target: Path, prepare: Callable[[str], Path | None]
+    ) -> None:
+        ref = task.output_files[name]
+        await self.blob_stat(ref.digest)  # its error says why a blob is gone
+        await asyncio.to_thread(os.makedirs, target if name.endswith("/") else target.parent, exist_ok=True)
+        if not name.endswith("/"):
+            with replacing(target, executable=ref.executable) as file:
+                await self._receive(ref, file)
+            return
+        with TemporaryFile() as archive:  # it has no name, so nothing is left if this process is killed
+            with naming_file(Path(gettempdir())):
+                await self._receive(ref, archive)
+                archive.flush()
+            prefix, title = name.removeprefix(HERE), f"the directory {name!r} of {task.task_id}"
+            await asyncio.to_thread(unpack_to, archive, lambda inner: prepare(prefix + inner), title)
 
 
 @contextmanager

@@ -14,7 +14,7 @@ from raftctl.client import errors
 from raftctl.client.blobs.transfer import FRAME_BYTES, STORED_BYTES_PER_S, Transfers
 from raftctl.client.models import BlobRef, BlobStat
 from raftctl.client.sender import Sender
-from raftd.base.replacing import replacing
+from raftd.base.replacing import remove_abandoned, replacing
 from raftd.pb import blobs_pb2 as pb
 from raftd.pb import scheduler_pb2
 from raftd.tasks.files import check_special
@@ -34,6 +34,7 @@ class BlobStore:
         self._router = sender.router
         self._transfers = Transfers(sender.router, on_moved)
         self._timeout_s = sender.timeout_s
+        self._cleaned: set[Path] = set()
 
     async def blob_get(self, digest: str, *, timeout_s: float | None = None, size_bytes: int = 0) -> bytes:
         """Return the bytes of a blob, checked against its digest.
@@ -66,10 +67,23 @@ class BlobStore:
             BlobDamaged: every copy that nodes sent is damaged.
             OSError: the file cannot be written.
         """
-        stat = await self.blob_stat(blob)
+        ref = (await self.blob_stat(blob)).blob
+        self._clean(Path(path).parent)
         with replacing(Path(path), executable=executable) as file:
-            await self._transfers.get(stat.blob.digest, file, self._timeout_s, stat.blob.size_bytes)
-        return stat.blob
+            await self._receive(ref, file)
+        return ref
+
+    async def _receive(self, ref: BlobRef, file: BinaryIO) -> None:
+        """Write the bytes with this digest to a file. Raise BlobDamaged if they do not have this size."""
+        await self._transfers.get(ref.digest, file, self._timeout_s, ref.size_bytes, ref.size_bytes)
+        if file.tell() != ref.size_bytes:
+            raise errors.BlobDamaged(f"blob {ref.digest[:12]} has {file.tell()} bytes, not {ref.size_bytes}")
+
+    def _clean(self, directory: Path) -> None:
+        """Remove what killed downloads have left. Do it only once: a job can put 100,000 files into a directory."""
+        if directory not in self._cleaned:
+            self._cleaned.add(directory)
+            remove_abandoned(directory)
 
     async def blob_put(self, data: bytes, *, replicas: int = 0) -> BlobRef:
         """Store bytes in the cluster; return their digest and size.

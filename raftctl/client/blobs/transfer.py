@@ -10,6 +10,7 @@ import asyncio
 import contextlib
 import hashlib
 from collections.abc import AsyncGenerator, Callable
+from math import inf
 from typing import BinaryIO
 
 from grpc import aio
@@ -41,7 +42,9 @@ class Transfers:
         self._router = router
         self._on_moved = on_moved
 
-    async def get(self, digest: str, file: BinaryIO, timeout_s: float, size_bytes: int = 0) -> None:
+    async def get(
+        self, digest: str, file: BinaryIO, timeout_s: float, size_bytes: int = 0, most_bytes: float = inf
+    ) -> None:
         """Write a blob to a file, from any node that has it.
 
         Args:
@@ -50,6 +53,7 @@ class Transfers:
             timeout_s: fail after this many seconds without progress.
             size_bytes: the size, if it is known. Nodes read the whole blob before they send the first byte, so a large
                 one gets more time.
+            most_bytes: give up if a node sends more than this.
 
         Raises:
             BlobNotFound: no node has the blob.
@@ -66,13 +70,15 @@ class Transfers:
                 address = await self._next_member(tries)
                 first_s = tries.left_s + size_bytes / STORED_BYTES_PER_S
                 frames = self._router.download(address, lambda s: s.blobs.Get, request, timeout_s, first_s)
-                if await self._write(frames, file, tries) == digest:
+                if await self._write(frames, file, tries, most_bytes) == digest:
                     return
                 name = self._router.nodes.name_of(address)
                 raise errors.BlobDamaged(
                     f"{name} sent {file.tell()} bytes that do not match blob {digest[:12]}"
                 )
             except (errors.Unavailable, errors.BlobNotFound, errors.BlobDamaged) as error:
+                if file.tell() > most_bytes:
+                    raise
                 if isinstance(error, errors.BlobNotFound):
                     missing, member = error, tries.address
                 if isinstance(error, errors.BlobNotFound | errors.NotLeader):
@@ -85,15 +91,21 @@ class Transfers:
                 await tries.failed(error)
 
     async def _write(
-        self, frames: AsyncGenerator[pb.GetBlobResponse, None], file: BinaryIO, tries: Tries
+        self,
+        frames: AsyncGenerator[pb.GetBlobResponse, None],
+        file: BinaryIO,
+        tries: Tries,
+        most_bytes: float,
     ) -> str:
-        """Replace the contents of the file by what a node sends. Return the digest."""
+        """Replace the contents of the file by what a node sends. Return the digest; nothing if it is too much."""
         file.seek(0)
         file.truncate()
         hashed = hashlib.sha256()
         async with contextlib.aclosing(frames):
             async for frame in frames:
                 file.write(frame.data)
+                if file.tell() > most_bytes:
+                    return ""
                 hashed.update(frame.data)
                 self._on_moved()
                 tries.progress(file.tell())

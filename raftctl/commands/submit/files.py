@@ -26,7 +26,7 @@ from raftctl.cli.options import Invocation
 from raftctl.client.async_client import AsyncClient
 from raftctl.client.blobs.files import INLINE_BYTES, PROJECT, STDIN, check_pattern, input_names, special_below
 from raftctl.client.models import Dependency, Submission
-from raftctl.client.placeholders import fill
+from raftctl.client.placeholders import fill, refuse_escape
 from raftctl.commands.submit.earlier_work import EarlierWork
 from raftctl.commands.submit.task_options import TaskOptions
 from raftctl.errors import UsageError, naming_file
@@ -86,6 +86,12 @@ def _refuse_mistakes(submission: Submission, options: TaskOptions) -> None:
         check_pattern(pattern)
     if options.stdin and options.stdin != "-":
         Path(options.stdin).stat()  # raises if it is missing
+    for option, path in (
+        ("--into", options.into),
+        ("--stdout", options.stdout),
+        ("--stderr", options.stderr),
+    ):
+        refuse_escape(option, path, submission.array)
     if options.into:
         _check_writable("--into", _filled(options.into, submission))
     if options.project is not None and submission.kind != "shell":

@@ -60,6 +60,7 @@ class Comparison:
     Attributes:
         done, awaited: the earlier tasks that have succeeded, and those that are on their way.
         reused: both of these, with their indexes in the submission. If they are too many, only `awaited`.
+        indexes: the index in the submission for each of these tasks, by its id.
         missing: the array indexes of the other tasks; None stands for a single task.
     """
 
@@ -83,13 +84,13 @@ class Comparison:
             "the values differ" if earlier else "the cluster has no task of yours with this name"
         )
         found: list[Task] = []
-        self.reused: list[ReusedTask] = []
+        self.indexes: dict[str, int | None] = {}
         for task in (task for state in _USABLE for task in earlier if task.state is state):
             indexes = wanted.get(self._key(task.array_index, task.values), [])
             for index in indexes:  # a value can be there several times
                 if not (difference := self._compare(task, index)):
                     found.append(task)
-                    self.reused.append(ReusedTask(number_of(task.task_id), index))
+                    self.indexes[task.task_id] = index
                     indexes.remove(index)
                     break
                 self._difference = f"{task.task_id} {difference}"
@@ -97,6 +98,7 @@ class Comparison:
             self._difference = "all tasks with this name have failed or were cancelled"
         self.done = [task for task in found if task.state.terminal]
         self.awaited = [task for task in found if not task.state.terminal]
+        self.reused = [ReusedTask(number_of(task_id), index) for task_id, index in self.indexes.items()]
         if len(found) > MAX_REUSED:
             del self.reused[: len(self.done)]
         self.missing = sorted(
@@ -240,6 +242,7 @@ async def resume(
             print_ids(asked, [accepted], as_list=False)
         await note_problems(asked, client, submitted)
         return
+    downloads.earlier = found.indexes
     task_ids = [task.task_id for task in found.awaited]
     async with task_group() as group:
         jobs = None

@@ -131,7 +131,6 @@ async def run(
         )
     if options.outputs and not detach:
         into = into or os.curdir
-    downloads = Downloads(asked, client, into)
     # A terminal counts as empty input.
     takes_stdin = (
         options.stdin is None and "-" not in options.tables and not dry_run and not sys.stdin.isatty()
@@ -139,6 +138,7 @@ async def run(
     stdin = "-" if takes_stdin else options.stdin
     options = replace(options, stdin=stdin, into=into, stores_files=resumes or not dry_run)
     submission = await _program_submission(asked, client, options, program, args or [])
+    downloads = Downloads(asked, client, into, submission)
     line = program if has_several_words(program) else ""
     if resumes and dry_run:
         found = await compare(client, submission, line)

@@ -1,5 +1,6 @@
 """``raftctl task``: list, explain, wait for, retry and cancel tasks, and print their results and output."""
 
+import os
 import time
 from typing import Annotated
 
@@ -139,7 +140,12 @@ async def result(
     ids: Ids,
     into: Annotated[
         str,
-        typer.Option("--into", metavar="DIR", help="Write the files of `--out` to this directory."),
+        typer.Option(
+            "--into",
+            metavar="DIR",
+            help="Write the files of `--out` below DIR; 'out/{}' for one per task.",
+            parser=os.path.expanduser,
+        ),
     ] = "",
 ) -> None:
     """Print the results of tasks and jobs, or write their files.

@@ -88,17 +88,15 @@ async def save_outputs(asked: Invocation, client: AsyncClient, tasks: Sequence[T
                 f"{succeeded[0].task_id} has returned no files",
                 "raftctl run --out 'frame_*.png' ... collects files",
             )
-        downloads = Downloads(asked, client, into)
-        for task in succeeded:  # before anything is written; the files in a directory are known only later
-            for name in task.output_files:
-                if not name.endswith("/"):
-                    downloads.claim(task, name)
+        downloads = Downloads(asked, client, into, None)
+        for task in succeeded:  # before anything is written
+            downloads.check(task)
         written = {task.task_id: [str(path) for path in await downloads.save(task)] for task in succeeded}
         output.emit(
             asked,
             output.one_or_all([{"task_id": task_id, "files": paths} for task_id, paths in written.items()]),
             [path for paths in written.values() for path in paths],
-            lambda: downloads.summary(tasks),
+            downloads.summary,
         )
     if failed := [task.task_id for task in tasks if task.state is not TaskState.SUCCEEDED]:
         first, *others = failed

@@ -4,17 +4,19 @@ import asyncio
 import os
 import shlex
 from collections import Counter
-from collections.abc import Sequence
+from collections.abc import Mapping
+from functools import partial
 from pathlib import Path
+
+from msgspec.structs import replace
 
 from raftctl import views
 from raftctl.base.text import count_of, printable
 from raftctl.cli import output
 from raftctl.cli.options import Invocation
 from raftctl.client.async_client import AsyncClient
-from raftctl.client.blobs.files import is_output
-from raftctl.client.models import Task, TaskState
-from raftctl.client.placeholders import fill, from_utf8
+from raftctl.client.blobs.destination import Destination
+from raftctl.client.models import Submission, Task, TaskState
 from raftctl.errors import CliError, system_error
 from raftd.errors import RaftdError
 
@@ -24,24 +26,38 @@ class Downloads:
 
     Args:
         into: the directory; ``{}`` stands for the index or value of a task in its array, or for its id if it has none.
+        submission: that of this command, which then writes only the files that it names, and uses only its values.
+
+    Attributes:
+        earlier: for each task of an earlier command that `submission` reuses, its index in `submission`.
     """
 
-    def __init__(self, asked: Invocation, client: AsyncClient, into: str) -> None:
+    def __init__(
+        self, asked: Invocation, client: AsyncClient, into: str, submission: Submission | None
+    ) -> None:
         self._asked = asked
         self._client = client
         self._into = into
+        self._submission = submission
+        array = submission.array if submission and into else None
+        self._indexes = frozenset(array.indexes if array else [None])
+        self.earlier: Mapping[str, int | None] = {}
         self._writers: dict[Path, str] = {}
-        self._fetched: list[Task] = []
+        self._saved: list[Task] = []
+        self._left_out: list[str] = []
         self._failures: list[CliError] = []
 
-    def _directory(self, task: Task) -> Path:
-        if task.array_index is None:
-            return Path(self._into.replace("{}", task.task_id))
-        return Path(from_utf8(fill(self._into, task.array_index, task.values)))
+    def _destination(self, task: Task) -> Destination:
+        if self._submission is None:
+            return Destination.from_record(self._into, task)
+        index = self.earlier.get(task.task_id, task.array_index)
+        if index not in self._indexes:
+            raise CliError(f"{task.task_id} has the index {index}, which this command has not submitted")
+        return Destination.from_submission(self._into, self._submission, index, task.task_id)
 
-    def claim(self, task: Task, name: str) -> None:
+    def _claim(self, task: Task, directory: Path, name: str) -> None:
         """Note that a task writes a file. Raises CliError if another task has returned a file for the same path."""
-        if (other := self._writers.setdefault(self._directory(task) / name, task.task_id)) != task.task_id:
+        if (other := self._writers.setdefault(directory / name, task.task_id)) != task.task_id:
             apart = shlex.quote(os.path.join(self._into, "{}"))
             raise CliError(
                 f"{other} and {task.task_id} have both returned {printable(name)}",
@@ -49,31 +65,40 @@ class Downloads:
                 "which makes a directory for each task",
             )
 
-    async def save(self, task: Task, *, only_named: bool = False) -> list[Path]:
-        """Write the files of a task that has succeeded, and return their paths.
+    def check(self, task: Task) -> None:
+        """Raise what `save` would raise for the names in a record. The files in a directory are known only later."""
+        destination = self._destination(task)
+        for name in task.output_files:
+            if destination.path_of(name) and not name.endswith("/"):
+                self._claim(task, destination.directory, name)
 
-        Args:
-            only_named: refuse files that ``--out`` does not name. The node chooses the names, and could otherwise
-                replace any file in the user's directory.
-        """
-        patterns = [fill(pattern, task.array_index, task.values) for pattern in task.outputs]
-
-        def check(name: str) -> None:
-            if only_named and not is_output(name, patterns):
-                raise CliError(f"{task.task_id} has returned {printable(name)}, which --out does not name")
-            self.claim(task, name)
-
-        return await self._client.download_files(task, self._directory(task), check=check)
+    async def save(self, task: Task) -> list[Path]:
+        """Write the files of a task that has succeeded, and return their paths."""
+        destination = self._destination(task)
+        claim = partial(self._claim, task, destination.directory)
+        paths = await self._client.download_files(task, destination, check=claim)
+        if left_out := destination.left_out:
+            text = f"{task.task_id} has returned {printable(min(left_out))}, which --out does not name"
+            if task.task_id not in self.earlier:
+                raise CliError(text)
+            self._left_out.append(text)  # the earlier command may have had a further --out
+        if destination.missing:
+            raise CliError(
+                f"{task.task_id} has returned nothing for --out {printable(destination.missing[0])}"
+            )
+        written = {name: ref for name, ref in task.output_files.items() if name not in left_out}
+        self._saved.append(replace(task, output_files=written))
+        return paths
 
     async def fetch(self, task: Task) -> None:
         """Write the files of an ended task. If this fails, `finish` raises the error: other tasks still run."""
-        if task.state is not TaskState.SUCCEEDED or not task.output_files:
+        if task.state is not TaskState.SUCCEEDED or not self._into:
             return
         again = (
             f"raftctl result {task.job_id or task.task_id} --into {shlex.quote(os.path.join(self._into, ''))}"
         )
         try:
-            await self.save(task, only_named=True)
+            await self.save(task)
         except asyncio.CancelledError:
             output.say(self._asked, f"not all files were written; to get them: {again}")
             raise
@@ -82,23 +107,24 @@ class Downloads:
         except RaftdError as error:
             self._failures.append(CliError(error.message, error.try_))
         else:
-            self._fetched.append(task)
             return
         if task.job_id and len(self._failures) == 1:  # the job may run for hours
             output.say(self._asked, f"note: {self._failures[0].message}; the other tasks go on")
 
     def finish(self) -> None:
         """Say what `fetch` has written. Raises CliError if it could not write the files of a task."""
-        if self._fetched:
-            output.say(self._asked, self.summary(self._fetched))
+        if self._saved:
+            output.say(self._asked, self.summary())
+        if self._left_out:
+            tasks = count_of(len(self._left_out), "earlier task")
+            output.say(self._asked, f"note: some files of {tasks} were left out: {self._left_out[0]}")
         if self._failures:
             first, tasks = self._failures[0], count_of(len(self._failures), "task")
             raise CliError(f"files of {tasks} were not written: {first.message}", first.try_)
 
-    def summary(self, tasks: Sequence[Task]) -> str:
-        """Return how many files of these tasks were written, and where."""
+    def summary(self) -> str:
+        """Return how many files were written, and where."""
         place = "this directory" if self._into == os.curdir else printable(self._into)
         counts = Counter(self._writers.values())  # an archive is one blob with many files
-        return (
-            f"wrote {views.tasks.output_files(tasks, sum(counts[one.task_id] for one in tasks))} to {place}"
-        )
+        count = sum(counts[task.task_id] for task in self._saved)
+        return f"wrote {views.tasks.output_files(self._saved, count)} to {place}"

@@ -133,7 +133,7 @@ def test_an_interrupted_download_says_how_to_get_the_files(
     async def interrupt() -> None:
         async with AsyncClient(cluster.endpoints) as client:
             fetching = asyncio.create_task(
-                Downloads(Invocation(), client, ".").fetch(await client.task("t1"))
+                Downloads(Invocation(), client, ".", None).fetch(await client.task("t1"))
             )
             asyncio.get_running_loop().call_soon(fetching.cancel)
             await asyncio.wait([fetching])

@@ -1,0 +1,108 @@
+"""Decides which paths the files of a task may get on this machine.
+
+Any submitter can choose the values of a task, and its node chooses the names of its files. So only the user of this
+machine chooses the directory, and `Destination.path_of` checks all that the cluster adds to it.
+"""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Sequence
+from pathlib import Path
+
+from raftctl.base.identifiers import number_of
+from raftctl.client.errors import PathRefused
+from raftctl.client.models import Submission, Task, Value
+from raftctl.client.placeholders import any_of, fill, from_utf8, placeholders
+from raftd.tasks.files import HERE, is_output
+
+
+class Destination:
+    """The place for the files of one task.
+
+    Args:
+        root: the directory that the user has chosen. It may contain links and ``..``.
+        below: a path in `root` that was made from the record of the task.
+        values: the texts from the record that are in `below`.
+        outputs: the user's patterns, if only the files that match them are wanted.
+
+    Attributes:
+        directory: where the files go, if `path_of` allows it.
+        left_out: the names that `path_of` has got, and that match none of `outputs`.
+        missing: the patterns that no name has matched.
+    """
+
+    def __init__(
+        self,
+        task_id: str,
+        root: Path,
+        below: str = "",
+        values: Sequence[str] = (),
+        outputs: Sequence[str] | None = None,
+    ) -> None:
+        self._task_id = task_id
+        self._root, self._below, self._values, self._outputs = root, below, values, outputs
+        self.directory = root / below
+        self.left_out: set[str] = set()
+        self.missing = list(outputs or ())
+
+    @classmethod
+    def from_record(cls, into: str, task: Task) -> Destination:
+        """Fill a path such as ``out/run-{}`` from the record of a task. Outside of an array, ``{}`` is its id."""
+        index = task.array_index or 0
+        values = (Value("", task.task_id),) if task.array_index is None else task.values
+        pattern = any_of(tuple(placeholders(tuple(value.name for value in values))))
+        first = pattern.search(into)
+        end = len(into) if first is None else into.rfind("/", 0, first.start()) + 1
+        below, *used = (from_utf8(fill(text, index, values)) for text in (into[end:], *pattern.findall(into)))
+        return cls(task.task_id, Path(into[:end]), below, used)
+
+    @classmethod
+    def from_submission(
+        cls, into: str, submission: Submission, index: int | None, task_id: str
+    ) -> Destination:
+        """Fill `into` and the patterns for output files with the user's own values for an array index."""
+        values = submission.array.values_at(index or 0) if submission.array else ()
+        root, *outputs = (from_utf8(fill(text, index, values)) for text in (into, *submission.outputs))
+        if index is None:
+            root = root.replace("{}", f"t{number_of(task_id)}")  # only the number comes from the cluster
+        return cls(task_id, Path(root), outputs=outputs)
+
+    def path_of(self, name: str) -> Path | None:
+        """Return the path for a file or directory of the task; None if the user has not asked for it.
+
+        Args:
+            name: as in `Task.output_files`, or such a name followed by that of an entry in its archive. The name of a
+                directory ends with ``/``. A link with the name of a file is replaced, and so is not refused.
+
+        Raises:
+            PathRefused: the path could lead out of the user's directory.
+        """
+        for text in (*self._values, self._below):  # harmless values can add up: `.{}` with `.` is `..`
+            if _leads_out(text):
+                raise PathRefused(
+                    f"the values of {self._task_id} would put {text[:200]!r} into the path of its files, "
+                    "which could then leave the directory",
+                    "--into with only the last part of the value, as in 'out/{/}' and 'out/{name/}'",
+                )
+        if _leads_out(name) or not (Path(name).name or name == HERE):
+            raise PathRefused(
+                f"{self._task_id} has returned {name[:200]!r}, which is not a name in a directory"
+            )
+        if self._outputs is not None and name != HERE and not is_output(name, self._outputs):
+            self.left_out.add(name)
+            return None
+        relative = Path(self._below, name)
+        for part in (relative, *relative.parents)[0 if name.endswith("/") else 1 : -1]:
+            is_typed = any(Path(one).is_relative_to(part) for one in self._outputs or ())
+            if not is_typed and os.path.islink(self._root / part):
+                raise PathRefused(
+                    f"{self._task_id} would write {name[:200]!r} through the link {str(self._root / part)!r}",
+                    "another directory, or remove the link",
+                )
+        self.missing = [one for one in self.missing if not is_output(name, [one])]
+        return self._root / relative
+
+
+def _leads_out(text: str) -> bool:
+    return os.path.isabs(text) or ".." in text.split("/") or "\0" in text

@@ -1,0 +1,256 @@
+"""The client decides what is written on its machine, whatever the record of a task or an archive says."""
+
+from __future__ import annotations
+
+import io
+import json
+import os
+import signal
+import subprocess
+import sys
+import tarfile
+from pathlib import Path
+from typing import Any
+
+import pytest
+from hypothesis import example, given
+from hypothesis import strategies as st
+from msgspec.structs import replace
+
+from raftctl import Client
+from raftctl.client.errors import BlobDamaged, InvalidRequest, PathRefused
+from raftctl.client.models import ArrayRange, Submission
+from raftctl.client.placeholders import fill, refuse_escape
+from raftd.base.replacing import replacing
+from raftd.errors import ExitCode
+from tests.raftctl.commands.conftest import Shell, shell
+from tests.raftctl.commands.test_work import Later
+from tests.raftctl.harness.cluster import Cluster
+
+__all__ = ["shell"]
+
+
+@pytest.fixture
+def home(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> Path:
+    """Return a directory with ``project``, in which the commands run, and ``outside``."""
+    for name in ("project", "outside"):
+        (tmp_path / "anna" / name).mkdir(parents=True)
+    monkeypatch.chdir(tmp_path / "anna/project")
+    monkeypatch.setattr(sys, "stdin", io.TextIOWrapper(io.BytesIO()))
+    return tmp_path / "anna"
+
+
+def files_in(directory: Path) -> set[str]:
+    return {str(path.relative_to(directory)) for path in directory.rglob("*") if path.is_file()}
+
+
+def archive(*entries: str | dict[str, Any]) -> bytes:
+    """Return an archive of empty files. An entry is a name, or the attributes of its header."""
+    headers = []
+    for entry in entries:
+        member = tarfile.TarInfo()
+        for name, value in ({"name": entry} if isinstance(entry, str) else entry).items():
+            setattr(member, name, value)
+        headers.append(member.tobuf(tarfile.PAX_FORMAT))
+    return b"".join(headers) + bytes(1024)
+
+
+def returning(cluster: Cluster, files: dict[str, bytes], values: dict[str, str] | None = None) -> str:
+    """Let a task with these values return these files. Return its id."""
+    array = None if values is None else ArrayRange.each({name: [text] for name, text in values.items()})
+    with Client(cluster.endpoints) as client:
+        accepted = client.submit(Submission("noop", array=array))
+    task_id = accepted.task_id or accepted.task_ids[0]
+    cluster.end(task_id, files=files)
+    return task_id
+
+
+def test_no_value_leads_out_of_the_directory(shell: Shell, cluster: Cluster, home: Path) -> None:
+    Path("out").mkdir()
+    Path("out/link").symlink_to(home / "outside")
+    for into, values in (
+        ("out/{}", {"": "../../outside"}),
+        ("out/run-{}", {"": "x/../../../outside"}),
+        ("{}", {"": str(home / "outside")}),
+        ("out/{}", {"": "/a"}),
+        (".{}", {"": "."}),
+        ("{a}{b}", {"a": ".", "b": "."}),
+        ("{a}" + str(home / "outside"), {"a": ""}),
+        ("{.}", {"": "..."}),
+        ("{//}", {"": "../a"}),
+        ("{/}", {"": "a/.."}),
+        ("out/{}/../..", {"": "."}),
+        ("out/{}", {"": "link"}),
+        ("out/{}/deep", {"": "./link/"}),
+        ("out/li{}", {"": "nk"}),
+    ):
+        task_id = returning(cluster, {"key": b"1"}, values)
+        ran = shell("result", task_id, "--into", into)
+        assert (ran.code, task_id in ran.err, files_in(home)) == (ExitCode.ERROR, True, set()), into
+    assert os.listdir("out") == ["link"]
+
+
+def test_the_fixed_part_belongs_to_the_user(
+    shell: Shell, cluster: Cluster, home: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("HOME", str(home))
+    Path("link").symlink_to(home / "outside")
+    task_id = returning(cluster, {"f": b"1"}, {"a": "/data/../x..y.txt", "b": "~"})
+    for into in ("link/{a/}", "../outside/run-{a/.}", "~/outside/{}", "{b}", "link"):
+        assert shell("result", task_id, "--into", into).code == 0
+    assert files_in(home / "outside") == {"x..y.txt/f", "run-x..y/f", "0/f", "f"}
+    assert Path("~/f").exists()
+
+
+def test_no_name_or_archive_makes_more_than_plain_files_below_the_directory(
+    shell: Shell, cluster: Cluster, home: Path
+) -> None:
+    Path("out").mkdir()
+    Path("out/link").symlink_to(home / "outside")
+    sparse = {"GNU.sparse.map": "0,0", "GNU.sparse.size": str(1 << 30)}
+    for files in (
+        {"link/key": b""},
+        {"link/": archive("key")},
+        {"./": archive("link/key")},
+        {"./": archive({"name": "link/new", "type": tarfile.DIRTYPE})},
+        {"a/": archive("../b")},
+        {"a/": archive(str(home / "outside/key"))},
+        {"a/": archive({"name": "s", "type": tarfile.SYMTYPE, "linkname": "../../../outside"}, "s/key")},
+        {"a/": archive({"name": "h", "type": tarfile.LNKTYPE, "linkname": "/etc/passwd"})},
+        {"a/": archive({"name": "pipe", "type": tarfile.FIFOTYPE})},
+        {"a/": archive({"name": "huge", "pax_headers": sparse})},
+        {"a/": archive({"name": "endless", "size": -1536})},
+        {"a/": archive({"name": "x", "pax_headers": {"path": "zero\0byte"}})},
+        {"a/": archive({"name": "d", "type": tarfile.DIRTYPE, "pax_headers": {"mtime": "nan"}})},
+        {"a/": b"not an archive"},
+    ):
+        ran = shell("result", returning(cluster, files), "--into", "out")
+        assert (ran.code, "bug" in ran.err, files_in(home)) == (ExitCode.ERROR, False, set()), ran.err
+    assert not os.listdir(home / "outside")
+
+    files = {"./": archive({"name": "setuid", "mode": 0o6777}, "#named"), "#named": b"announced"}
+    assert shell("result", returning(cluster, files), "--into", "out").code == 0
+    assert Path("out/setuid").stat().st_mode & 0o7100 == 0o100
+    assert Path("out/#named").read_text() == "announced"
+
+
+def test_the_sdk_writes_only_what_the_record_announces(cluster: Cluster, home: Path) -> None:
+    Path("link").symlink_to(home / "outside")
+    with Client(cluster.endpoints) as client:
+        task = client.task(returning(cluster, {"a": b"12345"}))
+        ref = task.output_files["a"]
+        for name in ("../outside/a", str(home / "a"), "link/a", ".", ""):
+            with pytest.raises(PathRefused):
+                client.download_files(replace(task, output_files={"a": ref, name: ref}), ".")
+        for size_bytes in (0, 4, 6):
+            with pytest.raises(BlobDamaged):
+                client.download_files(
+                    replace(task, output_files={"a": replace(ref, size_bytes=size_bytes)}), "."
+                )
+    assert not files_in(home)
+
+
+def test_resume_writes_only_what_its_own_command_line_names(
+    shell: Shell, cluster: Cluster, home: Path
+) -> None:
+    Path("Makefile").write_text("mine")
+    Path("theirs.csv").write_text("n,dir\nb,elsewhere\na,elsewhere\n")
+    Path("mine.csv").write_text("n,dir\na,one\nb,two\n")
+    command = ("--name", "train", "--out", "{n}.txt", "train", "{n}")
+    shell("run", "-d", "--each-row", "theirs.csv", "--out", "Makefile", *command)
+    cluster.end("t1", files={"b.txt": b"b", "Makefile": b"theirs"})
+    cluster.end("t2", files={"./": archive("a.txt", "b.txt", {"name": "new", "type": tarfile.DIRTYPE})})
+
+    ran = shell("run", "--resume", "--each-row", "mine.csv", *command)
+    assert (ran.code, "Makefile" in ran.err, "wrote 2 files" in ran.err) == (0, True, True), ran.err
+    assert (Path("Makefile").read_text(), Path("b.txt").read_text()) == ("mine", "b")
+    assert not Path("new").exists()
+    assert shell("run", "--resume", "--each-row", "mine.csv", "--into", "out/{dir}-{}", *command).code == 0
+    assert files_in(Path("out")) == {"one-0/a.txt", "two-1/b.txt"}
+
+
+def test_run_fails_unless_it_gets_exactly_what_it_has_named(
+    shell: Shell, cluster: Cluster, home: Path
+) -> None:
+    running = Later(shell, "run", "--array", "1-3", "--out", "r{}", "train")
+    cluster.end("t1", files={"r1": b"", "r2": b""})
+    cluster.end("t2")
+    cluster.end("t3", files={"r3": b"", "other/": archive()})
+    ran = running.result()
+    assert (ran.code, "files of 3 tasks" in ran.err) == (ExitCode.NOT_RUN, True), ran.err
+    assert sorted(os.listdir()) == ["r1", "r3"]
+
+
+def test_run_follows_the_values_and_links_that_its_user_has_typed(
+    shell: Shell, cluster: Cluster, home: Path
+) -> None:
+    (home / "scratch").mkdir()
+    (home / "outside/data").symlink_to(home / "scratch")
+    (home / "scratch/link").symlink_to(home / "project")
+    each = ("--each", f"f={home}/outside/a.bam,../outside/b.bam")
+    running = Later(shell, "run", *each, "--into", "{f//}", "--out", "data", "index", "{f}")
+    cluster.end("t1", files={"data/": archive("a.bai")})
+    cluster.end("t2", files={"data/": archive("b.bai", "link/Makefile")})
+    assert "through the link" in running.result().err
+    assert files_in(home) == {"scratch/a.bai", "scratch/b.bai"}
+
+
+def test_a_value_that_leaves_a_fixed_directory_is_refused_at_submission(
+    shell: Shell, cluster: Cluster, home: Path
+) -> None:
+    words = ("--each", "s=a,../../notes", "echo", "{s}")
+    for option in (("--cwd", ".", "--stdout"), ("--cwd", ".", "--stderr"), ("--out", "x", "--into")):
+        for mode in (["--dry-run"], []):
+            assert "../../notes" in shell("run", *mode, *option, "logs/{s}.log", *words).err
+        for path in ("{s}.log", "logs/{s/}.log", "../logs/{}.log"):
+            assert shell("run", "--dry-run", *option, path, *words).code == 0
+    array = ArrayRange.each(["../../notes"])
+    with Client(cluster.endpoints) as client:
+        for submission in (Submission("shell", stdout="/logs/{}"), Submission("shell", stderr="/logs/{}")):
+            with pytest.raises(InvalidRequest, match="notes"):
+                client.submit(replace(submission, args=("true",), array=array))
+    written = {"kind": "shell", "args": ["true"], "stdout": "/logs/{}", "each": ["../../notes"]}
+    Path("tasks.json").write_text(json.dumps(written))
+    assert "../../notes" in shell("submit", "--file", "tasks.json").err
+    assert not cluster.tasks
+
+
+VALUES = st.lists(st.text("./x", max_size=4), min_size=1, max_size=3)
+
+
+@example(["{a}", "{b}"], ["x", "x/."], ["./x", "x"])
+@example([".", "{b//}"], ["x"], ["x"])
+@given(st.lists(st.sampled_from(["{a}", "{b}", "{a.}", "{b//}", ".", "/", "x"]), max_size=4), VALUES, VALUES)
+def test_no_accepted_values_add_up_to_a_parent_directory(
+    words: list[str], a: list[str], b: list[str]
+) -> None:
+    path, array = "logs/" + "".join(words), ArrayRange.each({"a": a, "b": b})
+    try:
+        refuse_escape("stdout", path, array)
+    except InvalidRequest:
+        return
+    for index in array.indexes:
+        assert fill(path, index, array.values_at(index)).split("/").count("..") <= path.split("/").count("..")
+
+
+KILLED = """
+import os, pathlib, sys
+from raftd.base.replacing import replacing
+with replacing(pathlib.Path("a")), replacing(pathlib.Path("d/b")):
+    os.kill(os.getpid(), 9)
+"""
+
+
+def test_a_download_removes_only_the_parts_of_killed_downloads(
+    shell: Shell, cluster: Cluster, home: Path
+) -> None:
+    Path("d").mkdir()
+    own = {"a.part", ".a.part", ".a.20261227.part"}
+    for name in own:
+        Path(name).touch()
+    assert subprocess.run([sys.executable, "-c", KILLED], check=False).returncode == -signal.SIGKILL
+    assert len(files_in(Path()) - own) == 2
+    task_id = returning(cluster, {"a": b"", "d/": archive("b")})
+    with replacing(Path("running")):
+        assert shell("result", task_id, "--into", ".").code == 0
+    assert files_in(Path()) == own | {"a", "d/b", "running"}
