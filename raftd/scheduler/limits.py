@@ -7,6 +7,7 @@ from itertools import pairwise
 from typing import TypeVar
 
 from raftd.errors import InvalidRequest
+from raftd.scheduler.blob_records import is_valid_ref
 from raftd.scheduler.indexes import input_sizes
 from raftd.scheduler.model import (
     MAX_DURATION_MS,
@@ -47,6 +48,10 @@ def refuse_spec(spec: TaskSpec, settings: Settings) -> Refused | None:
     refusal = refuse_sizes((spec,), settings) or refuse_priority(spec.priority)
     if refusal is not None:
         return refusal
+    if spec.received or spec.schedule_id is not None or spec.scheduled_date_ms:
+        return Refused(
+            "invalid_request", "only the cluster can set the schedule of a task, or its received files"
+        )
     if not 0 <= spec.retries <= MAX_RETRIES:
         return Refused("invalid_request", f"retries {spec.retries} is not within 0 to {MAX_RETRIES}")
     durations_ms = (
@@ -83,8 +88,10 @@ def refuse_spec(spec: TaskSpec, settings: Settings) -> Refused | None:
 
 
 def refuse_sizes(specs: Iterable[TaskSpec], settings: Settings) -> Refused | None:
-    """Return why one of these specs is too large, or None."""
+    """Return why the payload of one of these specs is invalid, or why the spec is too large, or None."""
     for spec in specs:
+        if spec.payload_ref is not None and not is_valid_ref(spec.payload_ref):
+            return Refused("invalid_request", "the payload is not a valid reference to a blob")
         if len(spec.payload) > settings.max_payload_bytes:
             return Refused(
                 "payload_too_large",
@@ -270,12 +277,18 @@ def refuse_array(array: ArraySpec, spec: TaskSpec, settings: Settings) -> Refuse
         return Refused(
             "invalid_request", f"max_running must be 0 to {MAX_ARRAY_INDEX}, not {array.max_running}"
         )
-    return refuse_max_failures(array.max_failures) or _refuse_parameters(array, spec, settings)
+    refusal = refuse_max_failures(array.max_failures) or _refuse_parameters(array)
+    return refusal or _refuse_filled(array, spec, settings)
 
 
-def _refuse_parameters(array: ArraySpec, spec: TaskSpec, settings: Settings) -> Refused | None:
+def _refuse_parameters(array: ArraySpec) -> Refused | None:
     if not array.parameters:
         return None
+    if len(array.parameters) > MAX_PARAMETERS or any(len(name) > MAX_KIND_CHARS for name in array.names):
+        return Refused(
+            "invalid_request",
+            f"an array can have {MAX_PARAMETERS} parameters, with names of up to {MAX_KIND_CHARS} characters",
+        )
     count = array.combination_count
     is_whole = (array.first_index, array.size) == (0, count)
     fits = array.index_at(array.size - 1) < count if array.partial else is_whole
@@ -285,40 +298,32 @@ def _refuse_parameters(array: ArraySpec, spec: TaskSpec, settings: Settings) -> 
             f"the array has {array.size} indexes for {count} combinations of values, or a name twice",
             "ArrayRange.each makes such an array",
         )
-    return _refuse_filled(
-        filled_chars((*spec.args, *spec.outputs, spec.stdout, spec.stderr), array, spec), settings
-    )
+    return None
 
 
-def refuse_large_values(array: ArraySpec, spec: TaskSpec, settings: Settings) -> Refused | None:
-    """Return why the values of an array would make its tasks too large, or None.
+def _refuse_filled(array: ArraySpec, spec: TaskSpec, settings: Settings) -> Refused | None:
+    """Return why the indexes or values of an array would make its tasks too large, or None."""
+    for texts in (
+        (*spec.args, *spec.outputs, spec.stdout, spec.stderr),
+        (spec.name, *spec.inputs),
+        [f"{{{name}}}" for name in array.names],  # each task also keeps its values
+    ):
+        if (size_bytes := filled_bytes(texts, array, spec)) > settings.max_args_bytes:
+            return Refused(
+                "payload_too_large",
+                f"with its values, a task could have {size_bytes} bytes of arguments, the limit is "
+                f"{settings.max_args_bytes}",
+                "write long values into files, and pass their names",
+            )
+    return None
 
-    Only the leader checks this, before it proposes the array. Older logs can contain larger ones.
-    """
-    if len(array.parameters) > MAX_PARAMETERS or any(len(name) > MAX_KIND_CHARS for name in array.names):
-        return Refused(
-            "invalid_request",
-            f"an array can have {MAX_PARAMETERS} parameters, with names of up to {MAX_KIND_CHARS} characters",
-        )
-    values = "".join([f"{{{name}}}" for name in array.names])  # each task also keeps its values
-    sizes = (filled_chars(texts, array, spec) for texts in ((spec.name, *spec.inputs), (values,)))
-    return _refuse_filled(max(sizes), settings)
 
-
-def filled_chars(texts: Sequence[str], array: ArraySpec, spec: TaskSpec) -> int:
+def filled_bytes(texts: Sequence[str], array: ArraySpec, spec: TaskSpec) -> int:
     """Return the size of texts with the longest values of an array. A short text can contain a value many times."""
-    longest = {one.name: max(map(len, one.values), default=0) for one in array.parameters}
-    size = sum(map(len, texts))
+    longest = {"": len(str(array.index_at(array.size - 1)))}
+    longest |= {one.name: max(map(len, map(str.encode, one.values))) for one in array.parameters}
+    joined = "".join(texts)
+    size_bytes = len(joined.encode())
     for placeholder, (name, _) in placeholders(array.names).items():
-        size += sum([text.count(placeholder) for text in texts]) * longest.get(name, 0)
-    return size
-
-
-def _refuse_filled(size_bytes: int, settings: Settings) -> Refused | None:
-    if size_bytes <= settings.max_args_bytes:
-        return None
-    return Refused(
-        "payload_too_large",
-        f"with its values, a task could have {size_bytes} bytes of arguments, the limit is {settings.max_args_bytes}",
-        "write long values into files, and pass their names",
-    )
+        size_bytes += joined.count(placeholder) * longest[name]
+    return size_bytes

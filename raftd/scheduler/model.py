@@ -472,10 +472,10 @@ class ArraySpec(Record):
 
     @property
     def combination_count(self) -> int:
-        """The number of combinations of values; 0 if zipped parameters differ in their number of values."""
+        """The number of combinations of values; 0 if one parameter has none, or zipped ones differ in their number."""
         counts = [len(one.values) for one in self.parameters]
         pairs = zip(self.parameters, counts, [0, *counts], strict=False)
-        return prod([int(count == before) if one.zipped else count for one, count, before in pairs])
+        return prod([int(0 < count == before) if one.zipped else count for one, count, before in pairs])
 
     @property
     def names(self) -> tuple[str, ...]:

@@ -69,19 +69,22 @@ def submit(ctx: ApplyContext, command: Submit) -> Reply:
 
 
 def _submit_all(ctx: ApplyContext, command: Submit) -> list[Accepted | Refused]:
+    # The leader does not check the content of a request whose id it knows. So do not look at it here, either.
+    if not command.variants and (known := answer_known(ctx, command)) is not None:
+        return [known]
     specs = specs_of(command)
     resolution = _check_submit(ctx, command, specs)
     if command.variants and (not isinstance(resolution, Resolution) or resolution.cancel_reason):
         return [reply for one in split(command) for reply in _submit_all(ctx, one)]  # some of them may fit
     if isinstance(resolution, Refused):
-        return [answer_known(ctx, command) or resolution]
+        return [resolution]
     if command.array is not None:
-        return [answer_known(ctx, command) or _create_array(ctx, command, command.array, resolution)]
+        return [_create_array(ctx, command, command.array, resolution)]
     assert isinstance(resolution, Resolution)  # only arrays have partners
     replies: list[Accepted | Refused] = []
     new: list[tuple[TaskSpec, str]] = []
     for request, spec in zip(command.requests, specs, strict=True):
-        answer = answer_known(ctx, request)
+        answer = answer_known(ctx, request) if command.variants else None
         if answer is None:
             answer = record_request(ctx, request, ctx.state.next_task_id + len(new), 1)
             new.append((ctx.shared(spec), request.request_id))

@@ -25,11 +25,11 @@ from raftd.codec.api import (
     task_count,
     task_name,
 )
-from raftd.errors import DiskFull, InvalidRequest, Overloaded, QueueFull, RaftdError, UnknownKind, from_code
+from raftd.errors import DiskFull, InvalidRequest, Overloaded, QueueFull, RaftdError, UnknownKind
 from raftd.node.proposals import MAX_CLIENT_COMMANDS
 from raftd.pb import scheduler_pb2 as pb
 from raftd.scheduler import commands
-from raftd.scheduler.limits import filled_chars, refuse_array, refuse_large_values, refuse_spec
+from raftd.scheduler.limits import filled_bytes, refuse_array, refuse_spec
 from raftd.scheduler.merging import merge, split_replies, submission_count
 from raftd.scheduler.model import INLINE_PAYLOAD_BYTES, MAX_TIME_MS, ArraySpec, BlobRef, Schedule, TaskSpec
 from raftd.scheduler.replies import Refused, Reply
@@ -221,7 +221,7 @@ class Submissions(MemberService):
                 command = decode_submission(submission, self._created_ms(submission, now_ms))
                 if command.array is None:
                     await self._check_one(command.spec)
-                else:
+                elif self._is_within_limits(command.spec, command.array):  # if not, the rule refuses it
                     searched_chars += self._check_values(command.spec, command.array, searched_chars)
                     await self._check_arguments(command.spec, command.array)
                 if command.spec.cron:
@@ -317,9 +317,12 @@ class Submissions(MemberService):
             await self._pause()
             request = wanted[position]
             refusal = _refuse_others(self._member.state, request) if owners.is_limited() else None
-            # An earlier copy of a request may still wait to be proposed. Then only the state machine knows the answer.
-            if refusal is None and request.request_id not in self._open_ids:
+            if refusal is None:
                 refusal = refuse_new(self._member.state, request)
+                if request.request_id in self._open_ids:
+                    # An earlier copy of the request waits to be proposed, so only the state machine knows the answer.
+                    # The check must run anyway: if a rule has a bug, it raises here, and not on all nodes.
+                    refusal = None
             if refusal is not None:
                 refused[position] = refusal
         return refused
@@ -384,18 +387,19 @@ class Submissions(MemberService):
         arrays = [max(1, min(task_count(one), limit)) for one in submissions if one.HasField("array")]
         return len(submissions) - len(arrays) + sum(arrays)
 
+    def _is_within_limits(self, spec: TaskSpec, array: ArraySpec) -> bool:
+        settings = self._member.state.settings
+        return refuse_spec(spec, settings) is None and refuse_array(array, spec, settings) is None
+
     def _check_values(self, spec: TaskSpec, array: ArraySpec, searched_chars: int) -> int:
         """Refuse an array whose values cause too much work. Return the size of the patterns that its tasks look up.
 
         Args:
             searched_chars: the sum of the results for the earlier submissions of the same call.
         """
-        settings = self._member.state.settings
-        count = max(1, min(array.size, settings.max_array))
-        if refusal := refuse_spec(spec, settings) or refuse_large_values(array, spec, settings):
-            raise from_code(refusal.code, refusal.message, refusal.try_)
+        count = min(array.size, self._member.state.settings.max_array)
         own = [text for text in spec.inputs if has_placeholder(text, array)]
-        size = count * filled_chars(own, array, spec) if own else 0
+        size = count * filled_bytes(own, array, spec) if own else 0
         if searched_chars + size > MAX_SEARCHED_CHARS:
             raise InvalidRequest("the inputs of these tasks have too long names", try_="submit in parts")
         return size
@@ -408,8 +412,6 @@ class Submissions(MemberService):
         if not any(has_placeholder(arg, array) for arg in spec.args):
             await self._check_one(spec)
             return
-        if refuse_array(array, spec, self._member.state.settings) is not None:
-            return  # the state machine refuses it with the same error
         _check_files(spec.files, spec.outputs)
         env = dict(spec.env)
         created = range(min(array.size, self._member.state.settings.max_array))

@@ -118,6 +118,8 @@ class SchedulerService(AttemptCalls, SchedulerServicer):
         (reply,) = await self._member.node.propose(
             (command,), timeout=remaining_s(context), size_bytes=request.ByteSize() + 64
         )
+        if isinstance(reply, Refused):
+            raise errors.from_code(reply.code, reply.message, reply.try_)
         return encode_purge_reply(reply)
 
     @served

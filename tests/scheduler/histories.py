@@ -70,6 +70,7 @@ from raftd.scheduler.model import (
     Keys,
     Needs,
     NodeRole,
+    ReusedTask,
     Schedule,
     Settings,
     StopReason,
@@ -347,6 +348,8 @@ class Historian:
                 further_indexes=random.choice(((), (), (10,), (9, 12))),
                 max_running=random.choice((0, 0, 1, 2, 3)),
             )
+            if random.random() < 0.4:
+                array = self._array_with_values(state, spec.owner)
         if random.random() < 0.15:
             spec = replace(spec, **random.choice(_ABSURD_SPECS))
         elif random.random() < 0.1:
@@ -354,6 +357,14 @@ class Historian:
         command = submission(request_id, spec, array, self._dependencies(state))
         variants = [self._variant(command) for _ in range(random.choice((0, 0, 0, 1, 3)))]
         return replace(command, payload_holders=("n1", "n2"), variants=tuple(variants))
+
+    def _array_with_values(self, state: State, owner: str) -> ArraySpec:
+        """Return an array for two rows of a table. Sometimes it continues earlier work, as ``--resume`` does."""
+        array = ArraySpec.each({"a": ("x", "y"), "b": ("1", "2")}, zipped=("a", "b"))
+        own = [task.id for task in state.tasks.values() if task.spec.owner == owner]
+        if own and self._random.random() < 0.5:
+            return replace(array.only([0]), reused=(ReusedTask(self._random.choice(own), 1),))
+        return array
 
     def _variant(self, first: Submit) -> Variant:
         """Return a further submission for a command, also for one that a leader would not merge."""
@@ -400,7 +411,8 @@ class Historian:
             if random.random() < 0.05:
                 targets.append(random.choice((position, position + 1, _U32)))
             edges = tuple(GraphEdge(target, random.choice(_CONDITIONS)) for target in targets)
-            inputs = (f"#{random.randrange(position)}:a",) if position and random.random() < 0.2 else ()
+            is_within = position and random.random() < 0.2
+            inputs = (f"#{random.randrange(position)}:a",) if is_within else self._inputs(state)
             spec = TaskSpec(random.choice(("noop", "sleep")), retries=random.choice((0, 1)), inputs=inputs)
             if random.random() < 0.03:
                 spec = replace(spec, **random.choice(_ABSURD_SPECS))

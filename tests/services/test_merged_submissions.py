@@ -2,7 +2,11 @@
 
 from __future__ import annotations
 
+import asyncio
 from pathlib import Path
+from typing import Any
+
+import pytest
 
 from raftd.codec.api import decode_submission
 from raftd.codec.entries import decode_batch
@@ -11,6 +15,9 @@ from raftd.scheduler.commands import SetSettings, Submit
 from raftd.scheduler.file_names import SURROUNDINGS, SURROUNDINGS_VARIABLE
 from raftd.scheduler.model import INLINE_PAYLOAD_BYTES, TaskSpec
 from raftd.scheduler.request_ids import request_digest
+from raftd.scheduler.state import State
+from raftd.services.grpc_status import own_call
+from raftd.services.submissions import Submissions
 from tests.node.test_node import run
 from tests.services.members import ServedMember, served_cluster
 from tests.services.test_task_calls import ready, submit
@@ -102,3 +109,38 @@ def test_the_digest_does_not_depend_on_the_submission_before() -> None:
         request_digest(TaskSpec("shell", ("1", "2"), env=(("A", ""),))).hex()
         == "61d2675025f706a4d5e5fd38bd60c110"
     )
+
+
+def test_a_rule_that_raises_ends_only_the_call_even_if_its_id_is_open(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def with_a_bug(state: State, kind: str) -> None:
+        if kind == "bug":
+            raise ZeroDivisionError
+
+    monkeypatch.setattr("raftd.scheduler.submission.refuse_kind", with_a_bug)
+
+    async def scenario() -> None:
+        async with served_cluster(tmp_path, 1) as served:
+            leader, executor = await ready(served)
+            submissions, has_arrived = Submissions(leader.serving), asyncio.Event()
+            propose = leader.serving.node.propose
+
+            async def slowly(*args: Any, **options: Any) -> Any:
+                has_arrived.set()
+                await asyncio.Event().wait()
+
+            vars(leader.serving.node)["propose"] = slowly
+            first = asyncio.create_task(
+                submissions.submit(pb.SubmitRequest(submissions=[later("a")]), own_call())
+            )
+            await has_arrived.wait()
+            vars(leader.serving.node)["propose"] = propose
+            second = pb.SubmitRequest(submissions=[pb.Submission(kind="bug", request_id="a")])
+            with pytest.raises(ZeroDivisionError):
+                await submissions.submit(second, own_call())
+            first.cancel()
+            assert logged(leader) == []
+            await executor.detach()
+
+    run(scenario())
