@@ -97,7 +97,7 @@ def encode_snapshot(frozen: FrozenState) -> Iterator[bytes]:
         yield _frame(Slice(nodes=nodes))
     for jobs in _portions(chain.from_iterable(chunk.values() for chunk in frozen.jobs)):
         yield _frame(Slice(jobs=jobs))
-    numbers = _SpecNumbers()
+    numbers: dict[TaskSpec, int] = {}
     yield from _task_slices(frozen, numbers)
     requests = chain.from_iterable(chunk.items() for chunk in frozen.requests)
     for part in _portions(read_request(key, data) for key, data in requests):
@@ -108,7 +108,7 @@ def encode_snapshot(frozen: FrozenState) -> Iterator[bytes]:
         yield _frame(Slice(blob_names=names))
     for array in frozen.arrays:
         # A large array shares its spec with its tasks, also with those that it will create later.
-        number = numbers.find(array.spec)
+        number = numbers.get(array.spec, 0)
         yield _frame(Slice(arrays=(replace(array, spec=_NO_SPEC) if number else array,), array_spec=number))
     yield _frame(
         Slice(
@@ -131,45 +131,17 @@ def _portions(records: Iterable[Any]) -> Iterator[tuple[Any, ...]]:
         yield part
 
 
-class _SpecNumbers:
-    """Numbers the specs that are stored separately from their tasks. Equal specs have the same number.
-
-    The nodes compare digests of their snapshots. In the memory of one node, two tasks can share a spec object, while
-    another node has an equal object for each of them, because it has read the tasks from a snapshot.
-    """
-
-    def __init__(self) -> None:
-        self._by_value: dict[TaskSpec, int] = {}
-        self._by_id: dict[int, int] = {}
-        """The same numbers by the ``id`` of the object, because the hash of a spec takes long to compute.
-
-        The frozen state keeps all these objects alive, so no other object can get the same ``id``.
-        """
-
-    def find(self, spec: TaskSpec) -> int:
-        """Return the number of a spec, or 0 if it has none."""
-        number = self._by_id.get(id(spec))
-        if number is None and (number := self._by_value.get(spec)) is not None:
-            self._by_id[id(spec)] = number
-        return number or 0
-
-    def add(self, spec: TaskSpec) -> int:
-        """Give a new spec the next number, and return it."""
-        number = self._by_id[id(spec)] = self._by_value[spec] = len(self._by_value) + 1
-        return number
-
-
-def _task_slices(frozen: FrozenState, numbers: _SpecNumbers) -> Iterator[bytes]:
-    """Encode the tasks. Write each spec that tasks share only once, and add it to ``numbers``."""
+def _task_slices(frozen: FrozenState, numbers: dict[TaskSpec, int]) -> Iterator[bytes]:
+    """Encode the tasks. Write equal specs that are stored separately only once, and add them to ``numbers``."""
     specs: list[tuple[int, TaskSpec]] = []
     tasks: list[StoredTask] = []
     size_bytes = 0
     for record in chain.from_iterable(chunk.values() for chunk in frozen.tasks):
         packed = pack(record) if isinstance(record, Task) else record
         if isinstance(packed, SharingTask):
-            number = numbers.find(packed.spec)
-            if not number:
-                number = numbers.add(packed.spec)
+            number = numbers.get(packed.spec)
+            if number is None:
+                number = numbers[packed.spec] = len(numbers) + 1
                 specs.append((number, packed.spec))
                 size_bytes += len(packed.spec.payload) + sum(map(len, packed.spec.args))
                 size_bytes += RECEIVED_FILE_BYTES * len(packed.spec.received)

@@ -9,7 +9,6 @@ changes only the records that exist, and counts the other tasks.
 from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
-from itertools import groupby
 from typing import TypeAlias
 
 from msgspec.structs import replace
@@ -161,15 +160,14 @@ def add_array(
     job_id = add_job(
         ctx, spec.name, spec.kind, array.max_failures, first_task_id, array.size, max_running, uncreated
     )
-    indexes = map(array.index_at, range(count))
-    added = add_tasks(
-        ctx,
-        request_id,
-        [(spec, index, array.values_at(index) if array.parameters else ()) for index in indexes],
-        job_id,
-        max_running,
-        after,
-    )
+    at_once = min(max_running or count, count)
+    added: list[Task] = []
+    for positions, needed in (
+        (range(at_once), after),
+        (range(at_once, count), (*after, turn_in_job(job_id))),
+    ):
+        if positions:
+            added += _add_part(ctx, request_id, spec, state.jobs[job_id], array, positions, needed)
     state.next_task_id = first_task_id + array.size
     if uncreated:
         state.arrays[job_id] = LargeArray(job_id, request_id, spec, array, after, array.values_bytes)
@@ -197,29 +195,28 @@ def add_resolved(
     ctx.ended += {(type(one), one.id): one for _, resolution in tasks for one in resolution.ended}.values()
 
 
-def add_tasks(
+def _add_part(
     ctx: ApplyContext,
     request_id: str,
-    tasks: Sequence[ArrayTask],
-    job_id: int,
-    max_running: int,
-    after: tuple[Dependency, ...] = (),
+    spec: TaskSpec,
+    job: Job,
+    array: ArraySpec,
+    positions: range,
+    after: tuple[Dependency, ...],
 ) -> list[Task]:
-    """Create the first tasks of an array. All of them depend on ``after``."""
-    added: list[Task] = []
-    at_once = max_running or len(tasks)
-    for part, needed in ((tasks[:at_once], after), (tasks[at_once:], (*after, turn_in_job(job_id)))):
-        for _, ((spec, index, values), *others) in groupby(part, lambda one: id(one[0])):
-            task_id = ctx.state.next_task_id + len(added)
-            first = add_task(ctx, spec, request_id, task_id, job_id, index, needed, values)
-            copies = [
-                replace(first, id=copy_id, array_index=index, values=values)
-                for copy_id, (_, index, values) in enumerate(others, task_id + 1)
-            ]
-            if copies:
-                _add_similar(ctx, copies)
-            added += (first, *copies)
-    return added
+    """Create the tasks at these positions of a new array. There must be at least one."""
+    task_id = job.first_task_id + positions.start
+    index, *others = map(array.index_at, positions)
+    first = add_task(ctx, spec, request_id, task_id, job.id, index, after, array.values_at(index))
+    copies = [
+        replace(
+            first, id=copy_id, array_index=index, values=array.values_at(index) if array.parameters else ()
+        )
+        for copy_id, index in enumerate(others, task_id + 1)
+    ]
+    if copies:
+        _add_similar(ctx, copies)
+    return [first, *copies]
 
 
 def create_next(ctx: ApplyContext, job: Job) -> Job:

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import dataclasses
 from collections.abc import Callable, Collection
+from functools import cache
 
 from msgspec.structs import replace
 
@@ -104,14 +105,7 @@ def _environment_of(spec: TaskSpec) -> str:
 
 def _with_specs(frozen: FrozenState, change: Callable[[TaskSpec], TaskSpec]) -> FrozenState:
     """Return the state with changed specs of all tasks and arrays."""
-    specs: dict[int, tuple[TaskSpec, TaskSpec]] = {}
-
-    def shared(spec: TaskSpec) -> TaskSpec:
-        # Tasks of an array share one spec, and must also share the new one. The old spec stays in `specs`, because
-        # Python may give the `id` of a deleted object to another one.
-        if id(spec) not in specs:
-            specs[id(spec)] = spec, change(spec)
-        return specs[id(spec)][1]
+    shared = cache(change)  # tasks of an array share one spec, and must also share the new one
 
     def changed_task(record: Task | PackedTask) -> Task | PackedTask:
         if isinstance(record, SharingTask):

@@ -4,7 +4,8 @@
 because an exception would stop every node at the same entry for ever.
 
 ``apply`` is also deterministic. It depends only on the state and the entry: not on a clock, random numbers, the order
-of a set or floating-point arithmetic.
+of a set or floating-point arithmetic. Nor does it depend on whether two equal records are one object (``id``, ``is``):
+they often are in a node that has applied the log, but not in one that has read a snapshot.
 """
 
 from __future__ import annotations

@@ -262,8 +262,10 @@ class Needs(Record):
     limits: tuple[tuple[str, int], ...] = ()
 
 
-class TaskSpec(SparseRecord):
-    """What to run and how. All tasks of an array share one spec.
+class TaskSpec(SparseRecord, cache_hash=True):
+    """What to run and how.
+
+    The tasks of an array usually share one spec, which can be large. It keeps its hash, so it is a cheap key of a dict.
 
     Attributes:
         args: arguments; ``{}`` stands for the array index (see ``values.fill``).

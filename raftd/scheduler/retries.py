@@ -246,8 +246,8 @@ def _check_retry(again: _Again, command: Retry) -> list[ResolvedTask] | LargeArr
     # Reused tasks come from other submissions, which can have other limits and other files.
     if (refusal := refuse_named_limits(state, [spec for (spec, _, _), _ in tasks])) is not None:
         return refusal
-    specs = {(id(spec.files), spec.payload_ref): spec for (spec, _, _), _ in tasks}
-    return next(filter(None, (_refuse_old_inputs(state, spec) for spec in specs.values())), tasks)
+    specs = dict.fromkeys([spec for (spec, _, _), _ in tasks])
+    return next(filter(None, (_refuse_old_inputs(state, spec) for spec in specs)), tasks)
 
 
 def _large_again(state: State, large: LargeArray, *, failed_only: bool) -> LargeArray | Refused:

@@ -54,8 +54,11 @@ MAX_SEARCHED_CHARS = 2_000_000
 """The length of one pattern, and that of all patterns that are looked up at once. Each must be compiled."""
 
 MAX_GIVEN = 500_000
-"""The tasks that wait for a task or job get up to this many of its files in total. Tasks of an array that get the same
-files share one list, which counts once."""
+"""The tasks that wait for a task or job get up to this many of its files in total. Equal tasks that get the same files
+share one list, which counts once."""
+
+MAX_REFERENCES = 5_000_000
+"""The same limit if a shared list counts for each task. A node counts the users of each blob, which takes time."""
 
 _SHOWN = 5
 _INPUT = re.compile(r"([tj])(\d{1,18})(?::(.+))?", re.ASCII | re.DOTALL)
@@ -232,8 +235,9 @@ class ReturnedFiles:
         self._compared_count = 0
         self._searched_chars = 0
         self._given_count = 0
-        self._given: dict[tuple[int, tuple[str, ...]], tuple[TaskSpec, TaskSpec | str]] = {}
-        """The results of ``given_to``. Each has the spec of the argument, too, so that its ``id`` is not used again."""
+        self._reference_count = 0
+        self._given: dict[tuple[TaskSpec, tuple[str, ...], int], TaskSpec | str] = {}
+        """The results of ``_add``. Tasks with equal specs share the new spec, because it can be large."""
 
     def given_to(self, spec: TaskSpec, index: int | None, values: Sequence[Value]) -> TaskSpec | str:
         """Return the spec of a later task with the files that it gets from this source.
@@ -249,23 +253,21 @@ class ReturnedFiles:
         if not patterns:
             return spec
         filled = tuple([fill(pattern, index, values) for pattern in patterns])
-        # The tasks of an array share one spec. They must share the new one, too, because it can be large.
-        key = id(spec), filled
+        key = spec, filled, MAX_RECEIVED if index is None else MAX_FILES
         if key not in self._given:
-            result: TaskSpec | str
             try:
-                result = self._add(spec, filled, MAX_RECEIVED if index is None else MAX_FILES)
+                self._given[key] = self._add(*key)
             except _Unusable as error:
-                result = str(error)
-            self._given[key] = spec, result
-        return self._given[key][1]
+                self._given[key] = str(error)
+        if isinstance(given := self._given[key], TaskSpec):
+            self._reference_count += len(given.received)
+            if self._reference_count > MAX_REFERENCES:
+                return self._explain_too_many(MAX_REFERENCES)
+        return given
 
     def _add(self, spec: TaskSpec, patterns: Sequence[str], limit: int) -> TaskSpec:
         if self._given_count >= MAX_GIVEN:
-            raise _Unusable(
-                f"other tasks have got {self._given_count} files of {self._name}, the limit is {MAX_GIVEN}: "
-                "let one task combine the files, and the others take its result"
-            )
+            raise _Unusable(self._explain_too_many(MAX_GIVEN))
         received = {(one.task_id, one.name): one for one in spec.received}
         for pattern in patterns:
             received.update({(one.task_id, one.name): one for one in self._matching(pattern)})
@@ -363,6 +365,12 @@ class ReturnedFiles:
                 f"too many patterns would be compared with the files of {self._name}: write names"
             )
         return [one for name in files if fnmatchcase(name, pattern) for one in files[name]]
+
+    def _explain_too_many(self, limit: int) -> str:
+        return (
+            f"other tasks have got too many files of {self._name}, the limit is {limit}: "
+            "let one task combine the files, and the others take its result"
+        )
 
     def _explain_missing(self, pattern: str) -> str:
         names = sorted({one.name for one in self._files})

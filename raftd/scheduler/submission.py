@@ -268,7 +268,6 @@ def _count_dependencies(task: GraphTask) -> int:
 
 
 def _refuse_tasks(state: State, tasks: Sequence[GraphTask]) -> Refused | None:
-    known_specs: set[int] = set()
     for position, task in enumerate(tasks):
         if task.spec.cron or task.spec.zone:
             return Refused(
@@ -276,11 +275,7 @@ def _refuse_tasks(state: State, tasks: Sequence[GraphTask]) -> Refused | None:
                 "a graph cannot contain a schedule",
                 "raftctl run -d --cron '30 2 * * *' raftctl submit --file GRAPH",
             )
-        refusal = None
-        if id(task.spec) not in known_specs:
-            known_specs.add(id(task.spec))
-            refusal = _refuse_task(state, task.spec)
-            refusal = refusal or refuse_inputs_of(task.spec, state.settings, in_graph=True)
+        refusal = _refuse_task(state, task.spec) or refuse_inputs_of(task.spec, state.settings, in_graph=True)
         if refusal is None:
             refusal = refuse_dependencies(_count_dependencies(task), state.settings)
         if refusal is None and task.after:

@@ -388,25 +388,50 @@ def test_the_number_of_files_that_later_tasks_get_together_is_limited(
     monkeypatch.setattr(returned_files, "MAX_GIVEN", 3)
     world = World(["n1"])
     first = world.submit()
-    later = [submit(world, f"t{first}:*").first_task_id for _ in range(3)]
+    later = [submit(world, f"t{first}:{pattern}").first_task_id for pattern in ("*", "?", "[ab]")]
     returning(world, first, "a", "b")
     assert [world.task(task_id).state for task_id in later] == [P, P, F]
-    assert "other tasks have got 4 files of t1, the limit is 3" in world.task(later[2]).reason
+    assert "too many files of t1, the limit is 3" in world.task(later[2]).reason
     # A graph with the same tasks is refused at once, because the files exist now.
     again = [GraphTask(TaskSpec("noop", (str(number),), inputs=(f"t{first}:*",))) for number in range(3)]
     assert world.refused(graph("g", *again)) == "blob_not_found"
     world.accept(graph("g2", *again[:2]))
 
 
+@pytest.mark.parametrize(("limit", "states"), [("MAX_GIVEN", [P, P, P]), ("MAX_REFERENCES", [P, F, F])])
+def test_equal_tasks_get_the_same_files_after_a_snapshot(
+    monkeypatch: pytest.MonkeyPatch, limit: str, states: list[TaskState]
+) -> None:
+    monkeypatch.setattr(returned_files, limit, 3)
+    for has_restarted in (False, True):
+        world = World(["n1"])
+        first = world.submit()
+        later = world.accept(graph("g", *[GraphTask(TaskSpec("noop", inputs=(f"t{first}:*",)))] * 3))
+        if has_restarted:
+            world.machine = StateMachine(decode_snapshot(encode_snapshot(world.state.freeze())))
+        returning(world, first, "a", "b")
+        assert [world.task(task_id).state for task_id in later.task_ids] == states
+
+
+def test_the_names_of_the_files_of_a_task_must_fit_into_a_message(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(returned_files, "MAX_RECEIVED_BYTES", 1_000)
+    world = World(["n1"])
+    first = world.submit()
+    later = submit(world, f"t{first}:*").first_task_id
+    returning(world, first, "\U0001f600" * 250)
+    assert world.task(later).state is F
+    assert "too long" in world.task(later).reason
+
+
 def test_files_of_earlier_tasks_count_as_inputs_in_memory() -> None:
-    world = World(["n1"], settings=Settings(max_queue_memory_bytes=1_000))
+    world = World(["n1"], settings=Settings(max_queue_memory_bytes=500))
     first = world.submit()
     later = submit(world, f"t{first}:*").first_task_id
     returning(world, first, *"abcdefgh")
     refused = world.do(submission("r", TaskSpec("noop", ("x",))))
     assert isinstance(refused, Refused)
     assert "max_queue_memory_bytes" in refused.message
-    world.run(later)
+    world.cancel(later)
     submit(world)
 
 
