@@ -65,7 +65,7 @@ ROUTES: dict[type[model.Record], dict[str, str]] = {
         "backoff needs grace_ms cron zone stdout stderr": f"log digest {STORED} packed {SEEN}",
         "payload delay_ms complete_output": f"log digest {STORED} packed",
         "schedule_id scheduled_date_ms": f"log {STORED} packed {SEEN}",
-        "program payload_ref received own_inputs": f"log {STORED} packed",
+        "program payload_ref received": f"log {STORED} packed",
     },
     Task: {
         "id state job_id array_index request_id submitted_at_ms finished_at_ms attempts failures crashes result reason "

@@ -62,8 +62,8 @@ _JOB = Mirror(
     Job,
     pb.Job,
     names={"id": "job_id"},
-    only_record=["forgotten", "returned", "uncreated", "retrying", "repaired", "reused"],
-    only_message=["graph", "title", "owner"],
+    only_record=["forgotten", "returned", "uncreated", "retrying", "repaired", "reused", "size_bytes"],
+    only_message=["graph", "title"],
 )
 _EXPLANATION = Mirror(
     Explanation,
@@ -75,7 +75,7 @@ _EXPLANATION = Mirror(
 _SUBMISSION = Mirror(
     TaskSpec,
     pb.Submission,
-    only_record=["payload_ref", "received", "own_inputs", "schedule_id", "scheduled_date_ms"],
+    only_record=["payload_ref", "received", "schedule_id", "scheduled_date_ms"],
     only_message=["request_id", "request_age_ms", "array", "after"],
 )
 _ATTEMPT = Mirror(
@@ -105,7 +105,6 @@ _SPEC = Mirror(
         "program",
         "complete_output",
         "received",
-        "own_inputs",
     ],
     only_message=None,
 )
@@ -170,7 +169,6 @@ def decode_graph(graph: pb.Graph, created_ms: int) -> SubmitGraph:
 
     Raises:
         InvalidRequest: a task has no kind, or it has a request id or an array, which are not allowed in a graph.
-            Or the tasks have different owners.
     """
     tasks = []
     for number, task in enumerate(graph.tasks):
@@ -179,8 +177,6 @@ def decode_graph(graph: pb.Graph, created_ms: int) -> SubmitGraph:
             raise InvalidRequest(f"task {number} of the graph must not have its own request id or array")
         edges = tuple(map(_EDGE.from_message, task.after))
         tasks.append(GraphTask(_decode_spec(submission), edges, _decode_dependencies(submission.after)))
-    if len({task.spec.owner for task in tasks}) > 1:
-        raise InvalidRequest("all tasks of a graph must have the same owner")
     digest = graph_digest(graph.name, tasks, graph.max_failures)
     return SubmitGraph(graph.request_id, digest, created_ms, graph.name, tuple(tasks), graph.max_failures)
 
@@ -406,7 +402,6 @@ def encode_job(job: Job, dates: Dates, spec: TaskSpec) -> pb.Job:
         job,
         graph=not job.kind,
         title=job_progress.title(job, spec),
-        owner=spec.owner,
         submitted_at_ms=dates.date_ms(job.submitted_at_ms),
         finished_at_ms=dates.date_ms(job.finished_at_ms),
     )

@@ -19,7 +19,6 @@ from raftd import __version__
 from raftd.base.formats import check_format
 from raftd.errors import StorageError
 from raftd.scheduler.model import (
-    RECEIVED_FILE_BYTES,
     BlobName,
     BlobRecord,
     Job,
@@ -30,6 +29,7 @@ from raftd.scheduler.model import (
     Task,
     TaskSpec,
     encode,
+    encoded_bytes,
 )
 from raftd.scheduler.state import FrozenState, Head, State
 from raftd.scheduler.tables import PackedTask, SharingTask, pack, pack_request, read_request
@@ -143,8 +143,7 @@ def _task_slices(frozen: FrozenState, numbers: dict[TaskSpec, int]) -> Iterator[
             if number is None:
                 number = numbers[packed.spec] = len(numbers) + 1
                 specs.append((number, packed.spec))
-                size_bytes += len(packed.spec.payload) + sum(map(len, packed.spec.args))
-                size_bytes += RECEIVED_FILE_BYTES * len(packed.spec.received)
+                size_bytes += encoded_bytes(packed.spec)
             tasks.append(StoredTask(packed.data, number, packed.request_id))
             size_bytes += len(packed.data)
         else:

@@ -20,8 +20,11 @@ from typing import Protocol, TypeAlias
 from raftd.node.applier import Applier
 from raftd.scheduler.model import Task
 from raftd.scheduler.replies import ClusterChanged, Effect, JobChanged, NodeChanged, TaskChange, TaskChanged
+from raftd.scheduler.sizes import records_bytes
 
 DEFAULT_CHANGES_KEPT = 20_000
+KEPT_BYTES = 32 * 1024 * 1024
+"""The maximum size of the ended tasks in the changes that are kept. The state may have deleted their records."""
 
 Changed = TaskChanged | NodeChanged | JobChanged | ClusterChanged
 
@@ -106,8 +109,9 @@ class History:
 
     def __init__(self, changes_kept: int = DEFAULT_CHANGES_KEPT) -> None:
         self._kept = changes_kept
-        self._entries: deque[tuple[int, tuple[Changed, ...]]] = deque()
-        self._count = 0
+        self._entries: deque[tuple[int, tuple[Changed, ...], int]] = deque()
+        """The index, the changes and the ``_ended_bytes`` of each entry."""
+        self._count = self._size_bytes = 0
         self._floor = 1
         self._last_index = 0
         self._followers: dict[Subject, set[Follower]] = {}
@@ -130,11 +134,13 @@ class History:
         if not changes:
             return
         self._last_index = index
-        self._entries.append((index, changes))
+        self._entries.append((index, changes, size_bytes := _ended_bytes(changes)))
         self._count += len(changes)
-        while self._count > self._kept and len(self._entries) > 1:
-            oldest, dropped = self._entries.popleft()
+        self._size_bytes += size_bytes
+        while (self._count > self._kept or self._size_bytes > KEPT_BYTES) and len(self._entries) > 1:
+            oldest, dropped, size_bytes = self._entries.popleft()
             self._count -= len(dropped)
+            self._size_bytes -= size_bytes
             self._floor = oldest + 1
         if self._followers:
             for change in changes:
@@ -145,7 +151,7 @@ class History:
     def restart(self, index: int) -> None:
         """Drop all changes, because a snapshot that ends at ``index`` has replaced the state."""
         self._entries.clear()
-        self._count = 0
+        self._count = self._size_bytes = 0
         self._floor = index + 1
         self._last_index = index
         for followers in self._followers.values():
@@ -156,7 +162,7 @@ class History:
         """Return changes with an index >= ``from_index``: whole entries, until there are at least ``limit`` changes."""
         taken: list[Changed] = []
         position = self._position(from_index)
-        for index, changes in islice(self._entries, position, None):
+        for index, changes, _ in islice(self._entries, position, None):
             taken.extend(changes)
             if len(taken) >= limit:
                 return Page(tuple(taken), index + 1, from_index < self._floor)
@@ -183,11 +189,23 @@ class History:
         Search from the end, because most watches read the latest changes.
         """
         position = len(self._entries)
-        for index, _ in reversed(self._entries):
+        for index, _, _ in reversed(self._entries):
             if index < from_index:
                 break
             position -= 1
         return position
+
+
+def _ended_bytes(changes: Sequence[Changed]) -> int:
+    """Return the size of the tasks and jobs that have ended in these changes. The state limits all others."""
+    tasks, size_bytes = [], 0
+    for change in changes:
+        if type(change) is TaskChanged:
+            if change.task.finished_at_ms:
+                tasks.append(change.task)
+        elif type(change) is JobChanged and change.job.finished_at_ms:
+            size_bytes += change.job.size_bytes
+    return size_bytes + records_bytes(tasks) if tasks else size_bytes
 
 
 class Waiter(Protocol):

@@ -26,8 +26,10 @@ from raftd.scheduler.model import (
     TaskSpec,
     TaskState,
     Value,
+    encoded_bytes,
 )
 from raftd.scheduler.replies import JobChange, Refused, TaskChange, TaskChanged
+from raftd.scheduler.sizes import values_bytes
 from raftd.scheduler.state import ApplyContext
 
 ArrayTask: TypeAlias = tuple[TaskSpec, int | None, tuple[Value, ...]]
@@ -103,15 +105,20 @@ def _add_similar(ctx: ApplyContext, tasks: Sequence[Task]) -> None:
 
 def add_job(
     ctx: ApplyContext,
+    owner: str,
     name: str,
     kind: str,
     max_failures: int,
     first_task_id: int,
     total: int,
     max_running: int = 0,
-    uncreated: int = 0,
+    large: ArraySpec | None = None,
 ) -> int:
-    """Create a job, and count all its tasks as pending. The caller creates the tasks afterwards."""
+    """Create a job, and count all its tasks as pending. The caller creates the tasks afterwards.
+
+    Args:
+        large: its array, if only the first ``Settings.max_array`` tasks get their records now.
+    """
     state = ctx.state
     job = Job(
         id=state.next_job_id,
@@ -131,7 +138,9 @@ def add_job(
         finished_at_ms=0,
         changed_index=ctx.index,
         max_running=max_running,
-        uncreated=uncreated,
+        uncreated=0 if large is None else total - state.settings.max_array,
+        owner=owner,
+        size_bytes=encoded_bytes(name, large),
     )
     state.put_job(job)
     state.next_job_id += 1
@@ -155,10 +164,18 @@ def add_array(
     """
     state = ctx.state
     count = min(array.size, state.settings.max_array)
-    uncreated = array.size - count
+    large = array if count < array.size else None
     first_task_id, max_running = state.next_task_id, array.max_running
     job_id = add_job(
-        ctx, spec.name, spec.kind, array.max_failures, first_task_id, array.size, max_running, uncreated
+        ctx,
+        spec.owner,
+        spec.name,
+        spec.kind,
+        array.max_failures,
+        first_task_id,
+        array.size,
+        max_running,
+        large,
     )
     at_once = min(max_running or count, count)
     added: list[Task] = []
@@ -169,8 +186,8 @@ def add_array(
         if positions:
             added += _add_part(ctx, request_id, spec, state.jobs[job_id], array, positions, needed)
     state.next_task_id = first_task_id + array.size
-    if uncreated:
-        state.arrays[job_id] = LargeArray(job_id, request_id, spec, array, after, array.values_bytes)
+    if large is not None:
+        state.arrays[job_id] = LargeArray(job_id, request_id, spec, array, after, values_bytes(array, count))
         if cancel_reason:
             stop_job(ctx, state.jobs[job_id], cancel_reason)
     elif cancel_reason:

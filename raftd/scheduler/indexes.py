@@ -10,17 +10,14 @@ with equal sort values are in the order of submission. A task that returns to th
 from __future__ import annotations
 
 from bisect import bisect_left, bisect_right, insort
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterable, Iterator
 from dataclasses import dataclass, field
 from heapq import merge
-from itertools import chain
 from typing import Any, Generic, Literal, Protocol, TypeVar, cast
 
 from raftd.scheduler.file_names import SURROUNDINGS
 from raftd.scheduler.model import (
-    INLINE_PAYLOAD_BYTES,
     MAX_TIME_MS,
-    RECEIVED_FILE_BYTES,
     BlobRef,
     Eligibility,
     Health,
@@ -32,6 +29,7 @@ from raftd.scheduler.model import (
     TaskSpec,
     TaskState,
 )
+from raftd.scheduler.sizes import EndedSizes, InputSizes
 from raftd.scheduler.tables import TaskTable
 
 _ID_BITS = 64
@@ -108,88 +106,6 @@ def load_of(executing: int, slots: int) -> int:
     return executing * _LOAD_UNIT // slots
 
 
-class InputSizes:
-    """The total size of the inputs of all tasks that have not ended: payloads, arguments, environment variables etc.
-
-    The tasks of an array share their inputs, which therefore count once. Only their values count for each task. Files
-    of earlier tasks count for tasks outside of arrays: these can get many more, and do not share them.
-
-    Attributes:
-        memory_bytes: the inputs that every node keeps in memory.
-        blob_bytes: the payloads that are blobs.
-        digests: for each blob that is an input, how often these tasks refer to it.
-    """
-
-    __slots__ = ("_arrays", "blob_bytes", "digests", "memory_bytes")
-
-    def __init__(self) -> None:
-        self.memory_bytes = self.blob_bytes = 0
-        self.digests: dict[str, int] = {}
-        self._arrays: dict[int, int] = {}
-        """How many tasks of each array have not ended, by job id."""
-
-    def count(self, task: Task, by: Literal[1, -1]) -> None:
-        """Add the inputs of a new task, or remove those of a task that has ended."""
-        if task.values or task.spec.received:
-            self.memory_bytes += by * _own_bytes(task)
-        self._count_digests(task.spec, by)
-        if task.job_id is not None and task.array_index is not None and not task.spec.own_inputs:
-            before = self._arrays.pop(task.job_id, 0)
-            if before + by:
-                self._arrays[task.job_id] = before + by
-                if before:
-                    return  # the spec counts once, as long as the array has any such task
-        memory_bytes, blob_bytes = input_sizes(task.spec)
-        self.memory_bytes += by * memory_bytes
-        self.blob_bytes += by * blob_bytes
-
-    def add_similar(self, tasks: Sequence[Task]) -> None:
-        """Add the inputs of the tasks of ``State.add_similar``."""
-        first, others = tasks[0], tasks[1:]
-        self.count(first, +1)
-        self.memory_bytes += sum([_own_bytes(task) for task in others if task.values or task.spec.received])
-        self._count_digests(first.spec, len(others))
-        if first.job_id is not None and first.array_index is not None:
-            self._arrays[first.job_id] += len(others)
-        elif others:
-            memory_bytes, blob_bytes = input_sizes(*[task.spec for task in others])
-            self.memory_bytes += memory_bytes
-            self.blob_bytes += blob_bytes
-
-    def _count_digests(self, spec: TaskSpec, by: int) -> None:
-        if spec.files or spec.received or spec.payload_ref:
-            digests = [digest for _, digest in spec.files] + [one.digest for one in spec.received]
-            for digest in digests if spec.payload_ref is None else [*digests, spec.payload_ref.digest]:
-                if count := self.digests.pop(digest, 0) + by:
-                    self.digests[digest] = count
-
-
-def _own_bytes(task: Task) -> int:
-    """Return about how many bytes of the inputs of a task no other task shares."""
-    values_bytes = sum([len(value.text) for value in task.values]) if task.values else 0
-    return values_bytes + (RECEIVED_FILE_BYTES * len(task.spec.received) if task.array_index is None else 0)
-
-
-def input_sizes(first: TaskSpec, *similar: TaskSpec) -> tuple[int, int]:
-    """Return about how many bytes of specs are in memory, and how many are or will be in blobs.
-
-    Args:
-        similar: specs that differ from the first one only in their arguments and payloads.
-    """
-    common = chain(
-        (first.name, first.owner), first.inputs, first.outputs, *first.env, *first.files, *first.require
-    )
-    memory_bytes, blob_bytes = len("".join(common)) * (1 + len(similar)), 0
-    for spec in (first, *similar):
-        size_bytes = len(spec.payload)
-        if spec.payload_ref is not None:
-            blob_bytes += spec.payload_ref.size_bytes
-        elif size_bytes > INLINE_PAYLOAD_BYTES:
-            size_bytes, blob_bytes = 0, blob_bytes + size_bytes  # the leader has not stored it yet
-        memory_bytes += size_bytes + len("".join(spec.args))
-    return memory_bytes, blob_bytes
-
-
 @dataclass(slots=True)
 class Limit:
     """The tasks that have not ended and have a limit with the same name (``Needs.limits``).
@@ -221,6 +137,8 @@ class Indexes:
         run_deadlines: running tasks with a run timeout that have not been asked to stop, sorted by the end of the
             timeout.
         ended: ended tasks for each terminal state, sorted by the time of their end.
+        ended_by_owner: the same keys for each owner who has any.
+        ended_sizes: the size of the records of these tasks.
         schedules: the schedules that have not ended, sorted by their next date.
         unfinished_jobs: ids of the jobs with tasks that have not ended, in ascending order.
         free: nodes that can get another task, for each set of task kinds that they offer, sorted by (load, name).
@@ -246,6 +164,8 @@ class Indexes:
         "delayed",
         "dependents",
         "ended",
+        "ended_by_owner",
+        "ended_sizes",
         "forgettable",
         "free",
         "inputs",
@@ -274,6 +194,8 @@ class Indexes:
         self.queue_deadlines: OrderedKeys[int] = OrderedKeys()
         self.run_deadlines: OrderedKeys[int] = OrderedKeys()
         self.ended: dict[TaskState, OrderedKeys[int]] = {state: OrderedKeys() for state in _ENDS}
+        self.ended_by_owner: dict[str, OrderedKeys[int]] = {}
+        self.ended_sizes = EndedSizes()
         self.schedules: OrderedKeys[int] = OrderedKeys()
         self.unfinished_jobs: dict[int, None] = {}
         self.free: dict[tuple[str, ...], OrderedKeys[tuple[int, str]]] = {}
@@ -349,10 +271,7 @@ class Indexes:
             if deadline_ms is not None:
                 self.run_deadlines.add(task_key(deadline_ms, task.id))
         elif state.terminal:
-            self.ended[state].add(task_key(task.finished_at_ms, task.id))
-            if task.revivable:
-                for one in task.after:
-                    self.revivable.add(dependency_key(one.target, one.job, task.id))
+            self._add_ended(task)
         elif task.schedule is not None:
             self.schedules.add(task_key(task.schedule.next_date_ms, task.id))
             self.schedules_of.setdefault(task.spec.owner, set()).add(task.id)
@@ -377,13 +296,39 @@ class Indexes:
             if deadline_ms is not None:
                 self.run_deadlines.remove(task_key(deadline_ms, task.id))
         elif state.terminal:
-            self.ended[state].remove(task_key(task.finished_at_ms, task.id))
-            if task.revivable:
-                for one in task.after:
-                    self.revivable.remove(dependency_key(one.target, one.job, task.id))
+            self._remove_ended(task)
         elif task.schedule is not None:
             self.schedules.remove(task_key(task.schedule.next_date_ms, task.id))
             _remove_from(self.schedules_of, task.spec.owner, task.id)
+
+    def _add_ended(self, task: Task) -> None:
+        key, own = task_key(task.finished_at_ms, task.id), self.ended_by_owner.get(task.spec.owner)
+        if own is None:
+            own = self.ended_by_owner[task.spec.owner] = OrderedKeys()
+        own.add(key)
+        self.ended[task.state].add(key)
+        self.ended_sizes.count(task, +1)
+        if task.revivable:
+            for one in task.after:
+                self.revivable.add(dependency_key(one.target, one.job, task.id))
+
+    def _remove_ended(self, task: Task) -> None:
+        key, own = task_key(task.finished_at_ms, task.id), self.ended_by_owner[task.spec.owner]
+        own.remove(key)
+        if not own:
+            del self.ended_by_owner[task.spec.owner]
+        self.ended[task.state].remove(key)
+        self.ended_sizes.count(task, -1)
+        if task.revivable:
+            for one in task.after:
+                self.revivable.remove(dependency_key(one.target, one.job, task.id))
+
+    def count_job(self, job: Job, by: Literal[1, -1]) -> None:
+        """Add the size of a job, or remove it."""
+        if job.finished_at_ms:
+            self.ended_sizes.add(job.owner, by * job.size_bytes)
+        else:
+            self.inputs.memory_bytes += by * job.size_bytes
 
     def _count_occupied(self, spec: TaskSpec, by: Literal[1, -1]) -> None:
         slots, milli_gpus = self.occupied.pop(spec.owner, (0, 0))

@@ -8,7 +8,6 @@ from typing import TypeVar
 
 from raftd.errors import InvalidRequest
 from raftd.scheduler.blob_records import is_valid_ref
-from raftd.scheduler.indexes import input_sizes
 from raftd.scheduler.model import (
     MAX_DURATION_MS,
     MAX_GRACE_MS,
@@ -18,12 +17,13 @@ from raftd.scheduler.model import (
     ArraySpec,
     Settings,
     TaskSpec,
-    encode,
+    encoded_bytes,
 )
 from raftd.scheduler.replies import Refused
 from raftd.scheduler.resources import check_needs
+from raftd.scheduler.sizes import input_sizes, values_bytes
 from raftd.scheduler.state import State
-from raftd.scheduler.values import placeholders
+from raftd.scheduler.values import has_placeholder, placeholders
 
 T = TypeVar("T")
 
@@ -98,7 +98,7 @@ def refuse_sizes(specs: Iterable[TaskSpec], settings: Settings) -> Refused | Non
                 f"the payload has {len(spec.payload)} bytes, the limit is {settings.max_payload_bytes}",
                 "store large inputs as blobs and pass the reference",
             )
-        text_bytes = len(encode(spec)) - len(spec.payload)
+        text_bytes = encoded_bytes(spec) - len(spec.payload)
         if text_bytes > settings.max_args_bytes:
             return Refused(
                 "payload_too_large",
@@ -210,41 +210,53 @@ def refuse_queue(state: State, count: int) -> Refused | None:
     )
 
 
-def refuse_inputs(
-    state: State, specs: Sequence[TaskSpec], values_bytes: int = 0, *, merged: bool = False
-) -> Refused | None:
+def array_bytes(array: ArraySpec, spec: TaskSpec, settings: Settings) -> int:
+    """Return how many bytes a valid array can need at one time, besides its one spec."""
+    count = min(array.size, settings.max_array)
+    size_bytes = values_bytes(array, count) + encoded_bytes(array if count < array.size else array.reused)
+    if any(has_placeholder(text, array) for text in spec.inputs):
+        size_bytes += count * input_sizes((spec,))[0]  # each task gets other files, and so a spec of its own
+    return size_bytes
+
+
+def refuse_inputs(state: State, specs: Sequence[TaskSpec], more_bytes: int = 0) -> Refused | None:
     """Return why there is no room for the inputs of new tasks, or None.
 
-    Accept any inputs if no other task is waiting or running. Otherwise, a low limit could refuse them for ever.
+    Accept a single spec if no other task is waiting or running. Otherwise, a low limit could refuse all tasks.
 
     Args:
         specs: the specs of the new tasks.
-        values_bytes: the size of the values that the tasks have in addition.
-        merged: whether they belong to merged submissions. Then all but the first have another task that waits.
+        more_bytes: what the tasks need in memory besides their specs, such as their values.
     """
     inputs, settings = state.indexes.inputs, state.settings
-    memory_bytes, blob_bytes = inputs.memory_bytes, inputs.blob_bytes
-    if not memory_bytes + blob_bytes and not merged:
+    if len(specs) == 1 and more_bytes <= settings.max_args_bytes and not inputs.memory_bytes:
         return None
-    memory_bytes += values_bytes
+    memory_bytes, blob_bytes = input_sizes(specs)
+    memory_bytes += more_bytes
+    used_bytes = inputs.memory_bytes
     for array in state.arrays.values():
         if not state.jobs[array.job_id].finished_at_ms:
-            memory_bytes += array.values_bytes
-    for more_in_memory, more_in_blobs in [input_sizes(*specs)] if merged else map(input_sizes, specs):
-        memory_bytes += more_in_memory
-        blob_bytes += more_in_blobs
-    if memory_bytes > settings.max_queue_memory_bytes:
-        return _refuse_bytes("max_queue_memory_bytes", memory_bytes, settings.max_queue_memory_bytes)
-    if memory_bytes + blob_bytes > settings.max_queue_bytes:
-        return _refuse_bytes("max_queue_bytes", memory_bytes + blob_bytes, settings.max_queue_bytes)
+            used_bytes += array.values_bytes
+    if memory_bytes + used_bytes > settings.max_queue_memory_bytes:
+        return _refuse_bytes(settings, "max_queue_memory_bytes", memory_bytes, used_bytes)
+    if memory_bytes + blob_bytes + used_bytes + inputs.blob_bytes > settings.max_queue_bytes:
+        return _refuse_bytes(
+            settings, "max_queue_bytes", memory_bytes + blob_bytes, used_bytes + inputs.blob_bytes
+        )
     return None
 
 
-def _refuse_bytes(setting: str, size_bytes: int, limit_bytes: int) -> Refused:
+def _refuse_bytes(settings: Settings, name: str, new_bytes: int, used_bytes: int) -> Refused:
+    limit = f"the limit is {getattr(settings, name)} ({name})"
+    if not used_bytes:
+        return Refused(
+            "payload_too_large",
+            f"the inputs of these tasks have {new_bytes} bytes, {limit}",
+            "submit them in parts, or raise the limit: raftctl settings --help",
+        )
     return Refused(
         "queue_full",
-        f"the inputs of all tasks that have not ended would have {size_bytes} bytes, the limit is {limit_bytes} "
-        f"({setting})",
+        f"the inputs of all tasks that have not ended would have {used_bytes + new_bytes} bytes, {limit}",
         "try again when tasks have ended, or raise the limit: raftctl settings --help",
         retryable=True,
     )

@@ -92,6 +92,11 @@ def encode(value: object) -> bytes:
     return bytes(_buffer)
 
 
+def encoded_bytes(*values: object) -> int:
+    """Return the total size of the encodings of these values. All limits on memory count this size."""
+    return sum(map(len, map(_encoder.encode, values)))
+
+
 TaskId = Annotated[int, Meta(extra={"letter": "t"})]
 """The number of a task. Users see it as t17."""
 
@@ -236,10 +241,6 @@ class ReceivedFile(Record):
     array_index: int | None = None
 
 
-RECEIVED_FILE_BYTES = 128
-"""About the size of a ``ReceivedFile``."""
-
-
 class Backoff(Record):
     """The delay before a retry: ``first_ms`` before the first one, doubled for each further one, at most ``max_ms``."""
 
@@ -297,7 +298,6 @@ class TaskSpec(SparseRecord, cache_hash=True):
         cron, zone: of a schedule, when it runs (``raftd.base.cron``).
         schedule_id, scheduled_date_ms: of a run, its schedule and its date in Unix milliseconds.
         stdout, stderr: files on the node that get the output of a program; empty for none.
-        own_inputs: its ``inputs`` name its partners, so the other tasks of its array do not share this spec.
     """
 
     kind: str
@@ -330,7 +330,6 @@ class TaskSpec(SparseRecord, cache_hash=True):
     scheduled_date_ms: int = 0
     stdout: str = ""
     stderr: str = ""
-    own_inputs: bool = False
 
 
 class Dependency(Record):
@@ -483,13 +482,6 @@ class ArraySpec(Record):
     def names(self) -> tuple[str, ...]:
         """The names of the parameters."""
         return tuple([one.name for one in self.parameters])
-
-    @property
-    def values_bytes(self) -> int:
-        """The size of the values of all tasks together; for a partial array, an upper limit."""
-        if self.partial:
-            return sum([max(map(len, one.values)) for one in self.parameters]) * self.size
-        return sum([sum(map(len, one.values)) * self.size // len(one.values) for one in self.parameters])
 
     @property
     def size(self) -> int:
@@ -658,6 +650,8 @@ class Job(Record):
         retrying, repaired: how many of its failed and cancelled tasks were replaced by a retry that has not ended, or
             that has succeeded. The tasks in ``reused`` count like such retries.
         reused: see ``ArraySpec``.
+        owner: the owner of its tasks.
+        size_bytes: the encoded size of what it keeps besides its tasks: its name, ``reused`` and its ``LargeArray``.
     """
 
     id: JobId
@@ -683,6 +677,8 @@ class Job(Record):
     retrying: int = 0
     repaired: int = 0
     reused: tuple[ReusedTask, ...] = ()
+    owner: str = ""
+    size_bytes: int = 0
 
     @property
     def lacking_count(self) -> int:
@@ -707,7 +703,7 @@ class LargeArray(Record):
 
     Attributes:
         after: dependencies of the tasks that had not ended when the array was submitted.
-        values_bytes: the size of the values of ``array``.
+        values_bytes: the size that the values of its unfinished tasks can have at one time.
         released_at_ms: when the last of these dependencies ended; 0 if there were none, or if they have not all ended.
     """
 
@@ -927,7 +923,7 @@ class Settings(SparseRecord):
         max_array: how many unfinished tasks of an array have records. The others get theirs when some have ended.
         max_inline_result_bytes: maximum size of a result that is stored in the task's record. Larger ones are blobs.
         request_retention_ms: how long a request id is remembered. An older id is refused if the client says its age.
-        tasks_kept: how many ended tasks keep their records.
+        tasks_kept: how many ended tasks of each owner keep their records.
         tasks_kept_ms: how long an ended task keeps its record.
         max_attempts_kept: how many attempts the record of a task keeps.
         crash_limit: a task fails after this many crashes of its worker process or node.
@@ -939,9 +935,10 @@ class Settings(SparseRecord):
         reserve_depth: how many attempts may be reserved on one slot; 0 turns reservations off.
         blob_retention_ms: how long a blob is kept after the last task or name that refers to it is gone.
         client_timeout_ms: how long a client may be silent before its tasks are cancelled (``TaskSpec.client``).
-        max_queue_bytes: maximum size of the inputs of all tasks that have not ended: payloads, arguments, environment
-            variables and so on. A submission that would exceed it is refused.
+        max_queue_bytes: maximum encoded size of the specs and values of all tasks that have not ended, with their
+            payloads. A submission that would exceed it is refused.
         max_queue_memory_bytes: the same, without the payloads that are blobs. Every node keeps these inputs in memory.
+            The records of all ended tasks may have this size, too; above it, some are deleted (``retention``).
         cordon_new_nodes: 1 if nodes that register for the first time get no tasks until they are uncordoned. A cluster
             that was made from a backup begins with this value. 0 otherwise.
     """

@@ -12,10 +12,10 @@ from msgspec.structs import replace
 
 from raftd.scheduler.creation import ResolvedTask
 from raftd.scheduler.dependencies import resolve_task
-from raftd.scheduler.limits import AT_ONCE, refuse_inputs, refuse_named_limits, with_owner
+from raftd.scheduler.limits import AT_ONCE, array_bytes, refuse_inputs, refuse_named_limits, with_owner
 from raftd.scheduler.model import ArraySpec, Condition, Dependency, Needs, Task, TaskSpec
 from raftd.scheduler.replies import Refused, no_job
-from raftd.scheduler.returned_files import ReturnedFiles, sources_of, with_sources
+from raftd.scheduler.returned_files import ReturnedFiles, with_sources
 from raftd.scheduler.reuse import whole_of
 from raftd.scheduler.state import State
 
@@ -41,8 +41,6 @@ def pair_up(
             columns[Dependency(one.target, True)] = partners
     common = [one for one in after if one.condition is not Condition.EACH or not one.job]
     spec = with_at_once(spec, state.next_job_id, array.max_running)
-    if not columns.keys().isdisjoint(sources_of(spec.inputs)):
-        spec = replace(spec, own_inputs=True)
     tasks: list[ResolvedTask] = []
     returned: dict[tuple[bool, int], ReturnedFiles] = {}
     for position, index in enumerate(array.indexes):
@@ -52,8 +50,11 @@ def pair_up(
         if isinstance(resolution, Refused):
             return resolution
         tasks.append((task, resolution))
-    specs = [task[0] for task, _ in tasks] if spec.own_inputs else [spec]
-    return refuse_inputs(state, specs, array.values_bytes) or refuse_named_limits(state, specs) or tasks
+    specs = list(
+        dict.fromkeys([task[0] for task, _ in tasks])
+    )  # they differ if their inputs name their partners
+    refusal = refuse_inputs(state, specs, array_bytes(array, spec, state.settings))
+    return refusal or refuse_named_limits(state, specs) or tasks
 
 
 def with_at_once(spec: TaskSpec, job_id: int, most: int) -> TaskSpec:

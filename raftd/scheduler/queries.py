@@ -15,7 +15,6 @@ from msgspec.structs import replace
 from raftd.scheduler.attach import Assignment
 from raftd.scheduler.dates import utc_text
 from raftd.scheduler.indexes import TaskClass, blob_key, class_of, task_of
-from raftd.scheduler.job_progress import spec_of
 from raftd.scheduler.model import (
     WHOLE_GPU,
     Attempt,
@@ -262,7 +261,7 @@ def job_page(
     for scanned, (job_id, candidate) in enumerate(found):
         if len(jobs) == limit or scanned == MAX_SCANNED:
             return JobPage(tuple(jobs), job_id + (1 if newest_first else -1))
-        if not owner or spec_of(state, candidate).owner == owner:
+        if not owner or candidate.owner == owner:
             jobs.append(candidate)
     return JobPage(tuple(jobs), None)
 

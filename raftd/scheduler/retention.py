@@ -1,11 +1,18 @@
 """How long records are kept: limits for ended tasks and request ids, and the Purge command.
 
-Each log entry that is applied deletes old records, but only a few more than it creates. So no entry takes long to
-apply. Which records are deleted depends only on the state and the entry.
+The record of an ended task is deleted for one of three reasons, and the oldest one goes first:
+
+- It is older than ``Settings.tasks_kept_ms``.
+- Its owner has more than ``Settings.tasks_kept`` ended tasks. So one person's tasks do not push out those of others.
+- All such records together exceed ``Settings.max_queue_memory_bytes``, and its owner has the most bytes of them.
+
+Each log entry that is applied deletes only a limited number of records, so that no entry takes long to apply. Which
+records are deleted depends only on the state and the entry.
 """
 
 from __future__ import annotations
 
+from heapq import heapify, heapreplace
 from itertools import islice, takewhile
 
 from msgspec.structs import replace
@@ -19,6 +26,10 @@ from raftd.scheduler.state import ApplyContext, State
 
 _SPARE = 16
 
+MAX_FREED = 10_000
+"""How many more records an entry may delete while the ended tasks have too many bytes. One large task can need the room
+of hundreds of small ones."""
+
 
 def forget_old(state: State, commands_count: int, created_count: int) -> None:
     """Delete records that have exceeded their age or number.
@@ -29,17 +40,35 @@ def forget_old(state: State, commands_count: int, created_count: int) -> None:
     """
     budget = _SPARE + 2 * (commands_count + created_count)
     _forget_tasks(state, budget)
+    if state.indexes.ended_sizes.size_bytes > state.settings.max_queue_memory_bytes:
+        _free_memory(state, budget + MAX_FREED)
     _forget_requests(state, budget)
 
 
 def _forget_tasks(state: State, budget: int) -> None:
     indexes, settings = state.indexes, state.settings
     while budget and (key := indexes.first_ended) is not None:
-        too_many = indexes.ended_count > settings.tasks_kept
-        too_old = state.cluster_time_ms - order_of(key) > settings.tasks_kept_ms
-        if not too_many and not too_old:
-            return
+        if state.cluster_time_ms - order_of(key) <= settings.tasks_kept_ms:
+            break
         forget_task(state, state.tasks[task_of(key)])
+        budget -= 1
+    if indexes.ended_count > settings.tasks_kept:
+        for _, keys in sorted(
+            indexes.ended_by_owner.items()
+        ):  # the order of the dict differs after a snapshot
+            for key in list(islice(keys, min(budget, max(0, len(keys) - settings.tasks_kept)))):
+                forget_task(state, state.tasks[task_of(key)])
+                budget -= 1
+
+
+def _free_memory(state: State, budget: int) -> None:
+    indexes, sizes = state.indexes, state.indexes.ended_sizes
+    largest = [(-size_bytes, owner) for owner, size_bytes in sizes.by_owner.items()]
+    heapify(largest)
+    while budget and sizes.size_bytes > state.settings.max_queue_memory_bytes:
+        _, owner = largest[0]
+        forget_task(state, state.tasks[task_of(next(iter(indexes.ended_by_owner[owner])))])
+        heapreplace(largest, (-sizes.by_owner.get(owner, 0), owner))
         budget -= 1
 
 

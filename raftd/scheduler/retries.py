@@ -29,7 +29,7 @@ from raftd.scheduler.dependencies import (
     turn_in_job,
 )
 from raftd.scheduler.file_names import NOT_IN_BACKUP, SURROUNDINGS_VARIABLE
-from raftd.scheduler.limits import refuse_inputs, refuse_named_limits, refuse_queue
+from raftd.scheduler.limits import array_bytes, refuse_inputs, refuse_named_limits, refuse_queue
 from raftd.scheduler.model import (
     INLINE_PAYLOAD_BYTES,
     ArraySpec,
@@ -39,6 +39,7 @@ from raftd.scheduler.model import (
     Task,
     TaskSpec,
     TaskState,
+    encoded_bytes,
 )
 from raftd.scheduler.partners import with_at_once
 from raftd.scheduler.replies import Refused, Reply, no_job, no_task
@@ -74,7 +75,14 @@ def retry(ctx: ApplyContext, command: Retry) -> Reply:
     else:
         if job is not None:
             job_id = add_job(
-                ctx, job.name, job.kind, job.max_failures, first_task_id, len(tasks), job.max_running
+                ctx,
+                job.owner,
+                job.name,
+                job.kind,
+                job.max_failures,
+                first_task_id,
+                len(tasks),
+                job.max_running,
             )
         add_resolved(ctx, command.request_id, tasks, job_id)
     new_ids = range(first_task_id, state.next_task_id)
@@ -214,7 +222,7 @@ def _revived(again: _Again, old: Task) -> ResolvedTask | Refused:
     ):  # the new task gets no job, so that the name of the old job still means all of its tasks
         old = replace(old, spec=with_at_once(old.spec, job.id, job.max_running))
     refusal = refuse_queue(state, 1) or refuse_edges(state, len(old.after))
-    return refusal or _refuse_old_inputs(state, old.spec) or again.resolve(old)
+    return refusal or _refuse_old_inputs(state, (old.spec,)) or again.resolve(old)
 
 
 def _check_retry(again: _Again, command: Retry) -> list[ResolvedTask] | LargeArray | Refused:
@@ -244,10 +252,9 @@ def _check_retry(again: _Again, command: Retry) -> list[ResolvedTask] | LargeArr
     if not tasks:
         return next(iter(again.left_out.values()))
     # Reused tasks come from other submissions, which can have other limits and other files.
-    if (refusal := refuse_named_limits(state, [spec for (spec, _, _), _ in tasks])) is not None:
-        return refusal
-    specs = dict.fromkeys([spec for (spec, _, _), _ in tasks])
-    return next(filter(None, (_refuse_old_inputs(state, spec) for spec in specs)), tasks)
+    specs = list(dict.fromkeys([spec for (spec, _, _), _ in tasks]))
+    more_bytes = encoded_bytes(*[values for (_, _, values), _ in tasks])
+    return _refuse_old_inputs(state, specs, more_bytes) or tasks
 
 
 def _large_again(state: State, large: LargeArray, *, failed_only: bool) -> LargeArray | Refused:
@@ -261,7 +268,8 @@ def _large_again(state: State, large: LargeArray, *, failed_only: bool) -> Large
         return replace(resolution, try_="submit it again")
     if resolution.cancel_reason:
         return _refuse_dependency(f"j{large.job_id}", resolution)
-    refusal = refuse_queue(state, array.size) or _refuse_old_inputs(state, large.spec)
+    more_bytes = array_bytes(array, large.spec, state.settings)
+    refusal = refuse_queue(state, array.size) or _refuse_old_inputs(state, (large.spec,), more_bytes)
     refusal = refusal or _refuse_left_out_of_backup(large.spec, f"j{large.job_id}")
     return refusal or replace(large, array=array, after=resolution.unmet)
 
@@ -305,18 +313,19 @@ def _find_task(state: State, task_id: int) -> list[Task] | Refused:
     return [old]
 
 
-def _refuse_old_inputs(state: State, spec: TaskSpec) -> Refused | None:
-    """Return why an ended task cannot run again with the same inputs, or None."""
-    if spec.payload_ref is not None and state.blob(spec.payload_ref.digest) is None:
+def _refuse_old_inputs(state: State, specs: Sequence[TaskSpec], more_bytes: int = 0) -> Refused | None:
+    """Return why ended tasks cannot run again with the same inputs, or None. See ``refuse_inputs``."""
+    if any(spec.payload_ref is not None and state.blob(spec.payload_ref.digest) is None for spec in specs):
         return Refused(
             "blob_not_found",
             f"the input of the task was deleted when it had succeeded, because it has more than "
             f"{INLINE_PAYLOAD_BYTES} bytes",
             "submit the task again",
         )
-    if (gone := refuse_files(state, spec.files)) is not None:
-        return replace(gone, try_="submit the task again")
-    return refuse_inputs(state, (spec,)) or refuse_named_limits(state, (spec,))
+    for files in dict.fromkeys([spec.files for spec in specs]):
+        if (gone := refuse_files(state, files)) is not None:
+            return replace(gone, try_="submit the task again")
+    return refuse_inputs(state, specs, more_bytes) or refuse_named_limits(state, specs)
 
 
 def _ended_part(state: State, large: LargeArray, *, failed_only: bool) -> ArraySpec | Refused:
@@ -337,7 +346,7 @@ def _ended_part(state: State, large: LargeArray, *, failed_only: bool) -> ArrayS
     if refusal is not None or not indexes:
         return refusal or _none_failed(job)
     array = ArraySpec.of(indexes, max_failures=job.max_failures, max_running=job.max_running)
-    return replace(array, parameters=large.array.parameters)
+    return replace(array, parameters=large.array.parameters, partial=bool(large.array.parameters))
 
 
 def _refuse_unfinished(job: Job) -> Refused:

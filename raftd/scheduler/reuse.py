@@ -12,7 +12,7 @@ from collections.abc import Sequence
 
 from msgspec.structs import replace
 
-from raftd.scheduler.model import MAX_REUSED, ArraySpec, Job, ReusedTask, TaskState
+from raftd.scheduler.model import MAX_REUSED, ArraySpec, Job, ReusedTask, TaskState, encoded_bytes
 from raftd.scheduler.replies import Refused
 from raftd.scheduler.state import State
 
@@ -54,7 +54,8 @@ def reuse(state: State, job_id: int, reused: Sequence[ReusedTask]) -> None:
         else:
             retrying += not task.state.terminal
             state.amend_task(task, replace(task, stands_in=(*task.stands_in, job_id)))
-    state.put_job(replace(state.jobs[job_id], reused=tuple(newest), retrying=retrying, repaired=repaired))
+    job = replace(state.jobs[job_id], reused=tuple(newest), retrying=retrying, repaired=repaired)
+    state.put_job(replace(job, size_bytes=job.size_bytes + encoded_bytes(job.reused)))
 
 
 def whole_of(state: State, job: Job) -> list[ReusedTask]:

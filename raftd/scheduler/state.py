@@ -298,6 +298,11 @@ class State:
 
     def put_job(self, job: Job) -> None:
         """Add a job, or replace its record."""
+        old = self.jobs.get(job.id)
+        if old is None or old.finished_at_ms != job.finished_at_ms or old.size_bytes != job.size_bytes:
+            if old is not None:
+                self.indexes.count_job(old, -1)
+            self.indexes.count_job(job, +1)
         self.jobs.put(job.id, job)
         if not job.finished_at_ms:
             self.indexes.unfinished_jobs[job.id] = None
@@ -307,6 +312,7 @@ class State:
     def forget_job(self, job: Job) -> None:
         """Delete the record of a job."""
         self._release_blobs([blob_key(one.digest) for one in job.returned])
+        self.indexes.count_job(job, -1)
         self.jobs.remove(job.id)
         self.indexes.unfinished_jobs.pop(job.id, None)
 

@@ -19,6 +19,7 @@ from raftd.scheduler.dependencies import (
     resolve_task,
 )
 from raftd.scheduler.limits import (
+    array_bytes,
     refuse_array,
     refuse_dependencies,
     refuse_inputs,
@@ -122,7 +123,7 @@ def _create_array(
         job_id = add_array(ctx, command.request_id, spec, array, resolution.unmet, resolution.cancel_reason)
         ctx.ended += resolution.ended
     else:
-        job_id = add_job(ctx, spec.name, spec.kind, array.max_failures, first_task_id, array.size)
+        job_id = add_job(ctx, spec.owner, spec.name, spec.kind, array.max_failures, first_task_id, array.size)
         add_resolved(ctx, command.request_id, resolution, job_id)
     if array.reused:
         reuse(ctx.state, job_id, array.reused)
@@ -178,9 +179,8 @@ def _refuse_submit(state: State, command: Submit, specs: Sequence[TaskSpec]) -> 
     refusal = refusal or refuse_inputs_of(spec, settings, count)
     if spec.needs is not None:
         refusal = refusal or refuse_named_limits(state, (spec,))
-    values_bytes = 0 if array is None else array.values_bytes
     refusal = refusal or refuse_queue(state, count)
-    return refusal or refuse_inputs(state, specs, values_bytes, merged=bool(command.variants))
+    return refusal or refuse_inputs(state, specs, 0 if array is None else array_bytes(array, spec, settings))
 
 
 _CYCLE_SHOWN = 8
@@ -247,6 +247,8 @@ def _refuse_graph(state: State, command: SubmitGraph) -> Refused | None:
         )
     if len(command.name.encode()) > settings.max_args_bytes:
         return Refused("payload_too_large", f"the name has more than {settings.max_args_bytes} bytes")
+    if len({task.spec.owner for task in tasks}) > 1:
+        return Refused("invalid_request", "all tasks of a graph must have the same owner")
     refusal = refuse_max_failures(command.max_failures)
     if refusal is None:
         refusal = _refuse_tasks(state, tasks)
@@ -313,7 +315,9 @@ def _resolve_all(state: State, tasks: Sequence[GraphTask]) -> list[Resolution] |
 def _accept(ctx: ApplyContext, command: SubmitGraph, resolutions: Sequence[Resolution]) -> Accepted:
     state = ctx.state
     first_task_id, count = state.next_task_id, len(command.tasks)
-    job_id = add_job(ctx, command.name, "", command.max_failures, first_task_id, count)
+    job_id = add_job(
+        ctx, command.tasks[0].spec.owner, command.name, "", command.max_failures, first_task_id, count
+    )
     state.next_task_id = first_task_id + count
     # Tasks with equal specs or dependencies share one object.
     added = []

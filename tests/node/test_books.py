@@ -516,6 +516,16 @@ def test_a_page_reports_a_gap_if_older_changes_were_dropped() -> None:
     assert indices(history, 1) == [7] * 10, "all changes of the last entry are kept, whatever their size"
 
 
+def test_the_changes_do_not_keep_large_tasks_in_memory(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("raftd.node.history.KEPT_BYTES", 100_000)
+    history = History()
+    for index in range(1, 7):
+        task = a_task_change(index, index).task
+        ended = structs.replace(task, finished_at_ms=1, result=bytes(40_000))
+        history.on_effects(index, [TaskChanged(index, 1, TaskChange.SUCCEEDED, ended)])
+    assert indices(history, 1) == [5, 6]
+
+
 def test_a_follower_wakes_only_for_its_subjects() -> None:
     async def scenario() -> None:
         history = History()

@@ -435,6 +435,8 @@ def indexes_derived(state: State, tasks: Tasks) -> None:
         fresh.add_task(task)
         if not task.state.terminal:
             fresh.inputs.count(task, +1)
+    for job in state.jobs.values():
+        fresh.count_job(job, +1)
     for node in state.nodes.values():
         fresh.add_node(node)
         fresh.relabel(None, node)
@@ -463,6 +465,8 @@ def indexes_derived(state: State, tasks: Tasks) -> None:
         _same(f"free {kinds}", ranked, fresh.free[kinds])
     sizes = [(one.inputs.memory_bytes, one.inputs.blob_bytes, one.inputs.digests) for one in (kept, fresh)]
     _require(sizes[0] == sizes[1], "IndexesDerived", "inputs: {}", sizes)
+    ended_bytes = kept.ended_sizes.by_owner
+    _require(ended_bytes == fresh.ended_sizes.by_owner, "IndexesDerived", "ended bytes: {}", ended_bytes)
     users = Counter(key for task in tasks.values() for key in blobs_of(task))
     users.update(blob_key(named.digest) for named in state.blob_names.values() if not named.removed)
     users.update(blob_key(file.digest) for job in state.jobs.values() for file in job.returned)

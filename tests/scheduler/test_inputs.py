@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from typing import Any
+
 import pytest
 from msgspec.structs import replace
 
@@ -19,6 +21,7 @@ from raftd.scheduler.replies import Accepted, Refused
 from raftd.scheduler.submission import refuse_new
 from tests.scheduler.world import World, job_resubmission, resubmission, submission
 
+LONG = "x" * 60_000
 REF = BlobRef("ab" * 32, 50_000)
 
 
@@ -97,12 +100,12 @@ def test_a_payload_that_a_client_has_also_stored_is_kept_like_other_blobs() -> N
 
 
 def test_the_inputs_of_unfinished_tasks_are_limited() -> None:
-    world = World(["n1", "n2"], settings=Settings(max_queue_bytes=100_000))
+    world = World(["n1", "n2"], settings=Settings(max_queue_bytes=101_000))
     first, second = (accepted(submit(world, with_payload(number))) for number in (1, 2))
     refused = submit(world, with_payload(3))
     assert isinstance(refused, Refused)
     assert (refused.code, refused.retryable) == ("queue_full", True)
-    assert "would have 150000 bytes, the limit is 100000 (max_queue_bytes)" in refused.message
+    assert "the limit is 101000 (max_queue_bytes)" in refused.message
     world.occupy(first)
     assert isinstance(submit(world, with_payload(3)), Refused), "a running task needs its input, too"
     world.end(first, AttemptOutcome.SUCCEEDED)
@@ -111,14 +114,49 @@ def test_the_inputs_of_unfinished_tasks_are_limited() -> None:
     accepted(submit(world, with_payload(4)))
 
 
-@pytest.mark.parametrize("large", [{"args": ("x" * 60_000,)}, {"env": (("A", "x" * 60_000),)}])
-def test_inputs_in_memory_have_a_lower_limit(large: dict[str, tuple[object, ...]]) -> None:
-    world = World(["n1"], settings=Settings(max_queue_memory_bytes=100_000))
-    accepted(submit(world, TaskSpec("noop", **large)))  # type: ignore[arg-type]  # one of the fields
+@pytest.mark.parametrize(
+    "large",
+    [
+        {"args": (LONG,)},
+        {"args": ("",) * 60_000},
+        {"args": ("\U0001f600" * 15_000,)},
+        {"env": (("A", LONG),)},
+        *({name: LONG} for name in ("stdout", "stderr", "client", "program")),
+    ],
+    ids=lambda large: next(iter(large)),
+)
+def test_inputs_in_memory_have_a_lower_limit(large: dict[str, Any]) -> None:
+    world = World(settings=Settings(max_queue_memory_bytes=100_000))
+    world.register("n1", kinds=("noop", "shell"))
+    accepted(submit(world, TaskSpec("shell", **large)))
     accepted(submit(world, with_payload(1, 200_000)))
-    refused = submit(world, TaskSpec("noop", **large))  # type: ignore[arg-type]  # one of the fields
+    refused = submit(world, TaskSpec("shell", **large))
     assert isinstance(refused, Refused)
     assert "max_queue_memory_bytes" in refused.message
+
+
+def test_an_array_that_exceeds_the_limit_by_itself_is_refused_for_good() -> None:
+    world = World(["n1"], settings=Settings(max_queue_memory_bytes=1_000_000))
+    refused = submit(world, TaskSpec("noop"), ArraySpec.each({"a": [LONG], "b": range(100)}))
+    assert isinstance(refused, Refused)
+    assert (refused.code, refused.retryable) == ("payload_too_large", False)
+
+
+def test_a_retry_needs_room_for_the_values_of_its_tasks() -> None:
+    world = World(["n1"], settings=Settings(max_queue_memory_bytes=1_000_000))
+    accepted(submit(world, TaskSpec("noop"), ArraySpec.each({"a": [LONG], "b": range(10)})))
+    world.cancel_job(1)
+    world.accept(job_resubmission("first", 1))
+    assert world.refused(job_resubmission("second", 1)) == "queue_full"
+
+
+def test_the_size_of_an_array_with_several_specs_returns_to_zero() -> None:
+    world = World(["n1"])
+    first = accepted(submit(world, TaskSpec("noop"), ArraySpec(0, 2)))
+    world.do(SetPriority(1_000_000, first + 2))
+    for task_id in range(first, first + 3):
+        world.run(task_id)
+    assert world.state.indexes.inputs.memory_bytes == 0
 
 
 def test_the_shared_inputs_of_an_array_count_once() -> None:

@@ -1,5 +1,7 @@
 """Tests of the limits for ended tasks and request ids."""
 
+from typing import Any
+
 from raftd.scheduler.commands import Cancel
 from raftd.scheduler.model import ArraySpec, Settings, TaskSpec
 from tests.scheduler.world import World, submission
@@ -80,3 +82,59 @@ def test_request_ids_are_remembered_longer_than_their_tasks() -> None:
     world.later(4_000)
     world.apply()
     assert world.state.requests.get("a") is None
+
+
+def cancelled(world: World, owner: str, count: int = 1, **fields: Any) -> list[int]:
+    """Submit an array, cancel it, and return the ids of its tasks."""
+    world.later(1)
+    spec = TaskSpec("noop", owner=owner, **fields)
+    job = world.accept(submission(world.new_request_id(), spec, ArraySpec(0, count - 1)))
+    world.do(Cancel(job_id=job.job_id))
+    return list(job.task_ids)
+
+
+def test_only_your_own_tasks_push_out_yours() -> None:
+    world = World(["n1"], settings=Settings(tasks_kept=5))
+    of_anna = cancelled(world, "anna", 3)
+    of_sam = [cancelled(world, "sam", 5) for _ in range(3)]
+    assert kept(world) == of_anna + of_sam[-1]
+
+
+def test_above_the_limit_in_bytes_the_owner_with_the_most_loses_the_oldest_tasks() -> None:
+    world = World(["n1"], settings=Settings(max_queue_memory_bytes=100_000))
+    of_anna = cancelled(world, "anna", args=("x" * 30_000,))
+    of_sam = [cancelled(world, "sam", args=("x" * 20_000,)) for _ in range(9)]
+    assert kept(world) == [*of_anna, *of_sam[-3], *of_sam[-2], *of_sam[-1]]
+
+
+def test_a_tie_in_bytes_goes_by_name() -> None:
+    world = World(["n1"], settings=Settings(max_queue_memory_bytes=100_000))
+    of_ben = cancelled(world, "ben", args=("x" * 60_000,))
+    cancelled(world, "ada", args=("x" * 60_000,))
+    assert kept(world) == of_ben
+
+
+def test_results_count_towards_the_limit_in_bytes() -> None:
+    world = World(["n1"], settings=Settings(max_queue_memory_bytes=10_000))
+    tasks = world.submit_array(5).task_ids
+    for task_id in tasks:
+        world.occupy(task_id)
+        world.end(task_id, result=bytes(4_000))
+    assert kept(world) == list(tasks[-2:])
+
+
+def test_one_large_task_makes_room_for_itself_at_once() -> None:
+    world = World(["n1"], settings=Settings(max_queue_memory_bytes=70_000))
+    cancelled(world, "sam", 500)
+    large = cancelled(world, "sam", args=("x" * 60_000,))
+    assert world.state.indexes.ended_sizes.size_bytes <= 70_000
+    assert kept(world)[-1:] == large
+
+
+def test_what_a_job_keeps_besides_its_tasks_counts_too() -> None:
+    world = World(["n1"], settings=Settings(max_array=1, max_queue_memory_bytes=100_000))
+    array = ArraySpec.each([f"{number:0100}" for number in range(600)])
+    for job_id in (1, 2):
+        world.accept(submission(world.new_request_id(), TaskSpec("noop"), array))
+        world.cancel_job(job_id)
+    assert list(world.state.arrays) == [2]

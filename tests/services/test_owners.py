@@ -122,7 +122,7 @@ async def test_the_owner_comes_from_the_token(cluster: Cluster, connect: Connect
 
     tasks = [pb.GraphTask(submission=pb.Submission(kind="noop", owner=name)) for name in ("anna", "bob")]
     mixed = pb.SubmitGraphRequest(graph=pb.Graph(tasks=tasks))
-    assert await error_of(connect(cluster.token).SubmitGraph(mixed)) == "invalid_request"
+    assert (await connect(cluster.token).SubmitGraph(mixed)).reply.refusal.code == "invalid_request"
 
 
 @scenario
