@@ -25,6 +25,7 @@ from raftd.scheduler.model import (
     Settings,
     Task,
     Usage,
+    encoded_bytes,
 )
 from raftd.scheduler.nodes import MAX_KINDS, MAX_NAME_CHARS, refuse_values
 from raftd.scheduler.queries import assignment
@@ -190,14 +191,9 @@ class Session:
 
 
 def assignment_bytes(assignment: Assignment) -> int:
-    """Return the approximate size of an assignment in a message."""
-    texts = (*assignment.args, *assignment.env.keys(), *assignment.env.values())
-    if assignment.files or assignment.outputs:
-        texts += (*assignment.files.keys(), *assignment.files.values(), *assignment.outputs)
-    payload_bytes = len(assignment.payload)
-    if assignment.payload_ref is not None:
-        payload_bytes = assignment.payload_ref.size_bytes
-    return 128 + payload_bytes + 4 * (len(texts) + sum(map(len, texts)))
+    """Return the approximate size of an assignment in a message. It is at most three times as large."""
+    payload_bytes = 0 if assignment.payload_ref is None else assignment.payload_ref.size_bytes
+    return encoded_bytes(assignment) + payload_bytes
 
 
 def message_bytes(message: AttachDown) -> int:

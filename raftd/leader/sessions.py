@@ -266,7 +266,8 @@ class Sessions:
         size = 0
         for wanted in self._desired(session):
             if wanted.token in running:
-                first_message.append(replace(wanted, args=(), payload=b"", payload_ref=None, env={}))
+                ids = wanted.task_id, wanted.attempt, wanted.token, wanted.slot
+                first_message.append(Assignment(*ids, wanted.kind, (), stop=wanted.stop))
                 continue
             size += assignment_bytes(wanted)
             (first_message if size <= MESSAGE_BYTES else later).append(wanted)

@@ -31,6 +31,9 @@ MAX_PRIORITY = (1 << 31) - 1
 MAX_RETRIES = 1_000_000
 MAX_ARRAY_INDEX = 1 << 53
 MAX_PARAMETERS = 32
+MAX_LISTED_BYTES = 1_024
+"""The maximum size of the name, the owner and the required labels of a task together. One answer lists these for
+thousands of tasks or jobs of all owners, and must fit into a message."""
 MAX_LIMIT_NAMES = 1_000
 """How many different named limits the unfinished tasks may have. Each plan visits all of them."""
 
@@ -69,6 +72,12 @@ def refuse_spec(spec: TaskSpec, settings: Settings) -> Refused | None:
         return Refused(
             "invalid_request",
             f"a task can require at most {MAX_LABELS} labels, and no label name may be empty",
+        )
+    if encoded_bytes(spec.name, spec.owner, spec.require) > MAX_LISTED_BYTES:
+        return Refused(
+            "payload_too_large",
+            f"the name, the owner and the required labels of a task may have {MAX_LISTED_BYTES} bytes together",
+            "a shorter --name",
         )
     if (spec.stdout or spec.stderr) and spec.kind != "shell":
         return Refused(

@@ -27,7 +27,17 @@ from msgspec.structs import replace
 from raftd.scheduler.blob_records import is_not_in_backup
 from raftd.scheduler.commands import GraphEdge, GraphTask
 from raftd.scheduler.file_names import files_for
-from raftd.scheduler.model import MAX_FILES, Dependency, Job, ReceivedFile, Settings, Task, TaskSpec, Value
+from raftd.scheduler.model import (
+    MAX_FILES,
+    Dependency,
+    Job,
+    ReceivedFile,
+    Settings,
+    Task,
+    TaskSpec,
+    Value,
+    encoded_bytes,
+)
 from raftd.scheduler.replies import Refused
 from raftd.scheduler.state import State
 from raftd.scheduler.values import fill
@@ -35,6 +45,9 @@ from raftd.scheduler.values import fill
 MAX_RECEIVED = 10_000
 """A single task can get this many files of earlier tasks. The tasks of an array can get ``MAX_FILES`` each, because an
 array can have many tasks."""
+
+MAX_RECEIVED_BYTES = 4 * 1024 * 1024
+"""The maximum size of the list of these files. It must fit into one message to the node that runs the task."""
 
 MAX_TASKS = 20_000
 """Files can be taken from jobs with up to this many tasks.
@@ -273,6 +286,10 @@ class ReturnedFiles:
             received.update({(one.task_id, one.name): one for one in self._matching(pattern)})
         if len(received) > limit:
             raise _Unusable(f"its inputs are {len(received)} files, the limit is {limit}")
+        if encoded_bytes(*received.values()) > MAX_RECEIVED_BYTES:
+            raise _Unusable(
+                f"the names of its {len(received)} inputs are too long: return directories instead"
+            )
         for one in received.values():
             if is_not_in_backup(self._state, one.digest):
                 raise _Unusable(

@@ -19,6 +19,7 @@ from raftd.scheduler.dependencies import (
     resolve_task,
 )
 from raftd.scheduler.limits import (
+    MAX_LISTED_BYTES,
     array_bytes,
     refuse_array,
     refuse_dependencies,
@@ -245,8 +246,10 @@ def _refuse_graph(state: State, command: SubmitGraph) -> Refused | None:
             f"a graph must have 1 to {settings.max_graph} tasks, not {len(tasks)}",
             "submit it in parts: tasks can depend on those of an earlier graph",
         )
-    if len(command.name.encode()) > settings.max_args_bytes:
-        return Refused("payload_too_large", f"the name has more than {settings.max_args_bytes} bytes")
+    if len(command.name.encode()) > MAX_LISTED_BYTES:
+        return Refused(
+            "payload_too_large", f"the name has more than {MAX_LISTED_BYTES} bytes", "a shorter name"
+        )
     if len({task.spec.owner for task in tasks}) > 1:
         return Refused("invalid_request", "all tasks of a graph must have the same owner")
     refusal = refuse_max_failures(command.max_failures)

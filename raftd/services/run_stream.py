@@ -50,7 +50,7 @@ at most ``TOGETHER_MAX`` of them."""
 RESPONSE_BYTES = 1024 * 1024
 """When a response has reached this size, further results go into the next one."""
 
-_END_BYTES = 100  # the approximate size of the message about a task's end, without the result
+_END_BYTES = 100  # the approximate size of the message about a task's end, without its result and reason
 
 
 class RunStream:
@@ -240,7 +240,7 @@ class RunStream:
         small: list[str] = []
         while count < len(self._ended) and size < RESPONSE_BYTES:
             result = self._ended[count].result
-            size += _END_BYTES
+            size += _END_BYTES + len(self._ended[count].reason.encode())
             if isinstance(result, bytes):
                 size += len(result)
             elif result is not None and result.size_bytes <= SMALL_BYTES:

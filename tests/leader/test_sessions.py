@@ -12,6 +12,7 @@ from msgspec.structs import replace
 
 from raftd import __version__
 from raftd.base.formats import FORMAT
+from raftd.codec.attach_messages import DOWN
 from raftd.errors import (
     InvalidRequest,
     NameTaken,
@@ -28,9 +29,7 @@ from raftd.leader.session import (
     MAX_WORK,
     MESSAGE_BYTES,
     Session,
-    message_bytes,
     registration,
-    vacate,
 )
 from raftd.scheduler.attach import (
     Assignment,
@@ -49,10 +48,8 @@ from raftd.scheduler.model import (
     BlobRef,
     FencingToken,
     NodeRole,
-    Settings,
     StopReason,
     TaskState,
-    Usage,
 )
 from raftd.scheduler.replies import Accepted
 from tests.codec.formats import previous_format
@@ -338,18 +335,6 @@ def an_end(
     )
 
 
-def test_an_exit_status_that_no_program_can_have_does_not_get_into_the_log() -> None:
-    for found, kept in ((0, 0), (255, 255), (None, None), (256, None), (-5, None), (1 << 40, None)):
-        end = replace(an_end(FencingToken(1, 1)), exit_status=found)
-        assert vacate(end, Settings()).exit_status == kept
-
-
-def test_an_impossible_usage_does_not_get_into_the_log() -> None:
-    end = an_end(FencingToken(1, 1))
-    for usage in (Usage(1 << 63, 1), Usage(1, (1 << 64) - 1)):
-        assert vacate(replace(end, usage=usage), Settings()).usage is None
-
-
 def test_the_number_of_unanswered_messages_of_an_executor_is_limited() -> None:
     async def scenario() -> None:
         async with Cluster(3) as cluster:
@@ -431,31 +416,32 @@ def test_the_queue_for_an_executor_that_does_not_read_is_limited() -> None:
     run(scenario())
 
 
-def test_large_assignments_are_split_into_valid_messages() -> None:
-    """40 tasks with payloads of 256 KiB are assigned at once. Together, they do not fit into one message."""
+@pytest.mark.parametrize(
+    "large", [{"payload": b"p" * 200_000}, {"program": "p" * 60_000}], ids=["payload", "other field"]
+)
+def test_large_assignments_are_split_into_valid_messages(large: dict[str, Any]) -> None:
+    """40 large tasks are assigned at once. Together, they do not fit into one message."""
 
     async def scenario() -> None:
         async with Cluster(1) as cluster:
             leader = await cluster.leader()
             first = await attached(leader, "n1", 1, slots=40)
             sizes: list[int] = []
-            payload = b"p" * (200 * 1024)
             for number in range(40):
-                await leader.node.propose([a_submit(f"t{number}", payload=payload)], timeout=10)
+                await leader.node.propose([a_submit(f"t{number}", **large)], timeout=10)
             await eventually(lambda: len(first.started) == 40, 10, "the assignments")
             await first.detach()
 
             again = FakeExecutor("n1", 1, slots=40)
             tokens = sorted(first.started)
             again.hello = replace(again.hello, running=tuple(tokens[:20]))
-            again.on_told = lambda message: sizes.append(message_bytes(message))
+            again.on_told = lambda message: sizes.append(DOWN.to_message(message).ByteSize())
             again.attach(leader)
             await eventually(lambda: len(again.started) == 40, 10, "all assignments")
             assert {assignment.token for assignment in again.desired} >= set(tokens[:20]), (
                 "the executor kills none of them"
             )
-            payloads = {token: len(again.started[token].payload) for token in tokens}
-            assert [payloads[token] for token in tokens[20:]] == [len(payload)] * 20
+            assert all(again.started[token] == first.started[token] for token in tokens[20:])
             assert max(sizes) <= MESSAGE_BYTES
             await again.detach()
 

@@ -47,7 +47,15 @@ def with_values(*values: str, **fields: Any) -> pb.Submission:
 @pytest.mark.parametrize(
     ("submission", "reason"),
     [
-        (with_values("x" * 1000, name="{p0}" * 1000), "with its values"),
+        (with_values("x" * 1000, name="{p0}" * 100), "with its values"),
+        (with_values("\U0001f600" * 1000, args=["{p0}" * 20]), "with its values"),
+        (pb.Submission(kind="noop", args=["{}" * 30_000], array=pb.Array(last_index=999)), "with its values"),
+        (pb.Submission(kind="noop", name="x" * 2_000), "1024 bytes"),
+        (pb.Submission(kind="noop", require={"a": "x" * 2_000}), "1024 bytes"),
+        (
+            pb.Submission(kind="noop", array=pb.Array(parameters=[pb.Parameter(zipped=True)])),
+            "0 combinations",
+        ),
         (with_values("x" * 1000, inputs=["t1:" + "{p0}" * 1000]), "with its values"),
         (with_values("x" * 100_000), "with its values"),
         (with_values(*[""] * 100), "parameters"),
@@ -60,7 +68,19 @@ def with_values(*values: str, **fields: Any) -> pb.Submission:
             "too long",
         ),
     ],
-    ids=["name", "input", "unused value", "many parameters", "long parameter", "patterns"],
+    ids=[
+        "name",
+        "wide characters",
+        "index",
+        "long name",
+        "long label",
+        "empty column",
+        "input",
+        "unused value",
+        "many parameters",
+        "long parameter",
+        "patterns",
+    ],
 )
 def test_values_cannot_make_a_task_large(cluster: Cluster, submission: pb.Submission, reason: str) -> None:
     [reply] = call(cluster, "Submit", pb.SubmitRequest(submissions=[submission])).replies
@@ -75,6 +95,11 @@ def test_retries_create_no_more_tasks_than_submissions(
     assert call(cluster, "Retry", pb.RetryRequest(items=[item])).replies[0].accepted.task_count == 3
     with pytest.raises(grpc.aio.AioRpcError, match="6 tasks in one call"):
         call(cluster, "Retry", pb.RetryRequest(items=[item, item]))
+
+
+def test_a_purge_that_the_rule_refuses_has_a_typed_error(cluster: Cluster) -> None:
+    with pytest.raises(grpc.aio.AioRpcError, match="cannot be purged"):
+        call(cluster, "Purge", pb.PurgeRequest(older_than_ms=1, states=[pb.TASK_STATE_RUNNING]))
 
 
 MANY = 200_000

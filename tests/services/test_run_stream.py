@@ -20,6 +20,7 @@ from raftctl.discovery.endpoints import Endpoints
 from raftd.blobs.ref import ref_of
 from raftd.errors import Overloaded
 from raftd.pb import scheduler_pb2 as pb
+from raftd.scheduler.commands import Cancel
 from raftd.scheduler.model import AttemptOutcome, BlobRef
 from raftd.services import run_stream, submissions
 from raftd.services.grpc_status import Context
@@ -246,6 +247,30 @@ def test_closed_streams_leave_nothing_behind(tmp_path: Path) -> None:
             stream.close()
             stream.wait_for(["late"])  # a request that was being handled when the client left
             assert not leader.member.awaited._waiters
+            await executor.detach()
+
+    run(scenario())
+
+
+def test_long_reasons_count_towards_the_size_of_a_response(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(run_stream, "RESPONSE_BYTES", 1_000)
+
+    async def scenario() -> None:
+        async with served_cluster(tmp_path, 1) as served:
+            leader, executor = await ready(served)
+            client = Client(leader)
+            await client.submit(
+                *[pb.Submission(kind="noop", request_id=name, delay_ms=10**8) for name in "abc"]
+            )
+            await eventually(client.replies, 10, "they are accepted")
+            await leader.member.node.propose(
+                [Cancel(one, reason="x" * 1_000) for one in (1, 2, 3)], timeout=10
+            )
+            await eventually(lambda: len(client.ended()) == 3, 10, "their ends")
+            assert max(len(response.ended) for response in client.responses) == 1
+            client.call.cancel()
             await executor.detach()
 
     run(scenario())
