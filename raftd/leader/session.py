@@ -17,19 +17,16 @@ from raftd.scheduler.model import (
     MAX_LABELS,
     MAX_REASON_CHARS,
     MAX_SLOTS,
-    MAX_TIME_MS,
     AttemptOutcome,
     BlobRef,
     FencingToken,
     NodeRole,
     Settings,
     Task,
-    Usage,
     encoded_bytes,
 )
 from raftd.scheduler.nodes import MAX_KINDS, MAX_NAME_CHARS, refuse_values
 from raftd.scheduler.queries import assignment
-from raftd.scheduler.resources import MAX_MEMORY_MIB, MIB
 from raftd.scheduler.state import State
 from raftd.security.attempt_tokens import SECRET_BYTES, token_of
 from raftd.tasks.files import check_name as check_file_name
@@ -324,14 +321,10 @@ def vacate(end: AttemptEnded, settings: Settings) -> Vacate:
         started_at_ms=end.started_at_ms,
         ended_at_ms=end.ended_at_ms,
         output_files=end.output_files,
-        exit_status=end.exit_status if end.exit_status in range(256) else None,
-        usage=end.usage if end.usage is not None and _is_possible(end.usage) else None,
+        exit_status=end.exit_status,
+        usage=end.usage,
         silent=end.silent,
     )
-
-
-def _is_possible(usage: Usage) -> bool:
-    return 0 <= usage.peak_memory_bytes <= MAX_MEMORY_MIB * MIB and 0 <= usage.cpu_ms <= MAX_TIME_MS
 
 
 def vacate_bytes(command: Vacate) -> int:

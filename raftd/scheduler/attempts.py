@@ -56,6 +56,7 @@ from raftd.scheduler.replies import (
     Vacated,
     no_task,
 )
+from raftd.scheduler.resources import MAX_MEMORY_MIB, MIB
 from raftd.scheduler.room import room_of
 from raftd.scheduler.state import ApplyContext, State
 
@@ -351,6 +352,10 @@ def vacate(ctx: ApplyContext, command: Vacate) -> Reply:
         if outcome is AttemptOutcome.SUCCEEDED:
             outcome, reason = AttemptOutcome.FAILED, unusable
         result, output_files = None, ()
+    if command.exit_status is not None and not 0 <= command.exit_status < 256:
+        command = replace(command, exit_status=None)
+    if command.usage is not None and not _is_possible(command.usage):
+        command = replace(command, usage=None)
     slots = ctx.slots_of(state.nodes[attempt.node])
     times_ms = None
     if command.started_at_ms:
@@ -362,6 +367,10 @@ def vacate(ctx: ApplyContext, command: Vacate) -> Reply:
         record_holders(state, ended.result, command.blob_holders)
     slots.remove(attempt.slots, task.id)
     return Vacated(task.id, ended.state)
+
+
+def _is_possible(usage: Usage) -> bool:
+    return 0 <= usage.peak_memory_bytes <= MAX_MEMORY_MIB * MIB and 0 <= usage.cpu_ms <= MAX_TIME_MS
 
 
 def _add_usage(ctx: ApplyContext, job_id: int, usage: Usage) -> None:

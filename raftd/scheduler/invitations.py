@@ -38,6 +38,8 @@ def invite(ctx: ApplyContext, command: Invite) -> Reply:
             f"there are {MAX_INVITATIONS} invitations, which is the limit",
             "raftctl cluster uninvite NAME",
         )
+    if Invitation.id_of(command.token_digest) in [one.id for one in current]:
+        return Refused("name_taken", "another invitation has the same token", "run the command again")
     ends_ms = ctx.now_ms + command.duration_ms if command.duration_ms else 0
     new = Invitation(command.name, command.role, command.token_digest, ends_ms)
     ctx.state.invitations = (*current, new)

@@ -203,7 +203,7 @@ def set_eligibility(ctx: ApplyContext, command: SetEligibility) -> Reply:
         return invitation_ended(node.name)
     deadline_ms = 0
     if command.eligibility is Eligibility.DRAINING:
-        deadline_ms = min(command.deadline_ms, MAX_TIME_MS)
+        deadline_ms = min(max(command.deadline_ms, 0), MAX_TIME_MS)
     return _put(ctx, node, replace(node, eligibility=command.eligibility, drain_deadline_ms=deadline_ms))
 
 

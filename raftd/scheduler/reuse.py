@@ -32,6 +32,7 @@ def refuse_reused(state: State, array: ArraySpec, owner: str) -> Refused | None:
             or task.replaced_by
             or counts[task.id] > 1
             or one.index is None
+            or one.index < 0
         ):
             message = (
                 f"t{one.task_id} cannot be reused: it was deleted or retried, is named twice, or is not yours"

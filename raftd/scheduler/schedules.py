@@ -35,8 +35,10 @@ def refuse_schedule(state: State, command: Submit) -> Refused | None:
     spec = command.spec
     if bool(spec.cron) != (command.schedule is not None) or (spec.zone and not spec.cron):
         return Refused("invalid_request", "--zone is only for schedules", "add --cron '30 2 * * *'")
-    if not spec.cron:
+    if (first := command.schedule) is None:
         return None
+    if min(first.last_date_ms, first.next_date_ms, first.run_date_ms) < 0:
+        return Refused("invalid_request", "a date of the schedule is before 1970")
     for is_given, what, instead in (
         (command.array, "an array", "--cron '30 2 * * *' raftctl run --array 1-9 PROGRAM"),
         (command.after or spec.inputs, "--after or --in TASK", "--cron '30 2 * * *' 'FIRST && SECOND'"),
@@ -111,6 +113,8 @@ def _why_refused(ctx: ApplyContext, schedule: Schedule, command: Fire) -> str:
         return "its last date has changed"
     if command.error:
         return ""
+    if min(command.date_ms, command.next_date_ms) < 0:
+        return "the date is before 1970"
     if command.is_reset:
         return "" if schedule.last_date_ms > command.date_ms + WRONG_CLOCK_MS else "its last date is near"
     if command.date_ms <= schedule.last_date_ms:

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import re
 from collections.abc import AsyncGenerator, AsyncIterator, Sequence
 from contextlib import aclosing
 
@@ -256,7 +257,7 @@ class BlobsService(MemberService, BlobsServicer):
     @served
     async def List(self, request: pb.ListBlobsRequest, context: Context) -> pb.ListBlobsResponse:
         """Return a page of the list of all blobs; see blobs.proto."""
-        if request.page_token and not request.page_token.isdecimal():
+        if not re.fullmatch(r"[0-9]{0,9}", request.page_token):
             raise InvalidRequest(f"{request.page_token[:80]!r} is not a page token")
         await self._member.node.read_barrier(timeout=remaining_s(context))
         page = queries.blob_page(

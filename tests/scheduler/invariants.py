@@ -491,7 +491,8 @@ def payloads_kept(state: State, tasks: Tasks) -> None:
         all(key in state.blobs for key in needed), "PayloadsKept", "the records of some payloads are missing"
     )
     for key, record in state.blobs.items():
-        _require(not record.is_payload or key in needed, "PayloadsKept", "no task needs {}", record)
+        is_used = key in state.indexes.blob_users  # a name or an input file can have the same digest
+        _require(not record.is_payload or is_used, "PayloadsKept", "nothing needs {}", record)
 
 
 def members_unique(state: State) -> None:

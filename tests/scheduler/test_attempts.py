@@ -5,7 +5,7 @@ import pytest
 from raftd.scheduler.attempts import RETURN_BACKOFF_FIRST_MS
 from raftd.scheduler.blob_records import find_blob
 from raftd.scheduler.commands import NodeLost, Occupy, RecordBlob, Vacate
-from raftd.scheduler.model import AttemptOutcome, BlobRef, FencingToken, Settings, TaskSpec, TaskState
+from raftd.scheduler.model import AttemptOutcome, BlobRef, FencingToken, Settings, TaskSpec, TaskState, Usage
 from raftd.scheduler.replies import (
     Assigned,
     Occupied,
@@ -355,3 +355,22 @@ def test_the_times_of_attempts_on_one_slot_never_overlap() -> None:
     world.end(second, started_at_ms=freed_ms - 300)
     attempt = world.attempt(second)
     assert (attempt.started_at_ms, attempt.ended_at_ms) == (freed_ms, freed_ms + 2_000)
+
+
+@pytest.mark.parametrize(
+    ("exit_status", "usage", "is_kept"),
+    [
+        (0, Usage(1, 1), True),
+        (255, Usage(), True),
+        (256, Usage(1 << 63, 1), False),
+        (-5, Usage(1, -1), False),
+    ],
+)
+def test_an_impossible_exit_status_or_usage_is_left_out(
+    exit_status: int, usage: Usage, is_kept: bool
+) -> None:
+    world = World(["n1"])
+    placed = world.occupy(world.submit())
+    world.do(Vacate(1, 1, placed.token, AttemptOutcome.FAILED, exit_status=exit_status, usage=usage))
+    found = world.attempt(1).exit_status, world.attempt(1).usage
+    assert found == ((exit_status, usage) if is_kept else (None, None))

@@ -31,6 +31,7 @@ def test_an_invitation_is_valid_until_it_is_withdrawn() -> None:
     assert world.do(Invite("anna", "operator", DIGEST)) == Affected(1, None)
     assert world.state.invitations == (Invitation("anna", "operator", DIGEST),)
     assert world.refused(Invite("anna", "viewer", b"other")) == "name_taken"
+    assert world.refused(Invite("ben", "viewer", DIGEST)) == "name_taken"
     assert world.do(Uninvite("anna")) == Uninvited(())
     assert names(world) == []
     assert world.refused(Uninvite("anna")) == "not_found"
@@ -41,7 +42,7 @@ def test_an_invitation_is_valid_until_it_is_withdrawn() -> None:
 def test_an_invitation_ends_by_itself() -> None:
     world = World()
     world.do(Invite("farm", "worker", DIGEST, 5_000))
-    world.do(Invite("ben", "viewer", DIGEST))
+    world.do(Invite("ben", "viewer", b"other"))
     (first, _) = world.state.invitations
     assert [len(current_invitations(world.state, first.ends_ms - left_ms)) for left_ms in (1, 0)] == [2, 1]
     world.later(5_000)
