@@ -86,8 +86,8 @@ ROUTES: dict[type[model.Record], dict[str, str]] = {
     Job: {
         "id name kind max_failures max_running first_task_id total pending running succeeded failed cancelled stopping "
         "submitted_at_ms finished_at_ms usage": f"{STORED} {SEEN}",
-        "changed_index": f"{STORED} {SEEN}",
-        "forgotten uncreated returned retrying repaired reused": STORED,
+        "changed_index owner": f"{STORED} {SEEN}",
+        "forgotten uncreated returned retrying repaired reused size_bytes": STORED,
     },
     model.LargeArray: {"job_id request_id spec array after values_bytes released_at_ms": STORED},
     model.Node: {
@@ -206,7 +206,7 @@ def test_a_field_is_kept_while_its_record_changes(record: type[model.Record], na
             case Attempt():
                 world.state.replace_task(task, replace(task, attempts=(changed,)))
             case Job():
-                world.state.jobs.put(changed.id, changed)
+                world.state.put_job(changed)
             case model.Node():
                 world.state.put_node(changed)
         return getattr(changed, name)

@@ -7,6 +7,8 @@ reason.
 import ast
 import os
 import re
+import subprocess
+import sys
 import tomllib
 from collections import Counter
 from collections.abc import Iterator
@@ -503,3 +505,14 @@ def test_readme_begins_with_the_commands_for_a_fresh_clone() -> None:
     assert "scripts/test" in beginning
     lines = (ROOT / ".ci" / "run").read_text().splitlines()
     assert "exec scripts/test" in lines, "continuous integration must run the command that the README names"
+
+
+def test_the_check_of_the_rules_wants_a_reason_for_each_id(tmp_path: Path) -> None:
+    def is_accepted(source: str) -> bool:
+        (tmp_path / "rule.py").write_text(source)
+        check = [sys.executable, str(ROOT / "scripts" / "_check_rules.py"), str(tmp_path)]
+        return subprocess.run(check, capture_output=True, check=False).returncode == 0
+
+    assert not is_accepted("key = id(spec)\n")
+    assert not is_accepted("# A cache.\nkeys = map(id, specs)\n")
+    assert is_accepted("# This only saves time: equal specs give the same result.\nkey = id(spec), task.id\n")

@@ -257,7 +257,8 @@ class State:
             self.indexes.inputs.count(old, -1)
             self.indexes.inputs.count(new, +1)
         # Other changes, such as the start of an attempt, do not change which blobs a task needs. Counting them again
-        # would slow down every call and program, because their environments are blobs.
+        # would slow down every call and program, because their environments are blobs. Here and above, `is` only saves
+        # time: counting an equal spec again changes nothing.
         if new.state.terminal or new.spec is not old.spec or new.stored != old.stored:
             before, after = blobs_of(old), blobs_of(new)
             if before != after:

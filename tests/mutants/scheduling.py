@@ -8,6 +8,7 @@ ATTEMPTS = "raftd/scheduler/attempts.py"
 MEMBERSHIP = "raftd/scheduler/member_rules.py"
 REQUESTS = "raftd/scheduler/request_ids.py"
 REGISTRATION = "raftd/scheduler/nodes.py"
+RETURNED = "raftd/scheduler/returned_files.py"
 WHERE = (SIMULATOR, TESTS)
 ATTEMPT_TESTS = ("tests/scheduler/test_attempts.py",)
 MEMBER_TESTS = ("tests/scheduler/test_member_rules.py", "tests/scheduler/test_nodes.py")
@@ -218,5 +219,22 @@ MUTANTS = (
         ),
         checks=(TESTS,),
         tests=("tests/scheduler/test_merging.py",),
+    ),
+    Mutant(
+        "accept a column without values",
+        "a rule refuses what it cannot apply",
+        (Edit("raftd/scheduler/model.py", "int(0 < count == before)", "int(count == before)"),),
+        checks=(TESTS,),
+        tests=("tests/generated/test_generated.py",),
+    ),
+    Mutant(
+        "share files only with the same object",
+        "no result of a rule depends on whether equal records are one object",
+        (
+            Edit(RETURNED, "key = spec, filled, ", "key = id(spec), spec, filled, "),
+            Edit(RETURNED, "self._add(*key)", "self._add(*key[1:])"),
+        ),
+        checks=(TESTS,),
+        tests=("tests/generated/test_generated.py",),
     ),
 )

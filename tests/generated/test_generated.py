@@ -1,0 +1,63 @@
+"""No command and no request can end a node, split the replicas, or leave a state that cannot be read."""
+
+from collections.abc import Iterator
+from contextlib import nullcontext
+from random import Random
+
+import pytest
+
+from raftd.scheduler.commands import Command
+from raftd.scheduler.model import ReceivedFile, TaskSpec
+from tests.generated.history import GeneratedHistory, small_limits
+from tests.generated.values import declared_in
+from tests.raftctl.harness.cluster import Cluster
+from tests.support import EFFORT
+
+COUNT = 40
+LENGTH = 60
+
+REFUSED = {(TaskSpec, name) for name in ("received", "schedule_id", "scheduled_date_ms")} | declared_in(
+    ReceivedFile
+)
+"""Only rules set these fields. A command with one of them is refused."""
+
+
+@pytest.fixture(scope="module")
+def cluster() -> Iterator[Cluster]:
+    with Cluster(1) as made:
+        yield made
+
+
+def accepted_in(cluster: Cluster, seed: int) -> set[tuple[type, str]]:
+    """Run and check one history. Return the fields that were set in its accepted commands."""
+
+    async def run() -> set[tuple[type, str]]:
+        with small_limits(Random(f"limits {seed}")) if seed % 5 else nullcontext():
+            history = GeneratedHistory(seed, cluster.nodes["n1"].member)
+            await history.run(LENGTH)
+        return history.accepted
+
+    try:
+        return cluster.run(run())
+    except Exception as error:
+        error.add_note(f"in the history with the seed {seed}")
+        raise
+
+
+@pytest.mark.timeout(1_200)
+def test_the_first_histories_are_right_and_use_every_field(cluster: Cluster) -> None:
+    never = declared_in(Command) - REFUSED
+    for seed in range(10 * COUNT):
+        never -= accepted_in(cluster, seed)
+        if not never and seed >= COUNT:
+            return
+    names = sorted(f"{kind.__name__}.{name}" for kind, name in never)
+    pytest.fail(f"no accepted command has set {names}; add usual values to HINTS in values.py")
+
+
+@pytest.mark.nightly
+@pytest.mark.timeout(7_200)
+def test_further_histories_are_right(cluster: Cluster) -> None:
+    first = Random().getrandbits(32)
+    for seed in range(first, first + COUNT * EFFORT):
+        accepted_in(cluster, seed)

@@ -1,0 +1,248 @@
+"""Makes commands from the types of their records, and requests from the descriptors of their messages.
+
+No code here names a command or a request. A value is either *usual*, which means that a field with the same name has
+had it before, or it is empty, huge, negative or repeated.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from enum import Enum
+from functools import cache
+from random import Random
+from types import NoneType, UnionType
+from typing import Annotated, Any, TypeVar, Union, get_args, get_origin
+
+from google.protobuf.descriptor import FieldDescriptor
+from google.protobuf.message import Message
+from google.protobuf.message_factory import GetMessageClass
+from msgspec import Struct
+from msgspec.structs import FieldInfo, fields, replace
+
+from raftd.scheduler.state import State
+
+R = TypeVar("R", bound=Struct)
+
+HINTS: dict[str, tuple[object, ...]] = {
+    "kind": ("noop", "noop", "shell"),
+    "cron": ("* * * * *",),
+    "zone": ("Europe/Berlin",),
+    "eligibility": ("ready", "draining"),
+    "role": ("submitter",),
+}
+"""Usual values that no random text would be equal to. Add one if a new field is never set in an accepted command."""
+
+_ODD: dict[str, dict[type, tuple[Any, ...]]] = {
+    "empty": {int: (0,), str: ("",), bytes: (b"",)},
+    "negative": {int: (-1, -(2**31), -(2**63)), str: ("-1", "t-1", "../..", "\0", "[!"), bytes: (b"\xff",)},
+    "huge": {
+        int: (2**31 - 1, 2**32, 2**53, 2**63 - 1, 2**64 - 1),
+        str: ("x" * 60_000, "{}" * 30_000, "\U0001f600" * 255, "\U0001f600" * 15_000, "9" * 5_000),
+        bytes: (bytes(4_096), bytes(70_000)),
+    },
+}
+_STYLES = ("usual", "usual", "usual", "empty", *_ODD)
+_KEPT = 6
+
+fields_of = cache(fields)
+
+
+def without_annotation(kind: Any) -> Any:
+    return get_args(kind)[0] if get_origin(kind) is Annotated else kind
+
+
+def records_in(value: object) -> Iterator[Struct]:
+    """Yield a record and all records in it."""
+    if isinstance(value, Struct):
+        yield value
+        value = tuple(getattr(value, name) for name in value.__struct_fields__)
+    if isinstance(value, tuple):
+        for part in value:
+            if isinstance(part, Struct | tuple):
+                yield from records_in(part)
+
+
+@cache
+def declared_in(kind: Any) -> set[tuple[type, str]]:
+    """Return the fields of a type of record, and of all types of records that it can contain."""
+    if isinstance(kind, type) and issubclass(kind, Struct):
+        own: set[tuple[type, str]] = {(kind, field.name) for field in fields_of(kind)}
+        return own.union(*(declared_in(field.type) for field in fields_of(kind)))
+    return set[tuple[type, str]]().union(*map(declared_in, get_args(kind)))
+
+
+def set_in(command: Struct) -> set[tuple[type, str]]:
+    """Return the fields that are neither empty nor have their defaults, in a command and in the records in it."""
+    return {
+        (type(record), field.name)
+        for record in records_in(command)
+        for field in fields_of(type(record))
+        if (value := getattr(record, field.name)) != field.default and (value or not field.required)
+    }
+
+
+class Values:
+    """The source of all values of one history."""
+
+    def __init__(self, random: Random, state: State) -> None:
+        self._random = random
+        self._state = state
+        self._style = "usual"
+        self._seen: dict[str, list[tuple[Any, Any]]] = {}
+        """For each name of a field, its latest types and values."""
+
+    def notice(self, value: object) -> None:
+        """Remember the values in a record as usual ones."""
+        for record in records_in(value):
+            for field in fields_of(type(record)):
+                if (found := getattr(record, field.name)) and found != field.default:
+                    seen = self._seen.setdefault(field.name, [])
+                    seen[:] = *seen[-_KEPT:], (field.type, found)
+
+    # --- records ----------------------------------------------------------------------------------------------------
+
+    def new(self, kind: type[R]) -> R:
+        """Return a record with usual values."""
+        self._style = "usual"
+        return self._record(kind)
+
+    def changed(self, record: R) -> R:
+        """Return a record in which one value is different, at any depth."""
+        self._style = self._random.choice(_STYLES)
+        return self._changed_record(record)
+
+    def _changed_record(self, record: R) -> R:
+        all_fields = fields_of(type(record))
+        if not all_fields:
+            return record
+        weights = [1 + len(declared_in(field.type)) ** 0.7 for field in all_fields]
+        (field,) = self._random.choices(all_fields, weights)
+        return replace(record, **{field.name: self._changed(getattr(record, field.name), field)})
+
+    def _changed(self, value: Any, field: FieldInfo) -> Any:
+        random = self._random
+        if isinstance(value, Struct) and random.random() < 0.9:
+            return self._changed_record(value)
+        if not value or not isinstance(value, tuple) or random.random() < 0.2:
+            return self._value(field.type, field.name)
+        at = random.randrange(len(value))
+        if isinstance(value[at], Struct) and random.random() < 0.6:
+            return *value[:at], self._changed_record(value[at]), *value[at + 1 :]
+        return *value, *[value[at]] * random.choice((1, 2, 3))
+
+    def _record(self, kind: type[R]) -> R:
+        optional = [field for field in fields_of(kind) if not field.required]
+        chosen = [field for field in optional if self._random.random() < min(0.4, 2 / len(optional))]
+        chosen += [field for field in fields_of(kind) if field.required]
+        return kind(**{field.name: self._value(field.type, field.name) for field in chosen})
+
+    def _value(self, kind: Any, name: str) -> Any:
+        random = self._random
+        seen = [value for seen_kind, value in self._seen.get(name, ()) if seen_kind == kind]
+        if seen and self._style == "usual" and name not in HINTS and random.random() < 0.6:
+            return random.choice(seen)
+        kind = without_annotation(kind)
+        parts = get_args(kind)
+        if get_origin(kind) in (Union, UnionType):
+            return self._value(random.choice([part for part in parts if part is not NoneType]), name)
+        if get_origin(kind) is tuple and parts[-1] is not Ellipsis:
+            return tuple(self._value(part, name) for part in parts)
+        if get_origin(kind) is tuple:
+            is_plain = not declared_in(kind)
+            return tuple(self._several(lambda: self._value(parts[0], name), is_plain=is_plain))
+        if issubclass(kind, Struct):
+            return self._record(kind)
+        return random.choice(list(kind)) if issubclass(kind, Enum) else self._plain(kind, name)
+
+    def _several(self, make: Any, *, is_plain: bool) -> list[Any]:
+        if self._style == "empty":
+            return [] if is_plain or self._random.random() < 0.4 else [make()]
+        if self._random.random() < 0.2:
+            return [make()] * self._random.choice((2, 3, 40 if is_plain else 4))
+        return [make() for _ in range(self._random.choice((1, 1, 2, 3)))]
+
+    def _plain(self, kind: type, name: str) -> Any:
+        random, state = self._random, self._state
+        if kind in (bool, float):
+            return kind(random.random() < 0.6)
+        if self._style != "usual" and (self._style == "empty" or random.random() < 0.7):
+            return random.choice(_ODD[self._style][kind])
+        if hints := [hint for hint in HINTS.get(name, ()) if isinstance(hint, kind)]:
+            return random.choice(hints)
+        task_id = max(1, state.next_task_id - random.choice((1, 1, 2, 3, 5, 8)))
+        job_id = max(1, state.next_job_id - random.choice((1, 1, 2, 3)))
+        if kind is bytes:
+            return random.randbytes(random.choice((1, 32)))
+        if kind is int:
+            if name.endswith(("task_id", "task_ids", "job_id", "job_ids")):
+                return job_id if "job" in name else task_id
+            return random.choice((1, 1, 2, 3, 1_000, task_id, job_id, state.cluster_time_ms))
+        source = random.choice((f"t{task_id}", f"j{job_id}"))
+        if name in ("id", "ids") or name.endswith(("task_id", "task_ids", "job_id")):
+            return f"j{job_id}" if "job" in name else f"t{task_id}" if "task" in name else source
+        if name == "inputs":
+            return source + random.choice(("", ":a", ":*", ":{}/a"))
+        digests = [record.ref.digest for record in state.blobs.values()] or ["ab" * 32]
+        words = ("a", "b", "{}", "{a}", f"r{random.getrandbits(32)}", random.choice(digests))
+        return random.choice(digests if "digest" in name else (*words, *list(state.nodes)[:2]))
+
+    # --- messages ---------------------------------------------------------------------------------------------------
+
+    def _fill(self, message: Message) -> None:
+        """Set some fields of a message, most of them to usual values."""
+        all_fields = message.DESCRIPTOR.fields
+        for field in all_fields:
+            if field.name == "kind" or self._random.random() < min(0.9, 3 / len(all_fields)):
+                outer, is_odd = self._style, self._random.random() < 0.15
+                self._style = self._random.choice(list(_ODD)) if is_odd else outer
+                self._set(message, field)
+                self._style = outer
+
+    def request(self, kind: type[Message]) -> Message:
+        """Return a new message."""
+        self._style = "usual"
+        return self._message(kind)
+
+    def _set(self, message: Message, field: Any) -> None:
+        inner, target = field.message_type, getattr(message, field.name)
+        if inner is not None and inner.GetOptions().map_entry:
+            key, value = inner.fields
+            seen = [one for _, one in self._seen.get(field.name, ()) if self._style == "usual"]
+            for name, usual in self._random.choice(seen or [[(None, None)]]):
+                if value.message_type is None:
+                    made = self._scalar(value, field.name, usual)
+                    target[self._scalar(key, field.name, name)] = made
+        elif inner is not None and field.is_repeated:
+            target.extend(self._several(lambda: self._message(GetMessageClass(inner)), is_plain=False))
+        elif inner is not None:
+            target.SetInParent()
+            self._fill(target)
+        elif field.is_repeated:
+            target.extend(self._several(lambda: self._scalar(field, field.name), is_plain=True))
+        else:
+            setattr(message, field.name, self._scalar(field, field.name))
+
+    def _message(self, kind: type[Message]) -> Message:
+        self._fill(message := kind())
+        return message
+
+    def _scalar(self, field: Any, name: str, usual: object = None) -> Any:
+        """Return a value that the field can encode: the usual one, if that is possible."""
+        if field.enum_type is not None and self._style == "usual":
+            return self._random.choice(field.enum_type.values).number
+        kind, numbers = _SCALARS[field.cpp_type]
+        kind = bytes if field.type == FieldDescriptor.TYPE_BYTES else kind
+        value: Any = usual if isinstance(usual, kind) else self._plain(kind, name)
+        return value if numbers is None else min(max(value, numbers.start), numbers.stop - 1)
+
+
+_SCALARS: dict[int, tuple[type, range | None]] = {
+    FieldDescriptor.CPPTYPE_STRING: (str, None),
+    FieldDescriptor.CPPTYPE_BOOL: (bool, None),
+    FieldDescriptor.CPPTYPE_DOUBLE: (float, None),
+    FieldDescriptor.CPPTYPE_ENUM: (int, range(-(2**31), 2**31)),
+    FieldDescriptor.CPPTYPE_INT32: (int, range(-(2**31), 2**31)),
+    FieldDescriptor.CPPTYPE_INT64: (int, range(-(2**63), 2**63)),
+    FieldDescriptor.CPPTYPE_UINT32: (int, range(2**32)),
+    FieldDescriptor.CPPTYPE_UINT64: (int, range(2**64)),
+}
