@@ -22,6 +22,7 @@ from raftd.scheduler.file_names import SURROUNDINGS_VARIABLE, files_for
 from raftd.scheduler.model import (
     ArraySpec,
     Attempt,
+    Backoff,
     BlobRef,
     Condition,
     Dependency,
@@ -56,6 +57,8 @@ OFFER = Mirror(Offer, pb.GetDemandRequest)
 DEMAND = Mirror(Demand, pb.GetDemandResponse)
 REUSED = Mirror(ReusedTask, pb.ReusedTask)
 _ARRAY = Mirror(ArraySpec, pb.Array)
+_BACKOFF = Mirror(Backoff, pb.Backoff)
+_USUAL_BACKOFF = pb.Backoff(first_ms=Backoff().first_ms, max_ms=Backoff().max_ms)
 _EDGE = Mirror(GraphEdge, pb.GraphEdge)
 _REFUSAL = Mirror(Refused, pb.Refusal)
 _JOB = Mirror(
@@ -314,6 +317,7 @@ def encode_task(task: Task, dates: Dates) -> pb.Task:
             files=files_for(task.spec.files, task.array_index),
             inputs=fill_all(task.spec.inputs, task),
             client=as_chosen(task.spec.client),
+            backoff=_USUAL_BACKOFF if task.spec.backoff is None else _BACKOFF.to_message(task.spec.backoff),
             stdout=task.spec.stdout and fill_one(task.spec.stdout, task),
             stderr=task.spec.stderr and fill_one(task.spec.stderr, task),
         ),

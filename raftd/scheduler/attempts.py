@@ -29,6 +29,7 @@ from raftd.scheduler.model import (
     MAX_TIME_MS,
     Attempt,
     AttemptOutcome,
+    Backoff,
     BlobRef,
     Eligibility,
     FencingToken,
@@ -187,9 +188,8 @@ def settle(task: Task, outcome: AttemptOutcome, reason: str, crash_limit: int, r
         failures = task.failures + 1
         if failures > task.spec.retries:
             return Settlement(TaskState.FAILED, charge, 0, reason or _REASONS[outcome])
-        delay_ms = backoff_ms(
-            failures, task.spec.backoff.first_ms, task.spec.backoff.max_ms, mix(random_u64, task.id)
-        )
+        backoff = task.spec.backoff or Backoff()
+        delay_ms = backoff_ms(failures, backoff.first_ms, backoff.max_ms, mix(random_u64, task.id))
         return Settlement(TaskState.PENDING, charge, delay_ms, "")
     if charge is Charge.CRASH:
         crashes = task.crashes + 1

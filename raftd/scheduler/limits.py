@@ -57,13 +57,9 @@ def refuse_spec(spec: TaskSpec, settings: Settings) -> Refused | None:
         )
     if not 0 <= spec.retries <= MAX_RETRIES:
         return Refused("invalid_request", f"retries {spec.retries} is not within 0 to {MAX_RETRIES}")
-    durations_ms = (
-        spec.backoff.first_ms,
-        spec.backoff.max_ms,
-        spec.run_timeout_ms,
-        spec.queue_timeout_ms,
-        spec.delay_ms,
-    )
+    durations_ms = [spec.run_timeout_ms, spec.queue_timeout_ms, spec.delay_ms]
+    if spec.backoff is not None:
+        durations_ms += spec.backoff.first_ms, spec.backoff.max_ms
     if min(durations_ms) < 0 or max(durations_ms) > MAX_DURATION_MS:
         return Refused("invalid_request", "a timeout, delay or backoff is negative or longer than ten years")
     if not 1 <= spec.slots <= MAX_SLOTS:

@@ -74,6 +74,8 @@ class SparseRecord(Record, array_like=False, omit_defaults=True):
     """Base class of records with many fields that usually have their default values.
 
     The encoding is a map without the fields that have their defaults. So never rename a field or change its default.
+    msgspec recognizes a default with ``is``. So equal records have equal encodings only if all defaults are None,
+    False, empty or small numbers.
     """
 
 
@@ -274,7 +276,7 @@ class TaskSpec(SparseRecord, cache_hash=True):
         env: environment variables as (name, value), sorted by name.
         priority: tasks with a higher number go first.
         retries: how many times the task is tried again after an error or a run timeout.
-        backoff: delays before the retries.
+        backoff: delays before the retries; None for the usual ones.
         run_timeout_ms: how long one attempt may run; 0 means no limit.
         queue_timeout_ms: how long the task may wait for its first attempt; 0 means no limit. The time begins when the
             delay is over and all dependencies have ended.
@@ -307,7 +309,7 @@ class TaskSpec(SparseRecord, cache_hash=True):
     name: str = ""
     priority: int = 0
     retries: int = 0
-    backoff: Backoff = Backoff()
+    backoff: Backoff | None = None
     run_timeout_ms: int = 0
     queue_timeout_ms: int = 0
     delay_ms: int = 0

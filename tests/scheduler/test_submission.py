@@ -1,11 +1,13 @@
 """Tests of submissions: repeated requests, limits and refusals."""
 
+import pickle
+
 import pytest
 from msgspec.structs import replace
 
 from raftd.scheduler.commands import GraphTask, Purge, Submit
 from raftd.scheduler.file_names import SURROUNDINGS, SURROUNDINGS_VARIABLE
-from raftd.scheduler.model import ArraySpec, Backoff, Settings, TaskSpec, TaskState
+from raftd.scheduler.model import ArraySpec, Backoff, Settings, TaskSpec, TaskState, encode
 from raftd.scheduler.replies import Accepted, JobChanged, Refused, TaskChange, TaskChanged
 from raftd.scheduler.request_ids import created_ms, graph_digest, request_digest
 from raftd.scheduler.state import State
@@ -305,3 +307,11 @@ def test_a_digest_of_any_form_is_accepted() -> None:
     odd = Submit("a", b"", 0, TaskSpec("noop"))
     assert world.do(odd) == Accepted(1, 1)
     assert world.do(odd) == Accepted(1, 1, duplicate=True)
+
+
+def test_equal_specs_have_equal_encodings() -> None:
+    """Nodes compare the bytes of their snapshots, which contain only one of several equal specs."""
+    plain = TaskSpec("noop")
+    for name in plain.__struct_fields__:
+        equal = replace(plain, **{name: pickle.loads(pickle.dumps(getattr(plain, name)))})
+        assert encode(equal) == encode(plain), name
