@@ -23,7 +23,7 @@ ROOT = Path(__file__).parent.parent
 PACKAGES = ("raftd", "raftctl")
 MAX_MODULE_LINES = 500  # only lines of code count; split a longer module by subject, not by length
 MAX_FUNCTION_LINES = 75
-MAX_DOCUMENT_LINES = 5425  # README.md, ARCHITECTURE.md and docs/ together, with the generated reference
+MAX_DOCUMENT_LINES = 5475  # README.md, ARCHITECTURE.md and docs/ together, with the generated reference
 MAX_ARCHITECTURE_LINES = 150
 
 # The most lines of code that each package may have; its subpackages count for themselves. You may raise a budget, in a
@@ -63,11 +63,11 @@ BUDGETS = {
     "raftd/executor": 2450,
     "raftd/leader": 1425,
     "raftd/monitoring": 650,
-    "raftd/node": 2375,
+    "raftd/node": 2400,
     "raftd/output": 800,
     "raftd/pb": 25,
     "raftd/raft": 2150,
-    "raftd/scheduler": 8050,
+    "raftd/scheduler": 8175,
     "raftd/security": 625,
     "raftd/services": 4325,
     "raftd/slot": 2825,
