@@ -69,7 +69,7 @@ BUDGETS = {
     "raftd/raft": 2150,
     "raftd/scheduler": 8175,
     "raftd/security": 625,
-    "raftd/services": 4325,
+    "raftd/services": 4400,
     "raftd/slot": 2825,
     "raftd/storage": 2225,
     "raftd/tasks": 1525,

@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 import hmac
+from collections import Counter
 from collections.abc import Mapping
 from functools import partial
-from typing import Any
+from typing import Any, cast
 from urllib.parse import unquote
 
 import grpc
@@ -19,6 +20,7 @@ from raftd.services.proved_caller import ProvedCaller
 from raftd.services.rights import Role
 from raftd.services.strangers import StrangerLimits
 from raftd.services.tokens import AttemptId, InvitationToken
+from raftd.services.unread import CountedStream
 from raftd.transport.caller import FORWARDED_KEY
 from raftd.transport.channels import FROM_NAME, USER_KEY, LocalNode
 
@@ -37,6 +39,7 @@ class ClientInterceptor(grpc.aio.ServerInterceptor):
         self._local = local
         self._strangers = StrangerLimits()
         self._callers = callers
+        self._unread: Counter[tuple[str, bool]] = Counter()
 
     async def intercept_service(
         self, continuation: Continuation, handler_call_details: grpc.HandlerCallDetails
@@ -56,6 +59,8 @@ class ClientInterceptor(grpc.aio.ServerInterceptor):
 
         async def answer(request: Any, context: Context) -> Any:
             try:
+                if handler.response_streaming:
+                    context = cast("Context", CountedStream(context, method, caller, self._unread))
                 return await gate.run(handler, request, context)
             except RaftdError as error:
                 await abort_with(context, error)

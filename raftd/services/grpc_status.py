@@ -87,6 +87,8 @@ def trailing_metadata(error: errors.RaftdError) -> Metadata:
 
 async def abort_with(context: Context, error: errors.RaftdError, *, more: Metadata = ()) -> Never:
     """End a call with the status of ``error`` and additional trailing metadata. Never returns."""
+    # The status may wait for a slow client. The frames of the traceback would keep large messages for that long.
+    error.__traceback__ = None
     if isinstance(error, StorageFull):
         # StorageFull exists only inside a node. Clients know this error as DiskFull.
         error = errors.DiskFull(error.message, try_=error.try_)
@@ -111,6 +113,7 @@ def served(handler: Handler) -> Handler:
                 check_fields(request, version_of_caller(context))
                 async for response in handler(self, request, context):
                     yield response
+                    del response  # see ``raftd.services.unread``
             except Exception as error:
                 await _end(context, error)
 

@@ -73,3 +73,4 @@ async def write_answers(answers: Any, write: Callable[[Any], Awaitable[None]]) -
     async with aclosing(answers):
         async for answer in answers:
             await write(answer)
+            del answer  # see ``raftd.services.unread``

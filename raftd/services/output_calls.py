@@ -109,6 +109,7 @@ class OutputCalls(MemberService):
             output = self._open(task_id, request.attempt)
             async for response in answer(output, self._member.local.name, request.attempt, request):
                 yield response
+                del response  # see ``raftd.services.unread``
             return
         attempt = await self._find(task_id, request.attempt, context)
         pause = GrowingPause(FIRST_PAUSE_S, LONGEST_PAUSE_S)
@@ -118,6 +119,7 @@ class OutputCalls(MemberService):
                     latest = self._attempt(task_id, 0)
                     response.superseded = latest is not None and latest.number > attempt.number
                     yield response
+                    del response  # see ``raftd.services.unread``
                 return
             except LogsGone:
                 # The scheduler has given the task to a node, which may not have begun it yet.
@@ -145,6 +147,7 @@ class OutputCalls(MemberService):
         else:
             async for response in answer(output, attempt.node, attempt.number, request):
                 yield response
+                del response  # see ``raftd.services.unread``
             return
         asked = pb.LogsRequest(
             task_id=task_name(task_id),
@@ -167,6 +170,7 @@ class OutputCalls(MemberService):
                         sent = True
                         response.node = attempt.node
                         yield response
+                        del response  # see ``raftd.services.unread``
                 return
             except LogsGone:
                 continue
@@ -220,6 +224,7 @@ class OutputCalls(MemberService):
                         data = await anext(answers, None)
                     while data is not None:
                         yield _piece(data, asked.attempt)
+                        del data
                         data = await anext(answers, None)
         except TimeoutError:
             raise PeerUnreachable(f"{node.name} does not answer") from None

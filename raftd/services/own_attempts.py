@@ -32,6 +32,7 @@ async def answer(
     with output.reading() if request.consume else nullcontext():
         async for response in read_kept(output, node, attempt, request.follow):
             yield response
+            del response  # see ``raftd.services.unread``
 
 
 async def read_kept(

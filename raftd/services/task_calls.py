@@ -345,6 +345,7 @@ class SchedulerService(AttemptCalls, SchedulerServicer):
                     for response in self._watchers.responses(page, watched, self._member.state.dates):
                         has_sent = True
                         yield response
+                        del response  # see ``raftd.services.unread``
                     if is_last:
                         return
                     if has_more or last_index:
@@ -380,6 +381,7 @@ class SchedulerService(AttemptCalls, SchedulerServicer):
         """Yield the captured output of one attempt."""
         async for response in self._logs.read(request, context):
             yield response
+            del response  # see ``raftd.services.unread``
 
     @served
     async def StoreLogs(self, request: pb.StoreLogsRequest, context: Context) -> pb.StoreLogsResponse:

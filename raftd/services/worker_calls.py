@@ -87,6 +87,7 @@ class WorkerCalls(OwnAttemptCalls, Callers, _RefusingServices):  # type: ignore[
         output = self._node.executor.logs.open(parse_id(request.task_id, "t"), request.attempt)
         async for response in answer(output, self._node.local.name, request.attempt, request):
             yield response
+            del response  # see ``raftd.services.unread``
 
     @served
     async def NodeInfo(

@@ -315,6 +315,7 @@ class Caller:
             async for response in call:
                 self.local.encryption.check_keys(*keys)
                 yield response
+                del response  # the next one may take hours
         except grpc.aio.AioRpcError as error:
             raise call_failed(error) from None
         finally:

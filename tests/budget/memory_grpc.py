@@ -105,6 +105,9 @@ class _Context(_End):
     def time_remaining(self) -> float | None:
         return self._call.timeout_s
 
+    def add_done_callback(self, callback: Any) -> None:
+        self._call._serving.add_done_callback(callback)
+
     async def send_initial_metadata(self, metadata: Any) -> None:
         self._call.first_metadata.set_result(grpc.aio.Metadata(*metadata))
 
