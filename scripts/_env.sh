@@ -74,8 +74,10 @@ print(hashlib.sha256(pathlib.Path("pyproject.toml").read_bytes()).hexdigest(), s
 install() {
     local for_python=$1 try
     shift
-    if [ -x .venv/uv/bin/uv ] && .venv/uv/bin/uv pip install -q --python "$for_python" "$@"; then
-        return
+    if [ -x .venv/uv/bin/uv ]; then
+        # The error of uv is hidden: it does not matter if pip succeeds, and otherwise pip prints its own.
+        .venv/uv/bin/uv pip install -q --python "$for_python" "$@" 2>/dev/null && return
+        say "using pip instead of uv, which takes a little longer ..."
     fi
     .venv/bin/python -m pip --version >/dev/null 2>&1 || .venv/bin/python -m ensurepip --default-pip >/dev/null
     for try in 1 2 3; do
