@@ -8,9 +8,9 @@ from pathlib import Path
 
 from raftd.backup.make import Backups
 from raftd.blobs.ref import ref_of
-from raftd.scheduler.commands import RecordBlob
-from raftd.scheduler.machine import StateMachine
-from raftd.scheduler.state import State
+from raftd.scheduler.rules.machine import StateMachine
+from raftd.scheduler.state.commands import RecordBlob
+from raftd.scheduler.state.replicated import State
 from tests.blobs.fakes import FakeDirectory, FakeNetwork, hold
 from tests.scheduler.world import World
 

@@ -14,7 +14,7 @@ from typing import cast
 
 from msgspec.structs import replace
 
-from raftd.scheduler.commands import Invite
+from raftd.scheduler.state.commands import Invite
 from raftd.security.certificates import Signer, create_key, create_signer, issue, public_key
 from raftd.security.encryption import Encryption, Owner
 from raftd.security.join_file import MEMBER, JoinFile, write

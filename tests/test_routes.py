@@ -32,9 +32,10 @@ from raftd.codec.entries import (
 )
 from raftd.codec.snapshot import decode_snapshot, encode_snapshot
 from raftd.pb import scheduler_pb2 as pb
-from raftd.scheduler import commands, members, model
-from raftd.scheduler.dates import Dates
-from raftd.scheduler.model import (
+from raftd.scheduler.rules.request_ids import request_digest
+from raftd.scheduler.state import commands, members, model
+from raftd.scheduler.state.dates import Dates
+from raftd.scheduler.state.model import (
     Attempt,
     AttemptOutcome,
     Dependency,
@@ -44,9 +45,8 @@ from raftd.scheduler.model import (
     TaskSpec,
     TaskState,
 )
-from raftd.scheduler.request_ids import request_digest
-from raftd.scheduler.state import State
-from raftd.scheduler.tables import pack, unpack
+from raftd.scheduler.state.replicated import State
+from raftd.scheduler.state.tables import pack, unpack
 from tests.codec.formats import previous_format
 from tests.scheduler.invariants import state_hash
 from tests.scheduler.world import World

@@ -27,7 +27,7 @@ from raftctl.discovery.cluster_files import ClusterDirectory, cluster_names
 from raftctl.discovery.cluster_record import DEFAULT_ALLOW
 from raftctl.discovery.find import find_endpoints
 from raftd.errors import RaftdError
-from raftd.scheduler.model import Settings
+from raftd.scheduler.state.model import Settings
 
 FILES = 3
 LIMIT_S = 3.0

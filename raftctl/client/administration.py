@@ -14,7 +14,7 @@ from raftctl.client.routing.connections import Pick, Req, Res
 from raftctl.client.sender import Sender
 from raftd.backup.archive import Checked
 from raftd.pb import admin_pb2 as admin
-from raftd.scheduler.resources import check_labels
+from raftd.scheduler.state.resources import check_labels
 
 
 class Administration:

@@ -12,7 +12,15 @@ from msgspec import field
 
 from raftctl.base.record import Answer, Record
 from raftctl.client.user import user_name
-from raftd.scheduler.model import MAX_REUSED, ArraySpec, Backoff, BlobRef, FencingToken, ReusedTask, Value
+from raftd.scheduler.state.model import (
+    MAX_REUSED,
+    ArraySpec,
+    Backoff,
+    BlobRef,
+    FencingToken,
+    ReusedTask,
+    Value,
+)
 
 __all__ = [
     "MAX_REUSED", "Accepted", "Affected", "ArrayRange", "Attempt", "AttemptOutcome", "Backoff", "BlobRef", "BlobStat",

@@ -19,7 +19,7 @@ from typing import Any, NamedTuple, TypeAlias
 from weakref import WeakValueDictionary
 
 from raftctl.client import pickling
-from raftd.scheduler.file_names import INLINE_BYTES
+from raftd.scheduler.state.file_names import INLINE_BYTES
 
 PART_BYTES = 4 * 1024 * 1024
 """Smaller pieces of a pickle are joined to parts of this size."""

@@ -21,7 +21,7 @@ from types import BuiltinFunctionType, CellType, CodeType, FunctionType, ModuleT
 from typing import Any, NamedTuple
 
 from raftctl.client.errors import ResultUnreadable
-from raftd.scheduler.file_names import INLINE_BYTES
+from raftd.scheduler.state.file_names import INLINE_BYTES
 
 MAX_NAME = 100  # characters
 

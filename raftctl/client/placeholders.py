@@ -11,9 +11,9 @@ from difflib import get_close_matches
 from itertools import product
 
 from raftctl.client.errors import InvalidRequest
-from raftd.scheduler.file_names import from_utf8
-from raftd.scheduler.model import MAX_KIND_CHARS, ArraySpec
-from raftd.scheduler.values import PARTS, any_of, fill, placeholders
+from raftd.scheduler.state.file_names import from_utf8
+from raftd.scheduler.state.model import MAX_KIND_CHARS, ArraySpec
+from raftd.scheduler.state.values import PARTS, any_of, fill, placeholders
 
 __all__ = [
     "MAX_KIND_CHARS",

@@ -19,8 +19,8 @@ from raftd.base import cron
 from raftd.codec.mirror import Mirror
 from raftd.pb import admin_pb2
 from raftd.pb import scheduler_pb2 as pb
-from raftd.scheduler.model import Needs
-from raftd.scheduler.resources import new_needs
+from raftd.scheduler.state.model import Needs
+from raftd.scheduler.state.resources import new_needs
 
 # The module `surroundings` adds the environment to the message in another way, so that its values are not in the log.
 _SUBMISSION = Mirror(

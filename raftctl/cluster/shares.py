@@ -13,8 +13,8 @@ from raftd.base import capacity
 from raftd.base.config import labels_in
 from raftd.base.reading import decode, read_small
 from raftd.errors import InvalidRequest
-from raftd.scheduler import resources
-from raftd.scheduler.resources import GPUS_LABEL, MEMORY_LABEL
+from raftd.scheduler.state import resources
+from raftd.scheduler.state.resources import GPUS_LABEL, MEMORY_LABEL
 
 
 class Share(Record):

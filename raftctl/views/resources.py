@@ -4,8 +4,8 @@ from collections.abc import Sequence
 
 from raftctl.base.text import count_of
 from raftctl.client.models import Needs, NodeRow, Task
-from raftd.scheduler.model import WHOLE_GPU
-from raftd.scheduler.resources import format_gpus, format_memory
+from raftd.scheduler.state.model import WHOLE_GPU
+from raftd.scheduler.state.resources import format_gpus, format_memory
 
 
 def needs(found: Needs) -> str:

@@ -25,7 +25,7 @@ from raftctl.client.models import (
 from raftctl.views import data, failures, resources, style
 from raftctl.views.reasons import Failures
 from raftd.base.cron import date_text
-from raftd.scheduler.resources import MIB, format_memory
+from raftd.scheduler.state.resources import MIB, format_memory
 
 _COLUMNS = (("ID", 8), ("STATE", 10), ("NODE", 8), ("ATTEMPT", 8), ("TOOK", 8), ("SUBMITTED", 14))
 

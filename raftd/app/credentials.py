@@ -15,7 +15,7 @@ from datetime import UTC, datetime
 from raftd.base.config import Config
 from raftd.base.filesystem import RealFileSystem
 from raftd.errors import PeerUnreachable, RaftdError, Unavailable, WrongIdentity
-from raftd.scheduler.members import Member
+from raftd.scheduler.state.members import Member
 from raftd.security.certificates import (
     is_later,
     is_usable,

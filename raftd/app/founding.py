@@ -19,7 +19,7 @@ from raftd.base.filesystem import RealFileSystem
 from raftd.codec.entries import encode_genesis
 from raftd.errors import ConfigError
 from raftd.raft.types import Entry, EntryType, HardState
-from raftd.scheduler.members import FIRST_EPOCH, Genesis, Member
+from raftd.scheduler.state.members import FIRST_EPOCH, Genesis, Member
 from raftd.security.certificates import create_key, public_key, store_id_of
 from raftd.security.join_file import JoinFile
 from raftd.storage.directory import (

@@ -35,8 +35,8 @@ from raftd.node.startup import load_core
 from raftd.output.batches import CopyStore
 from raftd.raft.ready import Transition
 from raftd.raft.types import NodeId
-from raftd.scheduler.machine import StateMachine
-from raftd.scheduler.model import BlobRef
+from raftd.scheduler.rules.machine import StateMachine
+from raftd.scheduler.state.model import BlobRef
 from raftd.services.admin_calls import AdminService
 from raftd.services.blob_calls import BlobsService
 from raftd.services.callers import MemberCallers

@@ -23,7 +23,7 @@ from raftd.node.member_views import MemberView
 from raftd.output.batches import Outbox
 from raftd.output.copier import OutputCopier
 from raftd.raft.types import LostEntries
-from raftd.scheduler.members import Member
+from raftd.scheduler.state.members import Member
 from raftd.services.server import ServerHost
 from raftd.storage.directory import BLOBS_DIRECTORY, DataDirectory, WorkerDirectory
 from raftd.storage.refusals import StorageFailed, WrongState

@@ -37,7 +37,7 @@ from raftd.errors import (
     UnknownFormat,
 )
 from raftd.monitoring.json_log import JsonFormatter
-from raftd.scheduler.resources import check_labels
+from raftd.scheduler.state.resources import check_labels
 from raftd.security.join_file import WORKER, JoinFile
 from raftd.slot.kernel import leave_out_sleep
 from raftd.storage.directory import DataDirectory, WorkerDirectory

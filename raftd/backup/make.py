@@ -23,12 +23,12 @@ from raftd.backup.archive import About
 from raftd.blobs.local import Frames, in_groups
 from raftd.codec.snapshot import encode_snapshot
 from raftd.errors import BlobNotFound
-from raftd.scheduler import queries
-from raftd.scheduler.first_state import without_ended_environments
-from raftd.scheduler.indexes import results_of
-from raftd.scheduler.model import BlobRecord
-from raftd.scheduler.state import FrozenState, State
-from raftd.scheduler.tables import as_task
+from raftd.scheduler.reads import queries
+from raftd.scheduler.rules.first_state import without_ended_environments
+from raftd.scheduler.state.indexes import results_of
+from raftd.scheduler.state.model import BlobRecord
+from raftd.scheduler.state.replicated import FrozenState, State
+from raftd.scheduler.state.tables import as_task
 
 STATE_PART_BYTES = 1024 * 1024
 """The size of the parts of the state. The format needs the size of a part before its data."""

@@ -32,12 +32,12 @@ from raftd.errors import ConfigError, StorageError, UnknownFormat, WrongIdentity
 from raftd.node.snapshotting import InitialState, committed_state
 from raftd.raft.quorum import has_quorum
 from raftd.raft.types import Configuration, Entry, EntryType
-from raftd.scheduler import queries
-from raftd.scheduler.commands import Submit, SubmitGraph
-from raftd.scheduler.indexes import blob_key, blobs_of
-from raftd.scheduler.model import BlobRecord, BlobRef
-from raftd.scheduler.state import State
-from raftd.scheduler.values import array_title
+from raftd.scheduler.reads import queries
+from raftd.scheduler.state.commands import Submit, SubmitGraph
+from raftd.scheduler.state.indexes import blob_key, blobs_of
+from raftd.scheduler.state.model import BlobRecord, BlobRef
+from raftd.scheduler.state.replicated import State
+from raftd.scheduler.state.values import array_title
 from raftd.storage.directory import BLOBS_DIRECTORY, LOCK_FILE, check_initialised, take_lock
 from raftd.storage.identity import Identity, read_identity
 from raftd.storage.refusals import EntryFailed

@@ -25,10 +25,10 @@ from raftd.blobs.ref import DEFAULT_MAX_BLOB_BYTES, check_content, check_size, r
 from raftd.codec.snapshot import decode_snapshot, encode_snapshot
 from raftd.errors import StorageError, UnknownFormat
 from raftd.raft.types import Configuration
-from raftd.scheduler.machine import StateMachine
-from raftd.scheduler.members import Genesis, Member
-from raftd.scheduler.model import BlobRef
-from raftd.scheduler.state import FrozenState, State
+from raftd.scheduler.rules.machine import StateMachine
+from raftd.scheduler.state.members import Genesis, Member
+from raftd.scheduler.state.model import BlobRef
+from raftd.scheduler.state.replicated import FrozenState, State
 from raftd.storage.directory import BLOBS_DIRECTORY, SNAPSHOT_DIRECTORY
 from raftd.storage.snapshot_files import open_snapshots
 

@@ -10,8 +10,8 @@ DEFAULT_PORT = 7411
 MAX_PORT = 65_535
 
 MAX_TEXT_CHARS = 256
-"""The limit for addresses and labels in ``raftd.scheduler.nodes``. It is checked here too, because otherwise the node
-would start and every leader would refuse it."""
+"""The limit for addresses and labels in ``raftd.scheduler.rules.nodes``. It is checked here too, because otherwise
+the node would start and every leader would refuse it."""
 
 GPU_NAME = re.compile(r"0|[1-9][0-9]{0,3}|(GPU|MIG)-[\w/-]+", re.ASCII)
 """The number or the UUID of a GPU, in ``CUDA_VISIBLE_DEVICES`` and in the label ``gpus``."""

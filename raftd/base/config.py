@@ -2,7 +2,7 @@
 
 An option overrides an environment variable, which overrides the file, which overrides the default. All values are
 checked here, once. Settings of the whole cluster (limits, retention, leases) are replicated instead, because all nodes
-must use the same values: see ``raftd.scheduler.model.Settings``.
+must use the same values: see ``raftd.scheduler.state.model.Settings``.
 """
 
 import difflib
@@ -26,7 +26,7 @@ from raftd.errors import ConfigError
 ENVIRONMENT_PREFIX = "RAFTD_"
 
 MAX_LABELS = 64
-"""The limit in ``raftd.scheduler.nodes``. It is checked here for the same reason as ``MAX_TEXT_CHARS``."""
+"""The limit in ``raftd.scheduler.rules.nodes``. It is checked here for the same reason as ``MAX_TEXT_CHARS``."""
 
 MAX_SLOTS = 1024
 

@@ -39,7 +39,7 @@ from raftd.blobs.local import GROUP_BYTES, Blob, Frames, LocalBlobs, Piece, in_g
 from raftd.blobs.ref import FRAME_BYTES, ContentMismatch, NotEnoughReplicas
 from raftd.blobs.round import Round
 from raftd.errors import BlobNotFound, DiskFull, InvalidArguments, PeerUnreachable, RaftdError, Unavailable
-from raftd.scheduler.model import BlobRecord, BlobRef
+from raftd.scheduler.state.model import BlobRecord, BlobRef
 
 log = logging.getLogger(__name__)
 

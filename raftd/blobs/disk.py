@@ -43,7 +43,7 @@ from raftd.blobs.ref import (
     frames_of,
 )
 from raftd.errors import BlobNotFound, DiskFull, RaftdError, StorageError, Unavailable
-from raftd.scheduler.model import BlobRef
+from raftd.scheduler.state.model import BlobRef
 
 DEFAULT_CACHE_BYTES = 1024**3
 CHECKED_BYTES = 1024 * 1024

@@ -27,7 +27,7 @@ from raftd.blobs.disk import BlobStat, DiskBlobs, Download, Upload
 from raftd.blobs.packs import SMALL_BYTES, Packs, Place
 from raftd.blobs.ref import check_content, check_digest, ref_of
 from raftd.errors import BlobNotFound
-from raftd.scheduler.model import BlobRecord, BlobRef
+from raftd.scheduler.state.model import BlobRecord, BlobRef
 
 GROUP_BYTES = 1024 * 1024
 GROUP_COUNT = 500

@@ -1,6 +1,6 @@
 """Digests, names and sizes of blobs: checks of untrusted values, and the errors of this package.
 
-``BlobRef`` is defined in ``raftd.scheduler.model``, because commands in the log contain references to blobs.
+``BlobRef`` is defined in ``raftd.scheduler.state.model``, because commands in the log contain references to blobs.
 """
 
 from __future__ import annotations
@@ -10,7 +10,7 @@ import re
 from collections.abc import Iterator
 
 from raftd.errors import BlobNotFound, InvalidArguments, InvalidRequest, PayloadTooLarge, Unavailable
-from raftd.scheduler.model import BlobRef
+from raftd.scheduler.state.model import BlobRef
 
 FRAME_BYTES = 256 * 1024
 """The largest size of a frame. Blobs are sent and hashed in frames."""

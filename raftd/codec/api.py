@@ -14,12 +14,14 @@ from msgspec.structs import replace
 from raftd.codec.mirror import Mirror, parse_id
 from raftd.errors import InvalidRequest
 from raftd.pb import scheduler_pb2 as pb
-from raftd.scheduler import job_progress
-from raftd.scheduler.commands import GraphEdge, GraphTask, Purge, Retry, Submit, SubmitGraph
-from raftd.scheduler.dates import Dates
-from raftd.scheduler.demand import Demand, Offer
-from raftd.scheduler.file_names import SURROUNDINGS_VARIABLE, files_for
-from raftd.scheduler.model import (
+from raftd.scheduler.reads import job_progress
+from raftd.scheduler.reads.demand import Demand, Offer
+from raftd.scheduler.reads.queries import Explanation
+from raftd.scheduler.rules.request_ids import as_chosen, compared, graph_digest, request_digest, retry_digest
+from raftd.scheduler.state.commands import GraphEdge, GraphTask, Purge, Retry, Submit, SubmitGraph
+from raftd.scheduler.state.dates import Dates
+from raftd.scheduler.state.file_names import SURROUNDINGS_VARIABLE, files_for
+from raftd.scheduler.state.model import (
     ArraySpec,
     Attempt,
     Backoff,
@@ -35,8 +37,7 @@ from raftd.scheduler.model import (
     TaskSpec,
     TaskState,
 )
-from raftd.scheduler.queries import Explanation
-from raftd.scheduler.replies import (
+from raftd.scheduler.state.replies import (
     Accepted,
     ClusterChanged,
     JobChanged,
@@ -47,9 +48,8 @@ from raftd.scheduler.replies import (
     Reply,
     TaskChanged,
 )
-from raftd.scheduler.request_ids import as_chosen, compared, graph_digest, request_digest, retry_digest
-from raftd.scheduler.resources import GPUS_LABEL, MEMORY_LABEL
-from raftd.scheduler.values import fill_all, fill_one, task_args, task_title
+from raftd.scheduler.state.resources import GPUS_LABEL, MEMORY_LABEL
+from raftd.scheduler.state.values import fill_all, fill_one, task_args, task_title
 
 TOKEN = Mirror(FencingToken, pb.FencingToken)
 BLOB = Mirror(BlobRef, pb.BlobRef)

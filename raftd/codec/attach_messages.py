@@ -1,4 +1,4 @@
-"""Conversion between the records of the Attach stream (``raftd.scheduler.attach``) and its protobuf messages.
+"""Conversion between the records of the Attach stream (``raftd.scheduler.state.attach``) and its protobuf messages.
 
 A receiver ignores fields that it does not know, but refuses an unknown value of an enum with ``UnknownFormat``.
 """
@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from raftd.codec.mirror import Mirror
 from raftd.pb import scheduler_pb2 as pb
-from raftd.scheduler.attach import Assignment, AttachDown, AttachUp, Hello
+from raftd.scheduler.state.attach import Assignment, AttachDown, AttachUp, Hello
 
 _HELLO = Mirror(Hello, pb.Hello, only_record=["name", "store_id"])
 _ASSIGNMENT = Mirror(Assignment, pb.Assignment, only_record=["payload_ref"])

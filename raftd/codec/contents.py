@@ -8,8 +8,8 @@ from collections.abc import Sequence
 
 from raftd.codec.entries import decode_batch, decode_conf_change
 from raftd.raft.types import Entry, EntryType
-from raftd.scheduler.commands import NameBlob, RemoveBlobName
-from raftd.scheduler.merging import submission_count
+from raftd.scheduler.rules.merging import submission_count
+from raftd.scheduler.state.commands import NameBlob, RemoveBlobName
 
 NO_OP = "no-op"
 NAMED = 3

@@ -1,8 +1,8 @@
 """Encoding and decoding of log entries: commands, the genesis entry and membership changes.
 
-The encoding follows from the fields of the records (``raftd.scheduler.model.Record``); docs/internals/formats.md has
-the rules for changes. If a node does not know the format of an entry, it must stop: if it skipped the entry, its state
-would differ from that of the other nodes for ever.
+The encoding follows from the fields of the records (``raftd.scheduler.state.model.Record``);
+docs/internals/formats.md has the rules for changes. If a node does not know the format of an entry, it must stop: if it
+skipped the entry, its state would differ from that of the other nodes for ever.
 """
 
 from __future__ import annotations
@@ -17,14 +17,14 @@ from raftd.base.formats import BASE_FORMAT, FORMAT, check_format, release_name
 from raftd.codec.released import check_known
 from raftd.errors import UnknownFormat
 from raftd.raft.membership import ChangeKind, ConfChange, MemberChange
-from raftd.scheduler.commands import (
+from raftd.scheduler.state.commands import (
     Batch,
     Header,
     MembershipChange,
     RegisterNode,
 )
-from raftd.scheduler.members import Genesis
-from raftd.scheduler.model import Record, encode
+from raftd.scheduler.state.members import Genesis
+from raftd.scheduler.state.model import Record, encode
 
 T = TypeVar("T")
 

@@ -19,8 +19,8 @@ from msgspec import Struct
 from msgspec.structs import fields
 
 from raftd.base.formats import FORMAT
-from raftd.scheduler.commands import SetSettings
-from raftd.scheduler.model import Settings
+from raftd.scheduler.state.commands import SetSettings
+from raftd.scheduler.state.model import Settings
 
 _NAMES = Settings.__struct_fields__
 

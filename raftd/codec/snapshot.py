@@ -18,7 +18,7 @@ from msgspec.structs import replace
 from raftd import __version__
 from raftd.base.formats import check_format
 from raftd.errors import StorageError
-from raftd.scheduler.model import (
+from raftd.scheduler.state.model import (
     BlobName,
     BlobRecord,
     Job,
@@ -31,8 +31,8 @@ from raftd.scheduler.model import (
     encode,
     encoded_bytes,
 )
-from raftd.scheduler.state import FrozenState, Head, State
-from raftd.scheduler.tables import PackedTask, SharingTask, pack, pack_request, read_request
+from raftd.scheduler.state.replicated import FrozenState, Head, State
+from raftd.scheduler.state.tables import PackedTask, SharingTask, pack, pack_request, read_request
 
 _LENGTH_BYTES = 4
 _MAX_SLICE_BYTES = 1 << 30

@@ -39,7 +39,7 @@ from raftd.executor.executor_config import (
     NextIncarnation,
 )
 from raftd.executor.slot_core import SlotCore
-from raftd.scheduler.attach import (
+from raftd.scheduler.state.attach import (
     Assignment,
     AttachDown,
     AttachUp,
@@ -50,7 +50,7 @@ from raftd.scheduler.attach import (
     Waiting,
     Welcome,
 )
-from raftd.scheduler.model import FencingToken, StopReason
+from raftd.scheduler.state.model import FencingToken, StopReason
 from raftd.security.attempt_tokens import SECRET_BYTES
 
 log = logging.getLogger(__name__)
@@ -70,7 +70,7 @@ _REMEMBERED_COUNT = 64
 _COLLECT_S = 0.05
 """If the report of an ended attempt can wait, collect reports for up to this long and send them together.
 
-It is half the time after which a slot asks for new reservations (``raftd.scheduler.reservations.MAX_WAIT_US``)."""
+It is half the time after which a slot asks for new reservations (``reservations.MAX_WAIT_US``)."""
 
 
 class AttachLoop:

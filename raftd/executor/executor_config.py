@@ -13,8 +13,8 @@ from typing import Protocol, TypeAlias
 
 from raftd.base.capacity import NVIDIA
 from raftd.base.config import Config
-from raftd.scheduler.attach import AttachDown, AttachUp
-from raftd.scheduler.model import BlobRef
+from raftd.scheduler.state.attach import AttachDown, AttachUp
+from raftd.scheduler.state.model import BlobRef
 from raftd.slot.usage import Limits
 
 

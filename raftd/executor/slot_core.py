@@ -55,8 +55,8 @@ from raftd.executor.slot_states import (
     Slot,
     SlotProcess,
 )
-from raftd.scheduler.attach import MAX_WAITING, Assignment, AttemptEnded
-from raftd.scheduler.model import KILLED_AFTER_GRACE, AttemptOutcome, BlobRef, FencingToken, StopReason
+from raftd.scheduler.state.attach import MAX_WAITING, Assignment, AttemptEnded
+from raftd.scheduler.state.model import KILLED_AFTER_GRACE, AttemptOutcome, BlobRef, FencingToken, StopReason
 
 IDLE_MS = 10_000
 """How long to keep the process of an added slot after its last attempt, because the next one often comes soon."""

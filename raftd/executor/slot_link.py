@@ -24,7 +24,7 @@ from raftd.errors import RaftdError, Unavailable
 from raftd.executor.executor_config import BlobStore
 from raftd.executor.supervisor_client import SlotPipes
 from raftd.output.streams import STDERR, STDOUT, AttemptOutput
-from raftd.scheduler.model import BlobRef
+from raftd.scheduler.state.model import BlobRef
 from raftd.slot import kernel
 from raftd.slot.frames import BlobAnswer, Decoder, Frame, OutputPipes, QueueWriter, encode
 

@@ -25,9 +25,9 @@ from raftd.executor.stalls import StallWatch
 from raftd.executor.supervisor import Cause
 from raftd.executor.supervisor_client import SlotPipes
 from raftd.output.streams import STDERR, STDOUT, AttemptOutput, OutputStore, last_line, last_lines
-from raftd.scheduler.attach import AttemptEnded
-from raftd.scheduler.file_names import SURROUNDINGS
-from raftd.scheduler.model import AttemptOutcome
+from raftd.scheduler.state.attach import AttemptEnded
+from raftd.scheduler.state.file_names import SURROUNDINGS
+from raftd.scheduler.state.model import AttemptOutcome
 from raftd.slot.frames import (
     Continue,
     EndReport,

@@ -10,8 +10,8 @@ from typing import Literal, Protocol
 
 from msgspec import Struct, field
 
-from raftd.scheduler.attach import Assignment, AttemptEnded
-from raftd.scheduler.model import AttemptOutcome, BlobRef, FencingToken, StopReason, Usage
+from raftd.scheduler.state.attach import Assignment, AttemptEnded
+from raftd.scheduler.state.model import AttemptOutcome, BlobRef, FencingToken, StopReason, Usage
 
 STOPPED_AS = {
     StopReason.CANCELLED: AttemptOutcome.CANCELLED,

@@ -13,8 +13,8 @@ from raftd.blobs.local import in_groups, is_small
 from raftd.errors import DeadlinePassed, InvalidChange, RaftdError
 from raftd.node.blob_directory import ASK_TIMEOUT_S, select
 from raftd.node.member import Member
-from raftd.scheduler.commands import RecordBlob
-from raftd.scheduler.model import BlobRecord
+from raftd.scheduler.state.commands import RecordBlob
+from raftd.scheduler.state.model import BlobRecord
 
 log = logging.getLogger(__name__)
 

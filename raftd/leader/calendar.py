@@ -1,4 +1,4 @@
-"""Which schedules are due by the leader's wall clock. ``raftd.scheduler.schedules`` checks and applies the commands."""
+"""Which schedules are due by the leader's wall clock. ``raftd.scheduler.rules.schedules`` applies the commands."""
 
 from __future__ import annotations
 
@@ -9,10 +9,10 @@ from itertools import islice, takewhile
 
 from raftd.base.cron import dates_after
 from raftd.errors import InvalidRequest
-from raftd.scheduler.commands import Cancel, Fire
-from raftd.scheduler.model import Schedule, Task
-from raftd.scheduler.schedules import MAX_MERGED, WRONG_CLOCK_MS, has_open_run
-from raftd.scheduler.state import State
+from raftd.scheduler.rules.schedules import MAX_MERGED, WRONG_CLOCK_MS, has_open_run
+from raftd.scheduler.state.commands import Cancel, Fire
+from raftd.scheduler.state.model import Schedule, Task
+from raftd.scheduler.state.replicated import State
 
 _FIRE_COST = 20
 """Reading an expression and creating a run take about as long as counting this many missed times."""

@@ -16,10 +16,7 @@ from raftd.leader import calendar
 from raftd.leader.leases import ClientLeases, NodeLeases
 from raftd.leader.sessions import Sessions
 from raftd.node.member import Member
-from raftd.scheduler.commands import Command, NodeLost, Occupy, OccupyNew
-from raftd.scheduler.indexes import order_of
-from raftd.scheduler.model import TaskState
-from raftd.scheduler.planner import (
+from raftd.scheduler.planning.planner import (
     InFlight,
     Observations,
     PlanningView,
@@ -27,10 +24,13 @@ from raftd.scheduler.planner import (
     place_new_tasks,
     plan,
 )
-from raftd.scheduler.replies import Effect
-from raftd.scheduler.reservations import ReservableSlots, withdrawals
-from raftd.scheduler.state import reserved_on
-from raftd.scheduler.turns import LastPlan
+from raftd.scheduler.planning.reservations import ReservableSlots, withdrawals
+from raftd.scheduler.planning.turns import LastPlan
+from raftd.scheduler.state.commands import Command, NodeLost, Occupy, OccupyNew
+from raftd.scheduler.state.indexes import order_of
+from raftd.scheduler.state.model import TaskState
+from raftd.scheduler.state.replicated import reserved_on
+from raftd.scheduler.state.replies import Effect
 
 log = logging.getLogger(__name__)
 

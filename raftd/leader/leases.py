@@ -6,11 +6,11 @@ import logging
 from collections.abc import Iterable, Sequence
 
 from raftd.node.member import Member
-from raftd.scheduler.attach import AttemptLease, LeaseBook, LeasePolicy
-from raftd.scheduler.commands import NodeLost
-from raftd.scheduler.model import Attempt, FencingToken, Health, Node
-from raftd.scheduler.replies import Effect, NodeChange, NodeChanged
-from raftd.scheduler.state import State
+from raftd.scheduler.state.attach import AttemptLease, LeaseBook, LeasePolicy
+from raftd.scheduler.state.commands import NodeLost
+from raftd.scheduler.state.model import Attempt, FencingToken, Health, Node
+from raftd.scheduler.state.replicated import State
+from raftd.scheduler.state.replies import Effect, NodeChange, NodeChanged
 
 log = logging.getLogger(__name__)
 

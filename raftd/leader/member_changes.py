@@ -16,7 +16,7 @@ from raftd.leader.blob_upkeep import Upkeep
 from raftd.node.member import Member
 from raftd.node.member_views import MemberView
 from raftd.raft.types import NO_NODE, NodeId, Role
-from raftd.scheduler.commands import MembershipChange, MembershipChangeKind
+from raftd.scheduler.state.commands import MembershipChange, MembershipChangeKind
 from raftd.transport.channels import RemoteNode
 
 log = logging.getLogger(__name__)

@@ -10,10 +10,12 @@ from msgspec.structs import replace
 
 from raftd.base.config import check_name, split_reachable_address
 from raftd.errors import ConfigError, InvalidArguments, InvalidRequest, RaftdError, Unavailable
-from raftd.scheduler.attach import Assignment, AttachDown, AttemptEnded, AttemptProgress, Hello
-from raftd.scheduler.attempts import outputs_error, result_error
-from raftd.scheduler.commands import RegisterNode, Vacate
-from raftd.scheduler.model import (
+from raftd.scheduler.reads.queries import assignment
+from raftd.scheduler.rules.attempts import outputs_error, result_error
+from raftd.scheduler.rules.nodes import MAX_KINDS, MAX_NAME_CHARS, refuse_values
+from raftd.scheduler.state.attach import Assignment, AttachDown, AttemptEnded, AttemptProgress, Hello
+from raftd.scheduler.state.commands import RegisterNode, Vacate
+from raftd.scheduler.state.model import (
     MAX_LABELS,
     MAX_REASON_CHARS,
     MAX_SLOTS,
@@ -25,9 +27,7 @@ from raftd.scheduler.model import (
     Task,
     encoded_bytes,
 )
-from raftd.scheduler.nodes import MAX_KINDS, MAX_NAME_CHARS, refuse_values
-from raftd.scheduler.queries import assignment
-from raftd.scheduler.state import State
+from raftd.scheduler.state.replicated import State
 from raftd.security.attempt_tokens import SECRET_BYTES, token_of
 from raftd.tasks.files import check_name as check_file_name
 

@@ -49,7 +49,9 @@ from raftd.leader.session import (
     vacate,
 )
 from raftd.node.member import Member
-from raftd.scheduler.attach import (
+from raftd.scheduler.reads.queries import assignments
+from raftd.scheduler.rules.nodes import still_leaving
+from raftd.scheduler.state.attach import (
     Assignment,
     AttachDown,
     AttachUp,
@@ -61,13 +63,11 @@ from raftd.scheduler.attach import (
     Waiting,
     Welcome,
 )
-from raftd.scheduler.commands import Command, ForgetNode, NodeLost, SetWaiting
-from raftd.scheduler.file_names import STDIN
-from raftd.scheduler.model import MAX_DURATION_MS, FencingToken, Health, Task
-from raftd.scheduler.model import Node as Executor
-from raftd.scheduler.nodes import still_leaving
-from raftd.scheduler.queries import assignments
-from raftd.scheduler.replies import (
+from raftd.scheduler.state.commands import Command, ForgetNode, NodeLost, SetWaiting
+from raftd.scheduler.state.file_names import STDIN
+from raftd.scheduler.state.model import MAX_DURATION_MS, FencingToken, Health, Task
+from raftd.scheduler.state.model import Node as Executor
+from raftd.scheduler.state.replies import (
     Assigned,
     Effect,
     MembersChanged,
@@ -76,8 +76,8 @@ from raftd.scheduler.replies import (
     Refused,
     StopRequested,
 )
-from raftd.scheduler.resources import MIB
-from raftd.scheduler.room import offered
+from raftd.scheduler.state.resources import MIB
+from raftd.scheduler.state.room import offered
 from raftd.security.attempt_tokens import new_seal
 
 log = logging.getLogger(__name__)

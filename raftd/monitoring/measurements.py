@@ -10,8 +10,8 @@ from raftd.base.histogram import LATENCIES_S, Histogram
 from raftd.node.member import Member
 from raftd.raft.messages import AppendEntries, AppendEntriesReply, Message
 from raftd.raft.types import NodeId
-from raftd.scheduler.model import Task, TaskState
-from raftd.scheduler.replies import Effect, TaskChange, TaskChanged
+from raftd.scheduler.state.model import Task, TaskState
+from raftd.scheduler.state.replies import Effect, TaskChange, TaskChanged
 
 START_DELAYS_S = (0.01, 0.03, 0.1, 0.3, 1, 3, 10, 30, 60, 300, 900, 3600, 14_400, 86_400)
 """Limits for the time that tasks wait for their start: 10 ms to a day."""

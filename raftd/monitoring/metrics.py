@@ -23,9 +23,9 @@ from raftd.monitoring.metrics_port import counter, gauge, gauges, histograms
 from raftd.monitoring.raft_events import RaftEventKind, RaftEvents
 from raftd.node.member import Member
 from raftd.raft.types import Role
-from raftd.scheduler import queries
-from raftd.scheduler.model import TaskState
-from raftd.scheduler.state import State
+from raftd.scheduler.reads import queries
+from raftd.scheduler.state.model import TaskState
+from raftd.scheduler.state.replicated import State
 from raftd.security.certificates import validity_of
 from raftd.storage.thread import StorageThread
 

@@ -20,9 +20,9 @@ from raftd.node.protocols import Received
 from raftd.raft.membership import LEAVE_JOINT, ConfChange, next_configuration
 from raftd.raft.raw_node import RawNode
 from raftd.raft.types import Configuration, Entry, EntryType, entry_bytes
-from raftd.scheduler.machine import StateMachine
-from raftd.scheduler.replies import Effect, Reply
-from raftd.scheduler.state import State
+from raftd.scheduler.rules.machine import StateMachine
+from raftd.scheduler.state.replicated import State
+from raftd.scheduler.state.replies import Effect, Reply
 from raftd.storage.refusals import EntryFailed
 
 EffectsListener = Callable[[int, Sequence[Effect]], None]

@@ -21,9 +21,9 @@ from raftd.blobs.local import Copy, in_groups
 from raftd.errors import RaftdError
 from raftd.node.blob_directory import ASK_TIMEOUT_S, select
 from raftd.node.member import Member
-from raftd.scheduler.blob_records import is_needed_on, is_unused
-from raftd.scheduler.commands import ForgetBlobs
-from raftd.scheduler.model import BlobRecord
+from raftd.scheduler.rules.blob_records import is_needed_on, is_unused
+from raftd.scheduler.state.commands import ForgetBlobs
+from raftd.scheduler.state.model import BlobRecord
 
 log = logging.getLogger(__name__)
 

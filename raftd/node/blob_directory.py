@@ -9,10 +9,10 @@ from typing import TypeVar
 from raftd.errors import BlobNotFound, PeerUnreachable, RaftdError
 from raftd.node.member_views import Members
 from raftd.node.node import Node
-from raftd.scheduler.blob_records import find_blob
-from raftd.scheduler.machine import StateMachine
-from raftd.scheduler.model import BlobRecord, BlobRef, Health
-from raftd.scheduler.state import State
+from raftd.scheduler.rules.blob_records import find_blob
+from raftd.scheduler.rules.machine import StateMachine
+from raftd.scheduler.state.model import BlobRecord, BlobRef, Health
+from raftd.scheduler.state.replicated import State
 from raftd.transport.discovery import Discovery
 from raftd.transport.peer_blobs import GrpcPeerBlobs
 

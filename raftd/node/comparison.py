@@ -23,8 +23,8 @@ from raftd.errors import RaftdError
 from raftd.node.member import Member
 from raftd.raft.quorum import has_quorum
 from raftd.raft.types import Configuration, NodeId
-from raftd.scheduler.commands import CompareStates
-from raftd.scheduler.replies import ComparisonDue, Effect
+from raftd.scheduler.state.commands import CompareStates
+from raftd.scheduler.state.replies import ComparisonDue, Effect
 from raftd.storage.refusals import WrongState
 
 log = logging.getLogger(__name__)

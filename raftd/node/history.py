@@ -18,9 +18,16 @@ from itertools import islice
 from typing import Protocol, TypeAlias
 
 from raftd.node.applier import Applier
-from raftd.scheduler.model import Task
-from raftd.scheduler.replies import ClusterChanged, Effect, JobChanged, NodeChanged, TaskChange, TaskChanged
-from raftd.scheduler.sizes import records_bytes
+from raftd.scheduler.state.model import Task
+from raftd.scheduler.state.replies import (
+    ClusterChanged,
+    Effect,
+    JobChanged,
+    NodeChanged,
+    TaskChange,
+    TaskChanged,
+)
+from raftd.scheduler.state.sizes import records_bytes
 
 DEFAULT_CHANGES_KEPT = 20_000
 KEPT_BYTES = 32 * 1024 * 1024

@@ -30,8 +30,8 @@ from raftd.raft import types as raft
 from raftd.raft.messages import InstallSnapshot, Message
 from raftd.raft.raw_node import RawNode
 from raftd.raft.ready import Ready, Status
-from raftd.scheduler.commands import Command
-from raftd.scheduler.replies import Reply
+from raftd.scheduler.state.commands import Command
+from raftd.scheduler.state.replies import Reply
 from raftd.storage.thread import LogStore
 
 log = logging.getLogger(__name__)

@@ -12,7 +12,7 @@ from raftd.node.clock import Clock, ClusterClock
 from raftd.node.member_views import Members
 from raftd.node.node import Node
 from raftd.node.protocols import MemberCalls
-from raftd.scheduler.state import State
+from raftd.scheduler.state.replicated import State
 from raftd.transport.channels import LocalNode
 
 

@@ -6,9 +6,9 @@ from collections.abc import Callable
 from dataclasses import dataclass
 
 from raftd.raft.types import NodeId
-from raftd.scheduler.machine import StateMachine
-from raftd.scheduler.members import Standing
-from raftd.scheduler.state import State
+from raftd.scheduler.rules.machine import StateMachine
+from raftd.scheduler.state.members import Standing
+from raftd.scheduler.state.replicated import State
 from raftd.transport.channels import RemoteNode
 
 

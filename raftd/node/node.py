@@ -13,8 +13,8 @@ from raftd.errors import DeadlinePassed, DiskFull, InvalidChange, OutcomeUnknown
 from raftd.node.loop import Loop
 from raftd.node.proposals import Proposal, ProposedChange, Waiter
 from raftd.raft import types as raft
-from raftd.scheduler.commands import Command, MembershipChange, Retry, Submit, SubmitGraph
-from raftd.scheduler.replies import Reply
+from raftd.scheduler.state.commands import Command, MembershipChange, Retry, Submit, SubmitGraph
+from raftd.scheduler.state.replies import Reply
 
 LAST_ENTRIES_BYTES = 4 * 1024 * 1024
 """The limit of ``Node.last_entries``, so that a request for the log cannot block a node."""

@@ -10,7 +10,7 @@ from raftd.errors import OldCopy, RaftdError, StoreRemoved, StoreTwice
 from raftd.node.member import Member
 from raftd.node.member_views import MemberView
 from raftd.raft.types import NodeId
-from raftd.scheduler.replies import Effect, MembersChanged, NodeChanged
+from raftd.scheduler.state.replies import Effect, MembersChanged, NodeChanged
 from raftd.storage.directory import DataDirectory
 from raftd.transport.channels import RemoteNode
 

@@ -35,7 +35,10 @@ from raftd.raft.membership import InvalidConfChange
 from raftd.raft.raw_node import RawNode
 from raftd.raft.ready import ReadState
 from raftd.raft.types import ReadContext
-from raftd.scheduler.commands import (
+from raftd.scheduler.rules.machine import StateMachine
+from raftd.scheduler.rules.member_rules import check_change
+from raftd.scheduler.rules.merging import submission_count
+from raftd.scheduler.state.commands import (
     Batch,
     Command,
     Expire,
@@ -52,10 +55,7 @@ from raftd.scheduler.commands import (
     UseFormat,
     Vacate,
 )
-from raftd.scheduler.machine import StateMachine
-from raftd.scheduler.member_rules import check_change
-from raftd.scheduler.merging import submission_count
-from raftd.scheduler.replies import Reply
+from raftd.scheduler.state.replies import Reply
 
 MAX_BATCH_BYTES = 768 * 1024
 """The maximum size of a batch, so that an entry fits into one message of 1 MiB. A single larger proposal is allowed."""

@@ -10,8 +10,8 @@ from raftd.codec.digest import StateDigest
 from raftd.errors import RaftdError
 from raftd.raft import types as raft
 from raftd.raft.messages import InstallSnapshot, Message
-from raftd.scheduler.commands import Command
-from raftd.scheduler.state import State
+from raftd.scheduler.state.commands import Command
+from raftd.scheduler.state.replicated import State
 from raftd.storage.snapshot_files import SnapshotWriter
 from raftd.transport.channels import RemoteNode
 

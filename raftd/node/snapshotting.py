@@ -25,8 +25,8 @@ from raftd.node.member_views import MemberView, members_of
 from raftd.node.protocols import Received
 from raftd.raft.messages import InstallSnapshot
 from raftd.raft.types import Configuration, Entry, EntryType, NodeId, Snapshot
-from raftd.scheduler.machine import StateMachine
-from raftd.scheduler.state import State
+from raftd.scheduler.rules.machine import StateMachine
+from raftd.scheduler.state.replicated import State
 from raftd.storage.directory import DataDirectory
 from raftd.storage.refusals import DamagedLog
 from raftd.storage.snapshot_files import SnapshotReader, SnapshotWriter

@@ -38,7 +38,7 @@ from types import MappingProxyType
 from typing import NamedTuple
 
 from raftd.errors import LogsGone
-from raftd.scheduler.file_names import STDOUT_RESULT_BYTES
+from raftd.scheduler.state.file_names import STDOUT_RESULT_BYTES
 
 log = logging.getLogger(__name__)
 

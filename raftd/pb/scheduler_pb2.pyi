@@ -577,7 +577,7 @@ class Submission(_message.Message):
     @_builtins.property
     def inputs(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """Files of earlier tasks that the task gets, such as t17:model.bin or j3:*.csv. The task starts when these tasks have
-        succeeded. raftd/scheduler/returned_files.py explains the form.
+        succeeded. raftd/scheduler/rules/returned_files.py explains the form.
         """
 
     @_builtins.property
@@ -3343,7 +3343,7 @@ class AttachUp(_message.Message):
 
     The executor sends a Hello, and the leader a Welcome. Then the executor sends heartbeats and the ends of attempts, and
     the leader renews its lease and says what to start and to stop. If the leader ends the stream, the status says why.
-    raftd/scheduler/attach.py has the same messages as Python records.
+    raftd/scheduler/state/attach.py has the same messages as Python records.
 
     From the executor to the leader. Any part may be absent.
     """

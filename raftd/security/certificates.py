@@ -118,7 +118,7 @@ def valid_keys(trusted: Sequence[str], own: Signer, *received: Signer) -> Signer
 
 
 def is_later(trusted: bytes, other: bytes) -> bool:
-    """Return whether these signing certificates are of a later step than the others (``raftd.scheduler.keys``)."""
+    """Return whether these signing certificates are of a later step than others (``raftd.scheduler.rules.keys``)."""
     first, second = ([_begin(one) for one in pem_parts(text)] for text in (trusted, other))
     return (max(first), first[0], min(first)) > (max(second), second[0], min(second))
 

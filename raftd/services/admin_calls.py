@@ -17,7 +17,8 @@ from raftd.errors import DeadlinePassed, InvalidRequest, NodeNotFound, RaftdErro
 from raftd.pb import admin_pb2 as pb
 from raftd.pb.admin_pb2_grpc import AdminServicer
 from raftd.raft.ready import Status
-from raftd.scheduler.commands import (
+from raftd.scheduler.rules.settings import LIMITS
+from raftd.scheduler.state.commands import (
     DeclareDead,
     ForgetNode,
     RecordBackup,
@@ -25,9 +26,8 @@ from raftd.scheduler.commands import (
     SetLabels,
     SetSettings,
 )
-from raftd.scheduler.model import MAX_DURATION_MS, Eligibility, Settings
-from raftd.scheduler.replies import NodeSet
-from raftd.scheduler.settings import LIMITS
+from raftd.scheduler.state.model import MAX_DURATION_MS, Eligibility, Settings
+from raftd.scheduler.state.replies import NodeSet
 from raftd.services.grpc_status import Context, own_call, remaining_s, served
 from raftd.services.invitation_calls import InvitationCalls
 from raftd.services.key_calls import KeyCalls

@@ -8,7 +8,7 @@ from raftd.codec.attach_messages import DOWN, decode_up
 from raftd.errors import InvalidRequest, PeerUnreachable
 from raftd.leader.session import MAX_PER_MESSAGE
 from raftd.pb import scheduler_pb2 as pb
-from raftd.scheduler.attach import AttachDown, AttachUp
+from raftd.scheduler.state.attach import AttachDown, AttachUp
 from raftd.services.grpc_status import Context
 from raftd.services.proved_caller import proved_caller
 from raftd.services.rights import Role

@@ -7,7 +7,7 @@ from google.protobuf.message import Message
 from raftd.codec.mirror import parse_id
 from raftd.errors import LogsGone, NotRunning, PeerUnreachable, TaskNotFound
 from raftd.pb import scheduler_pb2 as pb
-from raftd.scheduler.model import TaskState
+from raftd.scheduler.state.model import TaskState
 from raftd.services import owners
 from raftd.services.forwarding import was_forwarded
 from raftd.services.grpc_status import Context, remaining_s, served

@@ -9,10 +9,10 @@ import asyncio
 from collections.abc import AsyncIterator
 
 from raftd.pb import scheduler_pb2 as pb
-from raftd.scheduler.dates import Dates
-from raftd.scheduler.model import Attempt, Task
-from raftd.scheduler.state import State
-from raftd.scheduler.tables import as_task
+from raftd.scheduler.state.dates import Dates
+from raftd.scheduler.state.model import Attempt, Task
+from raftd.scheduler.state.replicated import State
+from raftd.scheduler.state.tables import as_task
 
 ATTEMPTS_PER_MESSAGE = 5_000
 

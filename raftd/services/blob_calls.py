@@ -27,12 +27,12 @@ from raftd.errors import (
 )
 from raftd.pb import blobs_pb2 as pb
 from raftd.pb.blobs_pb2_grpc import BlobsServicer
-from raftd.scheduler import queries
-from raftd.scheduler.blob_records import is_not_in_backup
-from raftd.scheduler.commands import Command, ForgetBlobs, NameBlob, RecordBlob, RemoveBlobName
-from raftd.scheduler.indexes import blob_key
-from raftd.scheduler.model import BlobRef
-from raftd.scheduler.replies import Affected, Named, Recorded, Refused, Reply
+from raftd.scheduler.reads import queries
+from raftd.scheduler.rules.blob_records import is_not_in_backup
+from raftd.scheduler.state.commands import Command, ForgetBlobs, NameBlob, RecordBlob, RemoveBlobName
+from raftd.scheduler.state.indexes import blob_key
+from raftd.scheduler.state.model import BlobRef
+from raftd.scheduler.state.replies import Affected, Named, Recorded, Refused, Reply
 from raftd.services.forwarding import was_forwarded
 from raftd.services.grpc_status import DEFAULT_DEADLINE_S, Context, own_call, remaining_s, served
 from raftd.services.proved_caller import proved_caller

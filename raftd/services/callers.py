@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 from raftd.errors import NoLeader, StoreRemoved, Unauthenticated, from_code
-from raftd.scheduler.model import FencingToken, Invitation, Task
-from raftd.scheduler.nodes import invitation_ended, still_leaving
+from raftd.scheduler.rules.nodes import invitation_ended, still_leaving
+from raftd.scheduler.state.model import FencingToken, Invitation, Task
 from raftd.security import attempt_tokens
 from raftd.security.join_file import WORKER
 from raftd.services.gate import Callers, attempt_ended

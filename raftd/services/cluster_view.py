@@ -11,14 +11,14 @@ from raftd.node.member_views import MemberView
 from raftd.pb import scheduler_pb2 as pb
 from raftd.raft.ready import Status
 from raftd.raft.types import Role
-from raftd.scheduler import queries
-from raftd.scheduler.job_progress import title, unfinished
-from raftd.scheduler.model import WHOLE_GPU, Task
-from raftd.scheduler.model import Node as Executor
-from raftd.scheduler.queries import explain
-from raftd.scheduler.room import offered, room_of
-from raftd.scheduler.state import State
-from raftd.scheduler.values import task_title
+from raftd.scheduler.reads import queries
+from raftd.scheduler.reads.job_progress import title, unfinished
+from raftd.scheduler.reads.queries import explain
+from raftd.scheduler.state.model import WHOLE_GPU, Task
+from raftd.scheduler.state.model import Node as Executor
+from raftd.scheduler.state.replicated import State
+from raftd.scheduler.state.room import offered, room_of
+from raftd.scheduler.state.values import task_title
 from raftd.services.owners import is_hidden, shown, shown_spec
 from raftd.services.serving_member import MemberService
 

@@ -20,7 +20,7 @@ import grpc
 from google.protobuf.message import Message
 
 from raftd import __version__, errors
-from raftd.scheduler.replies import Refused
+from raftd.scheduler.state.replies import Refused
 from raftd.storage.refusals import StorageFull
 from raftd.transport.caller import ERROR_KEY, LEADER_KEY, TRY_KEY, CallFailed, call_failed
 from raftd.transport.channels import VERSION_KEY, Metadata, RemoteNode

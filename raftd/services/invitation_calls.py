@@ -7,9 +7,9 @@ import hashlib
 from raftd.base.config import check_name
 from raftd.errors import InvalidRequest, NameTaken, Refused, StoreRemoved, Unauthenticated
 from raftd.pb import admin_pb2 as pb
-from raftd.scheduler.commands import Invite, Uninvite
-from raftd.scheduler.invitations import current_invitations
-from raftd.scheduler.replies import Uninvited
+from raftd.scheduler.rules.invitations import current_invitations
+from raftd.scheduler.state.commands import Invite, Uninvite
+from raftd.scheduler.state.replies import Uninvited
 from raftd.security.certificates import store_id_of
 from raftd.security.join_file import INVITED_ROLES
 from raftd.services.grpc_status import Context, served

@@ -1,4 +1,4 @@
-"""Replaces the signing key and the cluster's token while the cluster runs. ``raftd.scheduler.keys`` has the steps.
+"""Replaces the signing key and the cluster's token while the cluster runs (``raftd.scheduler.rules.keys``).
 
 Each call of ``RenewKey`` asks the nodes, and takes at most one step. The log has all that the next call needs, so
 another leader or another command can continue at any time.
@@ -14,9 +14,9 @@ from collections.abc import Sequence
 
 from raftd.errors import ConfigError, RaftdError, Rejected
 from raftd.pb import admin_pb2 as pb
-from raftd.scheduler.commands import ChangeKeys
-from raftd.scheduler.keys import next_step
-from raftd.scheduler.model import Health, Keys
+from raftd.scheduler.rules.keys import next_step
+from raftd.scheduler.state.commands import ChangeKeys
+from raftd.scheduler.state.model import Health, Keys
 from raftd.security.certificates import Signer, create_signer
 from raftd.services.grpc_status import Context, served
 from raftd.services.proved_caller import proved_caller

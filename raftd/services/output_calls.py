@@ -31,7 +31,7 @@ from raftd.output.batches import attempts_in, part_of
 from raftd.output.streams import AttemptLogs
 from raftd.pb import scheduler_pb2 as pb
 from raftd.raft.types import NodeId
-from raftd.scheduler.model import Attempt, Health
+from raftd.scheduler.state.model import Attempt, Health
 from raftd.services import owners, rights
 from raftd.services.grpc_status import Context, remaining_s
 from raftd.services.own_attempts import answer

@@ -13,11 +13,11 @@ from typing import Any
 from raftd.codec.mirror import parse_id
 from raftd.errors import from_code
 from raftd.pb import scheduler_pb2 as pb
-from raftd.scheduler.job_progress import spec_of
-from raftd.scheduler.model import SUBMITTING_ROLES, Attempt, Task, TaskSpec
-from raftd.scheduler.replies import Refused, no_job, no_task
-from raftd.scheduler.request_ids import OWNER_END
-from raftd.scheduler.state import State
+from raftd.scheduler.reads.job_progress import spec_of
+from raftd.scheduler.rules.request_ids import OWNER_END
+from raftd.scheduler.state.model import SUBMITTING_ROLES, Attempt, Task, TaskSpec
+from raftd.scheduler.state.replicated import State
+from raftd.scheduler.state.replies import Refused, no_job, no_task
 from raftd.services.grpc_status import Context
 from raftd.services.proved_caller import proved_caller
 from raftd.services.rights import Role

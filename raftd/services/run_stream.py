@@ -18,8 +18,8 @@ from raftd.codec.mirror import parse_id
 from raftd.errors import InvalidRequest, RaftdError, TaskNotFound, Unavailable
 from raftd.node.history import AwaitedTasks
 from raftd.pb import scheduler_pb2 as pb
-from raftd.scheduler.model import Task
-from raftd.scheduler.request_ids import as_chosen
+from raftd.scheduler.rules.request_ids import as_chosen
+from raftd.scheduler.state.model import Task
 from raftd.services import owners
 from raftd.services.grpc_status import (
     Context,

@@ -19,8 +19,8 @@ from raftd.node.history import AwaitedTasks, History
 from raftd.node.member import Member
 from raftd.node.snapshotting import Snapshots
 from raftd.output.batches import CopyStore
-from raftd.scheduler.commands import Command
-from raftd.scheduler.replies import Refused, Reply
+from raftd.scheduler.state.commands import Command
+from raftd.scheduler.state.replies import Refused, Reply
 from raftd.services.forwarding import Forwarder
 from raftd.services.grpc_status import Context, remaining_s
 from raftd.services.serving import ServingNode

@@ -15,7 +15,7 @@ from raftd.base.config import Config
 from raftd.base.filesystem import RealFileSystem
 from raftd.errors import ConfigError, RaftdError
 from raftd.node.member import Member
-from raftd.scheduler.model import Keys
+from raftd.scheduler.state.model import Keys
 from raftd.security import join_file
 from raftd.security.certificates import (
     Signer,

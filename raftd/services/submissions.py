@@ -28,16 +28,23 @@ from raftd.codec.api import (
 from raftd.errors import DiskFull, InvalidRequest, Overloaded, QueueFull, RaftdError, UnknownKind
 from raftd.node.proposals import MAX_CLIENT_COMMANDS
 from raftd.pb import scheduler_pb2 as pb
-from raftd.scheduler import commands
-from raftd.scheduler.limits import filled_bytes, refuse_array, refuse_spec
-from raftd.scheduler.merging import merge, split_replies, submission_count
-from raftd.scheduler.model import INLINE_PAYLOAD_BYTES, MAX_TIME_MS, ArraySpec, BlobRef, Schedule, TaskSpec
-from raftd.scheduler.replies import Refused, Reply
-from raftd.scheduler.request_ids import created_ms
-from raftd.scheduler.returned_files import MAX_SEARCHED_CHARS, sources_of
-from raftd.scheduler.state import State
-from raftd.scheduler.submission import accepts_all, refuse_new
-from raftd.scheduler.values import fill, has_placeholder
+from raftd.scheduler.rules.limits import filled_bytes, refuse_array, refuse_spec
+from raftd.scheduler.rules.merging import merge, split_replies, submission_count
+from raftd.scheduler.rules.request_ids import created_ms
+from raftd.scheduler.rules.returned_files import MAX_SEARCHED_CHARS, sources_of
+from raftd.scheduler.rules.submission import accepts_all, refuse_new
+from raftd.scheduler.state import commands
+from raftd.scheduler.state.model import (
+    INLINE_PAYLOAD_BYTES,
+    MAX_TIME_MS,
+    ArraySpec,
+    BlobRef,
+    Schedule,
+    TaskSpec,
+)
+from raftd.scheduler.state.replicated import State
+from raftd.scheduler.state.replies import Refused, Reply
+from raftd.scheduler.state.values import fill, has_placeholder
 from raftd.services import owners
 from raftd.services.grpc_status import Context, refuse, remaining_s
 from raftd.services.proved_caller import check_still_allowed, proved_caller

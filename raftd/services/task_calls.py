@@ -36,11 +36,12 @@ from raftd.node.history import (
 )
 from raftd.pb import scheduler_pb2 as pb
 from raftd.pb.scheduler_pb2_grpc import SchedulerServicer
-from raftd.scheduler import commands, job_progress, queries
-from raftd.scheduler.demand import demand
-from raftd.scheduler.model import Job, Task
-from raftd.scheduler.replies import Affected, Refused, Reply
-from raftd.scheduler.search import MAX_PATTERN_CHARS, Search
+from raftd.scheduler.reads import job_progress, queries
+from raftd.scheduler.reads.demand import demand
+from raftd.scheduler.reads.search import MAX_PATTERN_CHARS, Search
+from raftd.scheduler.state import commands
+from raftd.scheduler.state.model import Job, Task
+from raftd.scheduler.state.replies import Affected, Refused, Reply
 from raftd.services import owners
 from raftd.services.attach_stream import serve_executor
 from raftd.services.attempt_calls import AttemptCalls

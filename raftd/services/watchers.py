@@ -11,8 +11,8 @@ from collections.abc import Iterator
 from raftd.codec.api import encode_change
 from raftd.node.history import EVERYTHING, Changed, Page, Subject, subjects_of
 from raftd.pb import scheduler_pb2 as pb
-from raftd.scheduler.dates import Dates
-from raftd.scheduler.replies import TaskChanged
+from raftd.scheduler.state.dates import Dates
+from raftd.scheduler.state.replies import TaskChanged
 from raftd.services import owners
 
 WATCH_BYTES = 1024 * 1024

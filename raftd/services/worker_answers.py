@@ -10,7 +10,7 @@ from google.protobuf.message import DecodeError
 from raftd.errors import DeadlinePassed, InvalidRequest, LogsGone, NotRunning, PeerUnreachable
 from raftd.node.member_views import MemberView
 from raftd.pb import admin_pb2 as pb
-from raftd.scheduler.nodes import MAX_NAME_CHARS
+from raftd.scheduler.rules.nodes import MAX_NAME_CHARS
 from raftd.transport.caller import CallFailed
 from raftd.transport.channels import hex_id
 

@@ -18,7 +18,7 @@ from typing import Any, Literal, NamedTuple, TypeAlias, TypeVar
 import msgspec
 
 from raftd.base.replacing import replacing
-from raftd.scheduler.file_names import PROJECT, SURROUNDINGS_VARIABLE
+from raftd.scheduler.state.file_names import PROJECT, SURROUNDINGS_VARIABLE
 from raftd.slot.kernel import ProcessId
 from raftd.slot.stdio import OwnDescriptor
 from raftd.slot.usage import NONE, Limits
@@ -44,16 +44,16 @@ class RunRequest(Frame, tag=1):
         inline_bytes: an attempt of a kind with the setting ``result="inline"`` fails if its result is larger.
         result_limit_bytes: an attempt with a larger result fails.
         credentials: environment variables from the node: where the task runs, and how its clients reach the cluster.
-        files, outputs: as in the record of the task (``raftd.scheduler.model.TaskSpec``).
+        files, outputs: as in the record of the task (``raftd.scheduler.state.model.TaskSpec``).
         surroundings: digest of the blob with the environment of the submitter; empty if there is none.
-        program: as in ``raftd.scheduler.model.TaskSpec``.
+        program: as in ``raftd.scheduler.state.model.TaskSpec``.
         slots: how many slots of this node the attempt occupies.
         reported_bytes: larger results are passed in a file.
         leftover_wait_ms: after a program has ended, the processes that it has started may run for this long.
-        is_last: as in ``raftd.scheduler.attach.Assignment``.
+        is_last: as in ``raftd.scheduler.state.attach.Assignment``.
         limits_output: whether raftd lets the attempt fail if it prints too much. It may notice that after the end.
         allows_code: whether the node offers programs or functions. If not, nothing else may run code of the submitter.
-        gpus, memory_bytes, grace_ms, crashes, stdout, stderr: as in ``raftd.scheduler.attach.Assignment``.
+        gpus, memory_bytes, grace_ms, crashes, stdout, stderr: as in ``raftd.scheduler.state.attach.Assignment``.
         gpu_variable: the environment variable that gets ``gpus``.
         end_first: idle interpreters of any slot that must have ended before the attempt begins.
     """
@@ -266,11 +266,11 @@ class EndReport(Frame, tag=21):
         has_output: raftd has not read all output of this attempt. The slot waits for ``Continue``, because the pipes do
             not say where the output of the next attempt begins.
         output_files: the fields of a ``BlobRef`` for each file that the task returns, by name. They are stored already.
-        exit_status: as in ``raftd.scheduler.model.Attempt``.
+        exit_status: as in ``raftd.scheduler.state.model.Attempt``.
         traceback_bytes: as in ``raftd.tasks.context.TaskFailed``.
         killed: one line that names the processes that a program had left running, and that the slot has killed. raftd
             adds it to stderr and to the reason, whatever the outcome is.
-        usage: the fields of ``raftd.scheduler.model.Usage``; None if they were not measured.
+        usage: the fields of ``raftd.scheduler.state.model.Usage``; None if they were not measured.
         interpreter: the interpreter that has run the attempt, if it stays and has given back the queue.
     """
 

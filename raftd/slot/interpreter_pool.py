@@ -16,7 +16,7 @@ from collections.abc import Mapping, Sequence
 from contextlib import ExitStack, suppress
 from pathlib import Path
 
-from raftd.scheduler.file_names import PROJECT
+from raftd.scheduler.state.file_names import PROJECT
 from raftd.slot import kernel, shared_memory
 from raftd.slot.children import Children
 from raftd.slot.frames import Channel, Frame, Owner, QueueReader, RunRequest, owner_of

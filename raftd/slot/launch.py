@@ -17,7 +17,7 @@ from functools import cache
 from msgspec.structs import replace
 
 from raftd.base import capacity
-from raftd.scheduler.file_names import PROJECT
+from raftd.scheduler.state.file_names import PROJECT
 from raftd.slot import kernel
 from raftd.slot.frames import RunRequest
 from raftd.tasks import builtin, surroundings

@@ -11,7 +11,7 @@ import stat
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
 
-from raftd.scheduler.file_names import from_utf8
+from raftd.scheduler.state.file_names import from_utf8
 from raftd.slot.launch import Launch
 from raftd.tasks.context import TaskFailed
 

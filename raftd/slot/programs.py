@@ -15,7 +15,7 @@ from pathlib import Path
 from types import MappingProxyType
 from typing import IO
 
-from raftd.scheduler.file_names import PROJECT, SHELL_VARIABLE, from_utf8
+from raftd.scheduler.state.file_names import PROJECT, SHELL_VARIABLE, from_utf8
 from raftd.slot import kernel
 from raftd.slot.attempt_link import AttemptLink
 from raftd.slot.children import Children

@@ -118,7 +118,7 @@ def limit_error(limit: int, what: str, setting: str) -> str:
 
 def asked_memory_error(used_bytes: int, asked_bytes: int) -> str:
     """Return the error text for an attempt that used more memory than its task has asked for."""
-    from raftd.scheduler.resources import MIB, format_memory, rounded_up  # slow to import
+    from raftd.scheduler.state.resources import MIB, format_memory, rounded_up  # slow to import
 
     used, asked = format_memory(used_bytes / MIB), format_memory(asked_bytes / MIB)
     enough = format_memory(rounded_up(math.ceil(1.25 * used_bytes / MIB)))

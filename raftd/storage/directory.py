@@ -40,7 +40,7 @@ from raftd.base.filesystem import FileSystem, Lock, LockHeld, NoLocks, RealFileS
 from raftd.base.reading import decode
 from raftd.errors import StorageError
 from raftd.raft.types import Entry, HardState, Snapshot
-from raftd.scheduler.members import Member
+from raftd.scheduler.state.members import Member
 from raftd.storage.identity import (
     IDENTITY_FILE,
     INCARNATION_FILE,

@@ -27,7 +27,7 @@ from typing import Any
 
 from raftd import __version__
 from raftd.errors import InvalidArguments
-from raftd.scheduler.file_names import from_utf8
+from raftd.scheduler.state.file_names import from_utf8
 from raftd.tasks import render
 from raftd.tasks.context import LimitExceeded, NotStarted, TaskCancelled, TaskContext, TaskFailed
 from raftd.tasks.kind import Args, TaskKind, task

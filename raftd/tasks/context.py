@@ -10,7 +10,7 @@ from collections.abc import Callable, Mapping
 from pathlib import Path
 from typing import TYPE_CHECKING, Protocol
 
-from raftd.scheduler.file_names import STDIN
+from raftd.scheduler.state.file_names import STDIN
 from raftd.tasks.failure import TaskFailed
 
 if TYPE_CHECKING:

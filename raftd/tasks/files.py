@@ -29,8 +29,8 @@ from typing import TYPE_CHECKING, BinaryIO, TypeAlias
 
 from raftd.base.replacing import replacing
 from raftd.errors import InvalidArguments
-from raftd.scheduler.file_names import PROJECT, STDIN, without_index
-from raftd.scheduler.model import MAX_FILE_NAME_CHARS, MAX_FILES
+from raftd.scheduler.state.file_names import PROJECT, STDIN, without_index
+from raftd.scheduler.state.model import MAX_FILE_NAME_CHARS, MAX_FILES
 from raftd.tasks.failure import TaskFailed
 
 if TYPE_CHECKING:

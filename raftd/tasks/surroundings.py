@@ -2,7 +2,7 @@
 
 The environment can contain secrets, so it must not be in the log or in any answer. The client encrypts the surroundings
 and stores them as a blob. Everybody who has a token of the cluster can read blobs. But the key is only in the record of
-the task (``raftd.scheduler.file_names.SURROUNDINGS_VARIABLE``), and no answer contains it.
+the task (``raftd.scheduler.state.file_names.SURROUNDINGS_VARIABLE``), and no answer contains it.
 
 The functions of a program need its own modules, as they were when it called the first function. So on a local cluster,
 this blob also contains their source code, except that of installed modules. Other machines cannot read the directory
@@ -25,7 +25,7 @@ from msgspec import Struct, ValidationError, msgpack
 from msgspec.structs import replace
 
 from raftd import __version__
-from raftd.scheduler.file_names import SURROUNDINGS_VARIABLE, split_surroundings
+from raftd.scheduler.state.file_names import SURROUNDINGS_VARIABLE, split_surroundings
 from raftd.tasks.context import NotStarted, TaskFailed
 
 

@@ -12,7 +12,7 @@ import grpc
 
 from raftd.codec.attach_messages import DOWN, UP
 from raftd.pb.scheduler_pb2_grpc import SchedulerStub
-from raftd.scheduler.attach import AttachDown, AttachUp
+from raftd.scheduler.state.attach import AttachDown, AttachUp
 from raftd.transport.caller import Caller, call_failed
 from raftd.transport.channels import Metadata, RemoteNode
 from raftd.transport.stream import Stream

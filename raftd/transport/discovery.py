@@ -20,7 +20,7 @@ from contextlib import aclosing
 
 from raftd.base.pauses import GrowingPause
 from raftd.errors import RaftdError, StoreRemoved
-from raftd.scheduler.members import Member
+from raftd.scheduler.state.members import Member
 from raftd.transport.channels import RemoteNode
 from raftd.transport.member_calls import MemberReport
 

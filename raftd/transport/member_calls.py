@@ -17,7 +17,7 @@ from raftd.errors import PeerUnreachable, WrongIdentity
 from raftd.pb import admin_pb2, consensus_pb2
 from raftd.pb.admin_pb2_grpc import AdminStub
 from raftd.raft.types import NodeId
-from raftd.scheduler.members import Member
+from raftd.scheduler.state.members import Member
 from raftd.security.encryption import Encryption
 from raftd.transport.caller import Caller, CallFailed, call_failed
 from raftd.transport.channels import RemoteNode, hex_id, open_channel

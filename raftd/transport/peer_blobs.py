@@ -13,7 +13,7 @@ from raftd.errors import PeerUnreachable, RaftdError
 from raftd.pb import blobs_pb2 as pb
 from raftd.pb import scheduler_pb2
 from raftd.pb.blobs_pb2_grpc import BlobsStub
-from raftd.scheduler.model import BlobRecord, BlobRef
+from raftd.scheduler.state.model import BlobRecord, BlobRef
 from raftd.transport.caller import CONNECT_TIMEOUT_S, Caller, CallFailed, Purpose, call_failed
 from raftd.transport.channels import ACCEPTED_KEY, RemoteNode
 

@@ -18,7 +18,7 @@ from raftd.app.founding import create_founder_dir
 from raftd.app.member_server import MemberServer
 from raftd.base.config import Config
 from raftd.node import proposals
-from raftd.scheduler.commands import Cancel
+from raftd.scheduler.state.commands import Cancel
 from raftd.security import join_file
 from raftd.storage.directory import DataDirectory
 from scripts._bench.processes import memory_mib

@@ -11,12 +11,12 @@ from statistics import median
 
 from raftd.codec.entries import decode_batch, encode_batch
 from raftd.codec.snapshot import encode_snapshot
-from raftd.scheduler import planner
-from raftd.scheduler.commands import Batch, Command, Header, Vacate
-from raftd.scheduler.machine import StateMachine
-from raftd.scheduler.model import AttemptOutcome, Needs, TaskSpec
-from raftd.scheduler.replies import Occupied, Reply
-from raftd.scheduler.resources import new_needs
+from raftd.scheduler.planning import planner
+from raftd.scheduler.rules.machine import StateMachine
+from raftd.scheduler.state.commands import Batch, Command, Header, Vacate
+from raftd.scheduler.state.model import AttemptOutcome, Needs, TaskSpec
+from raftd.scheduler.state.replies import Occupied, Reply
+from raftd.scheduler.state.resources import new_needs
 from scripts._bench.clusters import figure
 from tests.scheduler.world import GENESIS, START_MS, registration, submission
 

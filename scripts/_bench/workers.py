@@ -22,8 +22,8 @@ from raftd.base.config import Config
 from raftd.executor.attach_loop import AttachLoop
 from raftd.executor.executor_config import ExecutorConfig
 from raftd.executor.slot_core import SlotCore
-from raftd.scheduler.attach import Assignment, AttemptEnded
-from raftd.scheduler.model import AttemptOutcome, FencingToken, StopReason
+from raftd.scheduler.state.attach import Assignment, AttemptEnded
+from raftd.scheduler.state.model import AttemptOutcome, FencingToken, StopReason
 from raftd.security import join_file
 from raftd.security.encryption import Encryption
 from raftd.slot.kernel import boottime_ms

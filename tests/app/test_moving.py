@@ -13,7 +13,7 @@ from raftd.app.founding import create_founder_dir
 from raftd.app.moving import confirm_copy
 from raftd.codec.entries import encode_conf_change
 from raftd.raft.types import Entry, EntryType, HardState
-from raftd.scheduler.commands import MembershipChange, MembershipChangeKind
+from raftd.scheduler.state.commands import MembershipChange, MembershipChangeKind
 from raftd.storage.directory import DataDirectory
 from raftd.storage.refusals import UnconfirmedCopy
 from raftd.storage.starts import Start

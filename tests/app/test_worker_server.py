@@ -26,7 +26,7 @@ from raftd.pb import scheduler_pb2 as pb
 from raftd.pb.admin_pb2_grpc import AdminStub
 from raftd.pb.blobs_pb2_grpc import BlobsStub
 from raftd.pb.scheduler_pb2_grpc import SchedulerStub
-from raftd.scheduler.blob_records import find_blob
+from raftd.scheduler.rules.blob_records import find_blob
 from raftd.security.join_file import WORKER, JoinFile, read, write
 from raftd.storage.directory import WorkerDirectory
 from raftd.storage.identity import read_identity

@@ -13,11 +13,11 @@ from raftd.codec.entries import encode_batch, encode_conf_change
 from raftd.errors import StorageError, UnknownFormat
 from raftd.node.snapshotting import committed_state, load_initial_state
 from raftd.raft.types import Entry, EntryType, HardState
-from raftd.scheduler import machine
-from raftd.scheduler.commands import Batch, Header, MembershipChange, MembershipChangeKind, Submit
-from raftd.scheduler.model import TaskSpec
-from raftd.scheduler.replies import Reply
-from raftd.scheduler.state import ApplyContext
+from raftd.scheduler.rules import machine
+from raftd.scheduler.state.commands import Batch, Header, MembershipChange, MembershipChangeKind, Submit
+from raftd.scheduler.state.model import TaskSpec
+from raftd.scheduler.state.replicated import ApplyContext
+from raftd.scheduler.state.replies import Reply
 from raftd.storage.refusals import EntryFailed
 from tests.backup.test_recover import SUBMITTED, Cluster
 from tests.scheduler.world import START_MS, submission

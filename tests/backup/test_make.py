@@ -13,11 +13,11 @@ from raftd.blobs.packs import SMALL_BYTES
 from raftd.blobs.ref import ref_of
 from raftd.codec.snapshot import decode_snapshot
 from raftd.errors import BlobNotFound, DiskFull
-from raftd.scheduler.commands import ForgetBlobs, NameBlob, RecordBlob
-from raftd.scheduler.file_names import SURROUNDINGS, SURROUNDINGS_VARIABLE
-from raftd.scheduler.model import ArraySpec, Invitation, TaskSpec
-from raftd.scheduler.state import State
-from raftd.scheduler.submission import refuse_new
+from raftd.scheduler.rules.submission import refuse_new
+from raftd.scheduler.state.commands import ForgetBlobs, NameBlob, RecordBlob
+from raftd.scheduler.state.file_names import SURROUNDINGS, SURROUNDINGS_VARIABLE
+from raftd.scheduler.state.model import ArraySpec, Invitation, TaskSpec
+from raftd.scheduler.state.replicated import State
 from tests.backups import Source
 from tests.blobs.fakes import hold
 from tests.scheduler.world import job_resubmission, resubmission, submission

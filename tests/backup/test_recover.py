@@ -24,7 +24,8 @@ from raftd.codec.entries import decode_batch, decode_genesis, encode_batch, enco
 from raftd.codec.snapshot import encode_snapshot
 from raftd.errors import ConfigError, Rejected, StorageError, WrongIdentity
 from raftd.raft.types import Configuration, Entry, EntryType, HardState
-from raftd.scheduler.commands import (
+from raftd.scheduler.rules.machine import StateMachine
+from raftd.scheduler.state.commands import (
     Batch,
     Command,
     Header,
@@ -32,8 +33,7 @@ from raftd.scheduler.commands import (
     MembershipChangeKind,
     RecordBlob,
 )
-from raftd.scheduler.machine import StateMachine
-from raftd.scheduler.model import TaskSpec
+from raftd.scheduler.state.model import TaskSpec
 from raftd.storage.directory import DataDirectory
 from raftd.storage.identity import Identity
 from raftd.storage.refusals import DataDirectoryLocked, WrongState

@@ -14,7 +14,7 @@ from raftd.blobs.ref import ContentMismatch
 from raftd.codec.snapshot import encode_snapshot
 from raftd.errors import ConfigError, StorageError
 from raftd.node.snapshotting import InitialState, load_initial_state
-from raftd.scheduler.model import TaskState
+from raftd.scheduler.state.model import TaskState
 from raftd.storage.directory import BLOBS_DIRECTORY, DataDirectory
 from raftd.storage.refusals import NotInitialised
 from tests.backups import Source

@@ -11,7 +11,8 @@ from raftd.base import addresses, capacity, config
 from raftd.base.addresses import split_address
 from raftd.base.config import SETTINGS, Config, is_loopback, split_reachable_address
 from raftd.errors import ConfigError
-from raftd.scheduler import model, nodes
+from raftd.scheduler.rules import nodes
+from raftd.scheduler.state import model
 
 DATA = {"data_dir": "/data"}
 

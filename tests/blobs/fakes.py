@@ -25,10 +25,10 @@ from raftd.blobs.local import LocalBlobs, Piece
 from raftd.blobs.packs import Packs
 from raftd.blobs.ref import ref_of
 from raftd.errors import PeerUnreachable, RaftdError
-from raftd.scheduler.commands import Command, RecordBlob
-from raftd.scheduler.model import BlobRecord, BlobRef
-from raftd.scheduler.replies import Reply
-from raftd.scheduler.state import State
+from raftd.scheduler.state.commands import Command, RecordBlob
+from raftd.scheduler.state.model import BlobRecord, BlobRef
+from raftd.scheduler.state.replicated import State
+from raftd.scheduler.state.replies import Reply
 from tests.scheduler.world import World
 
 if TYPE_CHECKING:

@@ -13,7 +13,7 @@ from raftd.blobs import cluster
 from raftd.blobs.cluster import Blobs
 from raftd.blobs.ref import FRAME_BYTES, BadDigest, ref_of
 from raftd.errors import BlobNotFound, DiskFull, PeerUnreachable
-from raftd.scheduler.model import BlobRecord, BlobRef
+from raftd.scheduler.state.model import BlobRecord, BlobRef
 from tests.blobs.fakes import FakeDirectory, FakeNetwork, hold
 from tests.support import eventually
 

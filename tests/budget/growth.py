@@ -15,7 +15,7 @@ from raftd.app import member_server
 from raftd.base.config import Config
 from raftd.node.history import History
 from raftd.output import batches, streams
-from raftd.scheduler import tables
+from raftd.scheduler.state import tables
 from tests.budget import one_thread, works
 
 TASKS_IN_A_ROUND = 200

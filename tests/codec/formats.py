@@ -15,9 +15,9 @@ from raftd.base import formats
 from raftd.codec import released
 from raftd.codec.snapshot import Slice
 from raftd.raft.types import Entry
-from raftd.scheduler.commands import Batch, MembershipChange
-from raftd.scheduler.members import Genesis
-from raftd.scheduler.model import RequestRecord, Task
+from raftd.scheduler.state.commands import Batch, MembershipChange
+from raftd.scheduler.state.members import Genesis
+from raftd.scheduler.state.model import RequestRecord, Task
 
 ROOTS = (Batch, Genesis, MembershipChange, Slice, Task, RequestRecord, Entry)
 """Everything that nodes store as records. What they send to each other is in ``protos/``."""

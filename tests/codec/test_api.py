@@ -12,10 +12,10 @@ from raftd.codec.api import (
 )
 from raftd.errors import InvalidRequest
 from raftd.pb import scheduler_pb2 as pb
-from raftd.scheduler.commands import GraphEdge, GraphTask
-from raftd.scheduler.dates import Dates
-from raftd.scheduler.file_names import SURROUNDINGS_VARIABLE
-from raftd.scheduler.model import Attempt, Condition, Dependency, FencingToken, TaskSpec, TaskState
+from raftd.scheduler.state.commands import GraphEdge, GraphTask
+from raftd.scheduler.state.dates import Dates
+from raftd.scheduler.state.file_names import SURROUNDINGS_VARIABLE
+from raftd.scheduler.state.model import Attempt, Condition, Dependency, FencingToken, TaskSpec, TaskState
 from tests.scheduler.world import World, graph, submission
 
 DATES = Dates()

@@ -6,7 +6,7 @@ from msgspec.structs import replace
 from raftd.codec.attach_messages import DOWN, UP, decode_up
 from raftd.errors import UnknownFormat
 from raftd.pb import scheduler_pb2 as pb
-from raftd.scheduler.attach import (
+from raftd.scheduler.state.attach import (
     Assignment,
     AttachDown,
     AttachUp,
@@ -20,7 +20,7 @@ from raftd.scheduler.attach import (
     Waiting,
     Welcome,
 )
-from raftd.scheduler.model import AttemptOutcome, BlobRef, FencingToken, StopReason
+from raftd.scheduler.state.model import AttemptOutcome, BlobRef, FencingToken, StopReason
 
 TOKEN = FencingToken(3, 17)
 ENDED = AttemptEnded(17, 2, TOKEN, AttemptOutcome.FAILED, "boom", None, ("n1",), 5, 2**63)

@@ -21,7 +21,7 @@ from raftd.codec.entries import (
 )
 from raftd.errors import UnknownFormat
 from raftd.raft.membership import ChangeKind, MemberChange
-from raftd.scheduler.commands import (
+from raftd.scheduler.state.commands import (
     Batch,
     Cancel,
     ChangeKeys,
@@ -61,8 +61,8 @@ from raftd.scheduler.commands import (
     Vacate,
     Variant,
 )
-from raftd.scheduler.members import Genesis, Member
-from raftd.scheduler.model import (
+from raftd.scheduler.state.members import Genesis, Member
+from raftd.scheduler.state.model import (
     ArraySpec,
     AttemptOutcome,
     Backoff,

@@ -14,10 +14,10 @@ from raftd import __version__
 from raftd.base.formats import BASE_FORMAT, FORMAT
 from raftd.codec.entries import encode_batch
 from raftd.codec.released import DIRECTORY, newer_parts
-from raftd.scheduler.commands import Batch, Cancel, Header, SetSettings, UseFormat
-from raftd.scheduler.machine import StateMachine
-from raftd.scheduler.state import State
-from raftd.scheduler.tables import as_task
+from raftd.scheduler.rules.machine import StateMachine
+from raftd.scheduler.state.commands import Batch, Cancel, Header, SetSettings, UseFormat
+from raftd.scheduler.state.replicated import State
+from raftd.scheduler.state.tables import as_task
 from tests.codec.formats import describe, previous_format
 from tests.scheduler.histories import SMALL, Historian, lengths, play, seeds
 from tests.scheduler.world import GENESIS

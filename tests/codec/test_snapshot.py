@@ -9,9 +9,9 @@ from msgspec.structs import replace
 from raftd.base.formats import BASE_FORMAT, FORMAT
 from raftd.codec.snapshot import decode_snapshot, encode_snapshot
 from raftd.errors import StorageError, UnknownFormat
-from raftd.scheduler.commands import SetPriority
-from raftd.scheduler.members import MemberRecord, Standing
-from raftd.scheduler.model import (
+from raftd.scheduler.state.commands import SetPriority
+from raftd.scheduler.state.members import MemberRecord, Standing
+from raftd.scheduler.state.model import (
     MAX_REASON_CHARS,
     ArraySpec,
     Attempt,
@@ -22,7 +22,7 @@ from raftd.scheduler.model import (
     TaskSpec,
     encode,
 )
-from raftd.scheduler.state import State
+from raftd.scheduler.state.replicated import State
 from tests.codec.test_entries import golden
 from tests.scheduler import invariants
 from tests.scheduler.world import GENESIS, World, submission

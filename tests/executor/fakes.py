@@ -19,7 +19,7 @@ from raftd.executor.executor import Executor
 from raftd.executor.executor_config import ExecutorConfig
 from raftd.executor.slot_core import SlotCore
 from raftd.executor.slot_states import RunningAttempt
-from raftd.scheduler.attach import (
+from raftd.scheduler.state.attach import (
     Assignment,
     AttachDown,
     AttachUp,
@@ -31,7 +31,7 @@ from raftd.scheduler.attach import (
     Stop,
     Welcome,
 )
-from raftd.scheduler.model import BlobRef, FencingToken, StopReason
+from raftd.scheduler.state.model import BlobRef, FencingToken, StopReason
 from raftd.slot.usage import NONE, Limits
 from tests.support import eventually
 

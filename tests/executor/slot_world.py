@@ -13,8 +13,8 @@ from functools import partial
 
 from raftd.executor.slot_core import SlotCore, SlotPort
 from raftd.executor.slot_states import Attempt, Phase, SlotProcess
-from raftd.scheduler.attach import Assignment, AttemptEnded
-from raftd.scheduler.model import AttemptOutcome, BlobRef, StopReason
+from raftd.scheduler.state.attach import Assignment, AttemptEnded
+from raftd.scheduler.state.model import AttemptOutcome, BlobRef, StopReason
 from raftd.slot.frames import EndReport, Frame, ProcessEnded, RunRequest
 from tests.executor.fakes import assignment, token
 

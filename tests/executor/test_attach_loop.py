@@ -22,8 +22,8 @@ from raftd.errors import (
 )
 from raftd.executor.attach_loop import MAX_OPEN_REPORTS, AttachLoop
 from raftd.executor.executor_config import ExecutorConfig
-from raftd.scheduler.attach import AttachDown, AttemptEnded, AttemptLease, Hello, Renewal
-from raftd.scheduler.model import AttemptOutcome, FencingToken
+from raftd.scheduler.state.attach import AttachDown, AttemptEnded, AttemptLease, Hello, Renewal
+from raftd.scheduler.state.model import AttemptOutcome, FencingToken
 from tests.executor.fakes import (
     FakeAttempts,
     FakeClock,

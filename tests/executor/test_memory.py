@@ -5,7 +5,7 @@ from pathlib import Path
 import pytest
 
 from raftd.executor.memory import RECENT_MS, OomMonitor
-from raftd.scheduler.model import AttemptOutcome
+from raftd.scheduler.state.model import AttemptOutcome
 from raftd.slot import kernel
 from tests.executor.fakes import FakeClock, Rig, assignment
 

@@ -12,8 +12,8 @@ from raftd.base.config import Config
 from raftd.executor.attach_loop import Lease, Plan, reconcile
 from raftd.executor.executor_config import ExecutorConfig
 from raftd.executor.supervisor import RECORD_BYTES, Cause, Op, Record, decode
-from raftd.scheduler.attach import Assignment
-from raftd.scheduler.model import StopReason
+from raftd.scheduler.state.attach import Assignment
+from raftd.scheduler.state.model import StopReason
 from raftd.slot import kernel
 from raftd.slot.frames import BlobAnswer, Decoder, EndReport, RunRequest, encode
 from raftd.slot.kernel import descendants_in_order

@@ -7,8 +7,8 @@ from pathlib import Path
 from typing import Any
 
 from raftd.executor.slot_link import SlotLink
-from raftd.scheduler.attach import Assignment
-from raftd.scheduler.model import AttemptOutcome, StopReason
+from raftd.scheduler.state.attach import Assignment
+from raftd.scheduler.state.model import AttemptOutcome, StopReason
 from raftd.slot.frames import Frame, LargeRequest, QueueReader, QueueWriter, RunRequest
 from tests.executor.fakes import WAIT_S, Rig, assignment, token
 from tests.executor.test_slot_pool import slot_pid

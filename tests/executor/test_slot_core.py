@@ -7,8 +7,8 @@ from msgspec.structs import replace
 
 from raftd.errors import StaleToken, TooManyWaiting
 from raftd.executor.slot_core import IDLE_MS, RESUME_MS, SIGTERM_WAIT_MS, TERM_MARGIN_MS
-from raftd.scheduler.attach import MAX_WAITING, Assignment
-from raftd.scheduler.model import AttemptOutcome, BlobRef, StopReason
+from raftd.scheduler.state.attach import MAX_WAITING, Assignment
+from raftd.scheduler.state.model import AttemptOutcome, BlobRef, StopReason
 from tests.executor.fakes import assignment, token
 from tests.executor.slot_world import GRACE_MS, LEASE_MS, SlotWorld
 

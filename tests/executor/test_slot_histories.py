@@ -10,7 +10,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from raftd.executor.slot_states import STOPPED_AS
-from raftd.scheduler.model import AttemptOutcome, BlobRef, StopReason
+from raftd.scheduler.state.model import AttemptOutcome, BlobRef, StopReason
 from tests.executor.slot_world import LEASE_MS, SlotWorld
 from tests.support import EFFORT
 

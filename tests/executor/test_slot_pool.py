@@ -12,8 +12,8 @@ import pytest
 from msgspec.structs import replace
 
 from raftd.errors import BlobNotFound, LogsGone, QueueFull, StorageError, Unavailable
-from raftd.scheduler.attach import Assignment
-from raftd.scheduler.model import AttemptOutcome, BlobRef
+from raftd.scheduler.state.attach import Assignment
+from raftd.scheduler.state.model import AttemptOutcome, BlobRef
 from raftd.slot.frames import StopRequest
 from raftd.slot.kernel import children, process_table
 from tests.executor.conftest import Family

@@ -22,8 +22,8 @@ import pytest
 from raftd.errors import IncarnationLost, StorageError
 from raftd.executor import supervisor, supervisor_client
 from raftd.executor.supervisor import FDS_COUNT, RECORD_BYTES, Cause, Op, Record, decode
-from raftd.scheduler.attach import AttemptLease
-from raftd.scheduler.model import AttemptOutcome
+from raftd.scheduler.state.attach import AttemptLease
+from raftd.scheduler.state.model import AttemptOutcome
 from raftd.slot.kernel import boottime_ms, children, descendants, process_table, send_signal
 from tests.executor.conftest import Family
 from tests.executor.fakes import Rig, assignment, token

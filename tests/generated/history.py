@@ -35,9 +35,12 @@ from raftd.node.history import History
 from raftd.node.member_views import Members
 from raftd.pb import admin_pb2, blobs_pb2
 from raftd.pb import scheduler_pb2 as pb
-from raftd.scheduler import demand, queries
-from raftd.scheduler.attach import AttachDown
-from raftd.scheduler.commands import (
+from raftd.scheduler.planning.planner import InFlight, Observations, PlanningView, plan
+from raftd.scheduler.reads import demand, queries
+from raftd.scheduler.rules.machine import StateMachine
+from raftd.scheduler.rules.submission import refuse_new
+from raftd.scheduler.state.attach import AttachDown
+from raftd.scheduler.state.commands import (
     Batch,
     Command,
     CompareStates,
@@ -50,13 +53,10 @@ from raftd.scheduler.commands import (
     SubmitGraph,
     Vacate,
 )
-from raftd.scheduler.indexes import OrderedKeys
-from raftd.scheduler.machine import StateMachine
-from raftd.scheduler.model import ArraySpec, AttemptOutcome, BlobRef, Condition, Dependency, TaskSpec
-from raftd.scheduler.planner import InFlight, Observations, PlanningView, plan
-from raftd.scheduler.replies import Accepted, Assigned, Merged, Refused, Reply
-from raftd.scheduler.state import State
-from raftd.scheduler.submission import refuse_new
+from raftd.scheduler.state.indexes import OrderedKeys
+from raftd.scheduler.state.model import ArraySpec, AttemptOutcome, BlobRef, Condition, Dependency, TaskSpec
+from raftd.scheduler.state.replicated import State
+from raftd.scheduler.state.replies import Accepted, Assigned, Merged, Refused, Reply
 from raftd.services import attempt_list, task_calls
 from raftd.services.admin_calls import AdminService
 from raftd.services.blob_calls import BlobsService

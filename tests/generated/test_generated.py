@@ -6,8 +6,8 @@ from random import Random
 
 import pytest
 
-from raftd.scheduler.commands import Command
-from raftd.scheduler.model import ReceivedFile, TaskSpec
+from raftd.scheduler.state.commands import Command
+from raftd.scheduler.state.model import ReceivedFile, TaskSpec
 from tests.generated.history import GeneratedHistory, small_limits
 from tests.generated.values import declared_in
 from tests.raftctl.harness.cluster import Cluster

@@ -19,7 +19,7 @@ from google.protobuf.message_factory import GetMessageClass
 from msgspec import Struct
 from msgspec.structs import FieldInfo, fields, replace
 
-from raftd.scheduler.state import State
+from raftd.scheduler.state.replicated import State
 
 R = TypeVar("R", bound=Struct)
 

@@ -13,7 +13,7 @@ from raftd.blobs.packs import SMALL_BYTES
 from raftd.blobs.ref import ref_of
 from raftd.errors import DeadlinePassed, InvalidChange
 from raftd.leader.blob_upkeep import Upkeep, replicas_for
-from raftd.scheduler.model import BlobRef, TaskSpec
+from raftd.scheduler.state.model import BlobRef, TaskSpec
 from tests.blobs.fakes import FakeDirectory, FakeMember, FakeNetwork, hold
 from tests.scheduler.world import submission
 from tests.support import eventually

@@ -8,11 +8,29 @@ from msgspec.structs import replace
 
 from raftd.base.cron import dates_after
 from raftd.leader.calendar import due
-from raftd.scheduler import queries, schedules
-from raftd.scheduler.commands import Command, Fire, GraphTask, Invite, Purge, SetSettings, Submit, Uninvite
-from raftd.scheduler.model import ArraySpec, BlobRef, Dependency, Eligibility, Schedule, TaskSpec, TaskState
-from raftd.scheduler.replies import Refused, TaskChanged
-from raftd.scheduler.schedules import MAX_MERGED
+from raftd.scheduler.reads import queries
+from raftd.scheduler.rules import schedules
+from raftd.scheduler.rules.schedules import MAX_MERGED
+from raftd.scheduler.state.commands import (
+    Command,
+    Fire,
+    GraphTask,
+    Invite,
+    Purge,
+    SetSettings,
+    Submit,
+    Uninvite,
+)
+from raftd.scheduler.state.model import (
+    ArraySpec,
+    BlobRef,
+    Dependency,
+    Eligibility,
+    Schedule,
+    TaskSpec,
+    TaskState,
+)
+from raftd.scheduler.state.replies import Refused, TaskChanged
 from tests.base.test_cron import AUTUMN, BERLIN, SPRING, ms
 from tests.scheduler.world import GENESIS, World, graph, resubmission, submission
 from tests.support import EFFORT

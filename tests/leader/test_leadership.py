@@ -12,10 +12,10 @@ from raftd.blobs.ref import NotEnoughReplicas, ref_of
 from raftd.errors import IncarnationLost, NameTaken, NoLeader, OldCopy, Unavailable, WrongIdentity
 from raftd.leader import leadership
 from raftd.leader.session import registration
-from raftd.scheduler.attach import AttachUp, AttemptLease
-from raftd.scheduler.commands import Cancel
-from raftd.scheduler.model import AttemptOutcome, Health, TaskSpec, TaskState
-from raftd.scheduler.replies import Accepted
+from raftd.scheduler.state.attach import AttachUp, AttemptLease
+from raftd.scheduler.state.commands import Cancel
+from raftd.scheduler.state.model import AttemptOutcome, Health, TaskSpec, TaskState
+from raftd.scheduler.state.replies import Accepted
 from tests.node.cluster import Cluster, Member
 from tests.node.executors import FakeExecutor
 from tests.node.test_node import run, submit

@@ -17,10 +17,10 @@ from raftd.node.member import Member
 from raftd.node.member_views import Members
 from raftd.raft.ready import ProgressStatus, Status
 from raftd.raft.types import Configuration, Role
-from raftd.scheduler.commands import MembershipChange, MembershipChangeKind
-from raftd.scheduler.machine import StateMachine
-from raftd.scheduler.members import MemberRecord, Standing
-from raftd.scheduler.state import State
+from raftd.scheduler.rules.machine import StateMachine
+from raftd.scheduler.state.commands import MembershipChange, MembershipChangeKind
+from raftd.scheduler.state.members import MemberRecord, Standing
+from raftd.scheduler.state.replicated import State
 from tests.node.cluster import NothingToCopy
 from tests.node.test_node import run
 from tests.support import eventually

@@ -31,7 +31,7 @@ from raftd.leader.session import (
     Session,
     registration,
 )
-from raftd.scheduler.attach import (
+from raftd.scheduler.state.attach import (
     Assignment,
     AttachDown,
     AttachUp,
@@ -43,7 +43,7 @@ from raftd.scheduler.attach import (
     Stop,
     Welcome,
 )
-from raftd.scheduler.model import (
+from raftd.scheduler.state.model import (
     AttemptOutcome,
     BlobRef,
     FencingToken,
@@ -51,7 +51,7 @@ from raftd.scheduler.model import (
     StopReason,
     TaskState,
 )
-from raftd.scheduler.replies import Accepted
+from raftd.scheduler.state.replies import Accepted
 from tests.codec.formats import previous_format
 from tests.node.cluster import Cluster, Member
 from tests.node.executors import FakeExecutor

@@ -10,7 +10,7 @@ from raftd.base.histogram import Histogram
 from raftd.monitoring.measurements import Measurements
 from raftd.node.applier import EffectsListener
 from raftd.raft.messages import AppendEntries, AppendEntriesReply, Message
-from raftd.scheduler.model import AttemptOutcome, TaskState
+from raftd.scheduler.state.model import AttemptOutcome, TaskState
 from tests.certificates import simulated_node
 from tests.scheduler.world import World
 

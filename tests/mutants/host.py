@@ -12,7 +12,7 @@ SESSIONS = "raftd/leader/sessions.py"
 APPLIER = "raftd/node/applier.py"
 CODEC = "raftd/codec/snapshot.py"
 NODE_SNAPSHOTS = "raftd/node/snapshotting.py"
-LEASES = "raftd/scheduler/attach.py"
+LEASES = "raftd/scheduler/state/attach.py"
 SLOTS = "raftd/executor/slot_core.py"
 WHERE = (SIMULATOR, TESTS)
 LOOP_TESTS = ("tests/node/test_writes.py", "tests/node/test_loop.py", "tests/node/test_node.py")
@@ -282,7 +282,7 @@ MUTANTS = (
         "a removed store cannot join again, also after a snapshot",
         (
             Edit(
-                "raftd/scheduler/state.py",
+                "raftd/scheduler/state/replicated.py",
                 "state.removed_stores = frozenset(head.removed_stores)",
                 "state.removed_stores = frozenset()",
             ),
@@ -295,7 +295,7 @@ MUTANTS = (
         "fencing tokens only increase",
         (
             Edit(
-                "raftd/scheduler/state.py",
+                "raftd/scheduler/state/replicated.py",
                 "state.token_counter = head.counters.token",
                 "state.token_counter = 0",
             ),

@@ -4,13 +4,13 @@ from __future__ import annotations
 
 from tests.mutants.mutant import SIMULATOR, TESTS, Edit, Mutant
 
-ATTEMPTS = "raftd/scheduler/attempts.py"
-DEPENDENCIES = "raftd/scheduler/dependencies.py"
-INDEXES = "raftd/scheduler/indexes.py"
-REGISTRATION = "raftd/scheduler/nodes.py"
-SLOTS = "raftd/scheduler/node_slots.py"
-CREATION = "raftd/scheduler/creation.py"
-SUBMISSION = "raftd/scheduler/submission.py"
+ATTEMPTS = "raftd/scheduler/rules/attempts.py"
+DEPENDENCIES = "raftd/scheduler/rules/dependencies.py"
+INDEXES = "raftd/scheduler/state/indexes.py"
+REGISTRATION = "raftd/scheduler/rules/nodes.py"
+SLOTS = "raftd/scheduler/state/node_slots.py"
+CREATION = "raftd/scheduler/rules/creation.py"
+SUBMISSION = "raftd/scheduler/rules/submission.py"
 WHERE = (SIMULATOR, TESTS)
 DEPENDENCY_TESTS = ("tests/scheduler/test_dependencies.py",)
 NODE_TESTS = ("tests/scheduler/test_operations.py", "tests/scheduler/test_requirements.py")
@@ -66,7 +66,7 @@ DEPENDENCIES_AND_QUEUE = (
         "the end of a job releases its dependents",
         (
             Edit(
-                "raftd/scheduler/state.py",
+                "raftd/scheduler/state/replicated.py",
                 "if change is JobChange.FINISHED and (self.state.indexes.dependents or job.returned):",
                 "if False:",
             ),
@@ -105,7 +105,7 @@ DEPENDENCIES_AND_QUEUE = (
         "requests with different dependencies are different requests",
         (
             Edit(
-                "raftd/scheduler/request_ids.py",
+                "raftd/scheduler/rules/request_ids.py",
                 '_digest("submit", compared(spec), array, tuple(after))',
                 '_digest("submit", compared(spec), array)',
             ),
@@ -214,7 +214,7 @@ RESERVATIONS = (
         "only reserved attempts are withdrawn",
         (
             Edit(
-                "raftd/scheduler/cancellation.py",
+                "raftd/scheduler/rules/cancellation.py",
                 "if command.reason is StopReason.WITHDRAWN and task.state is not TaskState.RESERVED:",
                 "if False:",
             ),
@@ -321,14 +321,14 @@ OPERATIONS = (
     Mutant(
         "purge unfinished tasks",
         "only ended tasks are purged",
-        (Edit("raftd/scheduler/retention.py", "elif not task.state.terminal:", "elif False:"),),
+        (Edit("raftd/scheduler/rules/retention.py", "elif not task.state.terminal:", "elif False:"),),
         checks=WHERE,
         tests=PURGE_TESTS,
     ),
     Mutant(
         "retry an unfinished task",
         "only ended tasks are retried",
-        (Edit("raftd/scheduler/retries.py", "if not old.state.terminal:", "if False:"),),
+        (Edit("raftd/scheduler/rules/retries.py", "if not old.state.terminal:", "if False:"),),
         checks=WHERE,
         tests=PURGE_TESTS,
     ),
@@ -337,7 +337,7 @@ OPERATIONS = (
         "either all settings of a command change or none",
         (
             Edit(
-                "raftd/scheduler/settings.py",
+                "raftd/scheduler/rules/settings.py",
                 "            return refusal\n        values[name]",
                 "            state.change_settings(replace(old, **values))\n"
                 "            return refusal\n        values[name]",
@@ -359,7 +359,7 @@ NEEDS = (
     Mutant(
         "give away the memory of running tasks",
         "a node is never overbooked",
-        (Edit("raftd/scheduler/room.py", "        self.memory_mib -= needs.memory_mib\n", ""),),
+        (Edit("raftd/scheduler/state/room.py", "        self.memory_mib -= needs.memory_mib\n", ""),),
         checks=WHERE,
         tests=("tests/scheduler/test_needs.py",),
     ),

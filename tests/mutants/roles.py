@@ -56,7 +56,7 @@ MUTANTS = (
     Mutant(
         "end a renewal although a member was removed meanwhile",
         "a member that was removed during a renewal does not have the final key",
-        (Edit("raftd/scheduler/keys.py", " if removed_count == keys.removed_count else None", ""),),
+        (Edit("raftd/scheduler/rules/keys.py", " if removed_count == keys.removed_count else None", ""),),
         checks=(TESTS,),
         tests=("tests/scheduler/test_key_steps.py",),
     ),

@@ -4,11 +4,11 @@ from __future__ import annotations
 
 from tests.mutants.mutant import SIMULATOR, TESTS, Edit, Mutant
 
-ATTEMPTS = "raftd/scheduler/attempts.py"
-MEMBERSHIP = "raftd/scheduler/member_rules.py"
-REQUESTS = "raftd/scheduler/request_ids.py"
-REGISTRATION = "raftd/scheduler/nodes.py"
-RETURNED = "raftd/scheduler/returned_files.py"
+ATTEMPTS = "raftd/scheduler/rules/attempts.py"
+MEMBERSHIP = "raftd/scheduler/rules/member_rules.py"
+REQUESTS = "raftd/scheduler/rules/request_ids.py"
+REGISTRATION = "raftd/scheduler/rules/nodes.py"
+RETURNED = "raftd/scheduler/rules/returned_files.py"
 WHERE = (SIMULATOR, TESTS)
 ATTEMPT_TESTS = ("tests/scheduler/test_attempts.py",)
 MEMBER_TESTS = ("tests/scheduler/test_member_rules.py", "tests/scheduler/test_nodes.py")
@@ -127,7 +127,7 @@ MUTANTS = (
         "a request id does not count as new while its tasks are listed",
         (
             Edit(
-                "raftd/scheduler/retention.py",
+                "raftd/scheduler/rules/retention.py",
                 "        if _must_be_held(state, oldest):\n",
                 "        if False:\n",
             ),
@@ -214,7 +214,9 @@ MUTANTS = (
         "merged submissions have the same result as single ones",
         (
             Edit(
-                "raftd/scheduler/merging.py", "created_ms=0, spec=spec)", "created_ms=0, spec=spec, after=())"
+                "raftd/scheduler/rules/merging.py",
+                "created_ms=0, spec=spec)",
+                "created_ms=0, spec=spec, after=())",
             ),
         ),
         checks=(TESTS,),
@@ -223,7 +225,7 @@ MUTANTS = (
     Mutant(
         "accept a column without values",
         "a rule refuses what it cannot apply",
-        (Edit("raftd/scheduler/model.py", "int(0 < count == before)", "int(count == before)"),),
+        (Edit("raftd/scheduler/state/model.py", "int(0 < count == before)", "int(count == before)"),),
         checks=(TESTS,),
         tests=("tests/generated/test_generated.py",),
     ),

@@ -34,11 +34,11 @@ from raftd.node.snapshotting import IncomingSnapshot, SnapshotFiles, Snapshots
 from raftd.raft.messages import InstallSnapshot, Message
 from raftd.raft.raw_node import RawNode
 from raftd.raft.types import Config, Configuration, Entry, EntryType, HardState
-from raftd.scheduler.machine import StateMachine
-from raftd.scheduler.members import Genesis
-from raftd.scheduler.members import Member as GenesisMember
-from raftd.scheduler.replies import Effect, MembersChanged
-from raftd.scheduler.state import State
+from raftd.scheduler.rules.machine import StateMachine
+from raftd.scheduler.state.members import Genesis
+from raftd.scheduler.state.members import Member as GenesisMember
+from raftd.scheduler.state.replicated import State
+from raftd.scheduler.state.replies import Effect, MembersChanged
 from raftd.storage.identity import Identity
 from raftd.storage.thread import LogStore, StorageThread
 from raftd.transport.channels import RemoteNode

@@ -6,7 +6,7 @@ import asyncio
 from collections.abc import AsyncIterator, Callable
 
 from raftd.errors import RaftdError
-from raftd.scheduler.attach import (
+from raftd.scheduler.state.attach import (
     Assignment,
     AttachDown,
     AttachUp,
@@ -15,7 +15,7 @@ from raftd.scheduler.attach import (
     Heartbeat,
     Hello,
 )
-from raftd.scheduler.model import AttemptOutcome, FencingToken
+from raftd.scheduler.state.model import AttemptOutcome, FencingToken
 from tests.node.cluster import Member
 
 

@@ -11,7 +11,7 @@ import pytest
 from raftd.blobs.packs import SMALL_BYTES
 from raftd.blobs.ref import ref_of
 from raftd.node.blob_cleanup import IDLE_MS, INTERVAL_S, Cleanup
-from raftd.scheduler.state import State
+from raftd.scheduler.state.replicated import State
 from tests.blobs.fakes import FakeDirectory, FakeMember, FakeNetwork, hold
 
 NAMES = ("n1", "n2")

@@ -9,8 +9,8 @@ import pytest
 
 from raftd.errors import Unavailable
 from raftd.node.blob_directory import AppliedDirectory
-from raftd.scheduler.commands import RecordBlob
-from raftd.scheduler.model import BlobRef
+from raftd.scheduler.state.commands import RecordBlob
+from raftd.scheduler.state.model import BlobRef
 from tests.node.cluster import Cluster
 from tests.support import eventually
 

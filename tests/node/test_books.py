@@ -26,11 +26,11 @@ from raftd.node.proposals import (
 from raftd.node.role import LeadershipState
 from raftd.raft.ready import ReadState
 from raftd.raft.types import Role, SoftState
-from raftd.scheduler.commands import Cancel, Vacate
-from raftd.scheduler.machine import StateMachine
-from raftd.scheduler.members import MemberRecord, Standing
-from raftd.scheduler.merging import merge
-from raftd.scheduler.model import (
+from raftd.scheduler.rules.machine import StateMachine
+from raftd.scheduler.rules.merging import merge
+from raftd.scheduler.state.commands import Cancel, Vacate
+from raftd.scheduler.state.members import MemberRecord, Standing
+from raftd.scheduler.state.model import (
     AttemptOutcome,
     Eligibility,
     FencingToken,
@@ -41,7 +41,8 @@ from raftd.scheduler.model import (
     TaskSpec,
     TaskState,
 )
-from raftd.scheduler.replies import (
+from raftd.scheduler.state.replicated import State
+from raftd.scheduler.state.replies import (
     Affected,
     NodeChange,
     NodeChanged,
@@ -50,7 +51,6 @@ from raftd.scheduler.replies import (
     TaskChange,
     TaskChanged,
 )
-from raftd.scheduler.state import State
 from tests.node.cluster import Cluster
 from tests.node.test_node import run
 from tests.scheduler.test_merging import numbered

@@ -24,11 +24,11 @@ from raftd.errors import (
     Unavailable,
 )
 from raftd.raft.types import HardState, Role, Snapshot
-from raftd.scheduler.commands import GraphTask, Retry, Submit, SubmitGraph
-from raftd.scheduler.members import Standing
-from raftd.scheduler.model import TaskSpec
-from raftd.scheduler.replies import Accepted
-from raftd.scheduler.request_ids import graph_digest, request_digest, retry_digest
+from raftd.scheduler.rules.request_ids import graph_digest, request_digest, retry_digest
+from raftd.scheduler.state.commands import GraphTask, Retry, Submit, SubmitGraph
+from raftd.scheduler.state.members import Standing
+from raftd.scheduler.state.model import TaskSpec
+from raftd.scheduler.state.replies import Accepted
 from raftd.storage.refusals import DamagedLog, StorageFull
 from tests.node.cluster import Cluster, Member
 from tests.node.snapshot_files import BytesReader

@@ -13,7 +13,7 @@ from msgspec.structs import replace
 from raftd.codec.digest import StateDigest
 from raftd.errors import Unavailable
 from raftd.node.comparison import Comparison
-from raftd.scheduler.commands import Command, CompareStates
+from raftd.scheduler.state.commands import Command, CompareStates
 from raftd.storage.refusals import WrongState
 from tests.node.cluster import Cluster, Member
 from tests.node.test_node import propose_somewhere, run

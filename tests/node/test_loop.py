@@ -21,9 +21,9 @@ from raftd.errors import (
 from raftd.node.role import STALL_MS
 from raftd.raft.messages import AppendEntries, AppendEntriesReply, Message
 from raftd.raft.types import LostEntries
-from raftd.scheduler.commands import Cancel, NodeLost
-from raftd.scheduler.model import Health
-from raftd.scheduler.replies import Accepted, Effect, Refused
+from raftd.scheduler.state.commands import Cancel, NodeLost
+from raftd.scheduler.state.model import Health
+from raftd.scheduler.state.replies import Accepted, Effect, Refused
 from tests.node.cluster import Cluster, Member
 from tests.node.executors import FakeExecutor
 from tests.node.test_node import a_submit, register, run, submit

@@ -9,10 +9,10 @@ from typing import Any
 import pytest
 
 from raftd.errors import InvalidRequest, RaftdError, Unavailable
-from raftd.scheduler.commands import Expire, RegisterNode, Submit
-from raftd.scheduler.model import NodeRole, TaskSpec
-from raftd.scheduler.replies import Accepted, Reply
-from raftd.scheduler.request_ids import request_digest
+from raftd.scheduler.rules.request_ids import request_digest
+from raftd.scheduler.state.commands import Expire, RegisterNode, Submit
+from raftd.scheduler.state.model import NodeRole, TaskSpec
+from raftd.scheduler.state.replies import Accepted, Reply
 from tests.node.cluster import Cluster, Member
 from tests.support import eventually
 

@@ -15,11 +15,11 @@ from raftd.node.applier import Applier
 from raftd.node.clock import ClusterClock, SystemClock
 from raftd.node.member_views import Members
 from raftd.node.own_membership import OwnMembership
-from raftd.scheduler.machine import StateMachine
-from raftd.scheduler.members import MemberRecord, Standing
-from raftd.scheduler.model import Eligibility, Health, Node, NodeRole
-from raftd.scheduler.replies import MembersChanged
-from raftd.scheduler.state import State
+from raftd.scheduler.rules.machine import StateMachine
+from raftd.scheduler.state.members import MemberRecord, Standing
+from raftd.scheduler.state.model import Eligibility, Health, Node, NodeRole
+from raftd.scheduler.state.replicated import State
+from raftd.scheduler.state.replies import MembersChanged
 from raftd.transport.channels import RemoteNode
 from tests.certificates import simulated_node
 from tests.node.test_node import run

@@ -18,8 +18,8 @@ from raftd.node.protocols import Received
 from raftd.node.snapshotting import Blocking, IncomingSnapshot, SnapshotFiles, Snapshots
 from raftd.raft.messages import InstallSnapshot
 from raftd.raft.types import Configuration, NodeId, Snapshot
-from raftd.scheduler.machine import StateMachine
-from raftd.scheduler.members import Genesis, Member
+from raftd.scheduler.rules.machine import StateMachine
+from raftd.scheduler.state.members import Genesis, Member
 from tests.node.snapshot_files import MemoryFiles
 from tests.node.test_node import run
 from tests.support import eventually

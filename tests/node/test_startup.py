@@ -10,10 +10,10 @@ from raftd.codec.snapshot import encode_snapshot
 from raftd.errors import StorageError, UnknownFormat
 from raftd.node.snapshotting import InitialState, load_initial_state, registered_incarnations
 from raftd.raft.types import Configuration, Entry, EntryType, HardState, Snapshot
-from raftd.scheduler.commands import Batch, Header, RegisterNode
-from raftd.scheduler.machine import StateMachine
-from raftd.scheduler.members import Genesis, Member
-from raftd.scheduler.model import NodeRole
+from raftd.scheduler.rules.machine import StateMachine
+from raftd.scheduler.state.commands import Batch, Header, RegisterNode
+from raftd.scheduler.state.members import Genesis, Member
+from raftd.scheduler.state.model import NodeRole
 from raftd.storage.directory import DataDirectory, init_directory
 from raftd.storage.identity import Identity
 from tests.sim.disk import SimulatedDisk

@@ -10,7 +10,7 @@ from msgspec.structs import replace
 from raftd.errors import InvalidRequest, NotRunning
 from raftd.output import streams as logs_module
 from raftd.output.streams import AttemptLogs, AttemptOutput, OutputStore
-from raftd.scheduler.model import AttemptOutcome
+from raftd.scheduler.state.model import AttemptOutcome
 from tests.executor.fakes import Rig, assignment, token
 from tests.support import eventually
 

@@ -22,8 +22,8 @@ from raftd.base.formats import FORMAT
 from raftd.errors import RaftdError
 from raftd.pb import admin_pb2, blobs_pb2
 from raftd.pb import scheduler_pb2 as pb
-from raftd.scheduler import commands
-from raftd.scheduler.model import TaskState
+from raftd.scheduler.state import commands
+from raftd.scheduler.state.model import TaskState
 from raftd.services.worker_calls import WorkerCalls
 from raftd.transport.caller import CallFailed, Purpose
 from raftd.transport.channels import RemoteNode

@@ -19,8 +19,11 @@ from raftd.base.formats import FORMAT
 from raftd.codec.entries import decode_batch, decode_conf_change, encode_batch, encode_conf_change, to_core
 from raftd.raft.membership import InvalidConfChange, next_configuration
 from raftd.raft.types import Configuration
-from raftd.scheduler import queries
-from raftd.scheduler.commands import (
+from raftd.scheduler.planning.planner import InFlight, Observations, PlanningView, plan
+from raftd.scheduler.reads import queries
+from raftd.scheduler.rules.machine import Outcome, StateMachine
+from raftd.scheduler.rules.member_rules import check_change
+from raftd.scheduler.state.commands import (
     Batch,
     Cancel,
     ChangeKeys,
@@ -54,10 +57,8 @@ from raftd.scheduler.commands import (
     Vacate,
     Variant,
 )
-from raftd.scheduler.machine import Outcome, StateMachine
-from raftd.scheduler.member_rules import check_change
-from raftd.scheduler.members import Standing
-from raftd.scheduler.model import (
+from raftd.scheduler.state.members import Standing
+from raftd.scheduler.state.model import (
     ArraySpec,
     AttemptOutcome,
     Backoff,
@@ -77,8 +78,7 @@ from raftd.scheduler.model import (
     TaskSpec,
     TaskState,
 )
-from raftd.scheduler.planner import InFlight, Observations, PlanningView, plan
-from raftd.scheduler.state import State
+from raftd.scheduler.state.replicated import State
 from tests.scheduler.world import (
     GENESIS,
     START_MS,

@@ -11,9 +11,9 @@ from collections.abc import Iterable, Mapping, Sequence
 from itertools import pairwise
 
 from raftd.codec.snapshot import encode_snapshot
-from raftd.scheduler.indexes import Indexes, blob_key, blobs_of
-from raftd.scheduler.members import Standing
-from raftd.scheduler.model import (
+from raftd.scheduler.state.indexes import Indexes, blob_key, blobs_of
+from raftd.scheduler.state.members import Standing
+from raftd.scheduler.state.model import (
     WHOLE_GPU,
     Eligibility,
     FencingToken,
@@ -24,10 +24,10 @@ from raftd.scheduler.model import (
     Task,
     TaskState,
 )
-from raftd.scheduler.replies import Assigned, NodeChanged
-from raftd.scheduler.resources import parse_memory_mib
-from raftd.scheduler.state import State
-from raftd.scheduler.tables import RequestTable, read_request
+from raftd.scheduler.state.replicated import State
+from raftd.scheduler.state.replies import Assigned, NodeChanged
+from raftd.scheduler.state.resources import parse_memory_mib
+from raftd.scheduler.state.tables import RequestTable, read_request
 
 Tasks = Mapping[int, Task]
 """Every task of the state by its id."""

@@ -8,12 +8,12 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from raftd.scheduler.commands import Occupy
-from raftd.scheduler.model import ArraySpec, AttemptOutcome, Dependency, TaskSpec, TaskState
-from raftd.scheduler.planner import InFlight, Observations, PlanningView, place_new_tasks
-from raftd.scheduler.queries import explain
-from raftd.scheduler.replies import Accepted
-from raftd.scheduler.values import task_args
+from raftd.scheduler.planning.planner import InFlight, Observations, PlanningView, place_new_tasks
+from raftd.scheduler.reads.queries import explain
+from raftd.scheduler.state.commands import Occupy
+from raftd.scheduler.state.model import ArraySpec, AttemptOutcome, Dependency, TaskSpec, TaskState
+from raftd.scheduler.state.replies import Accepted
+from raftd.scheduler.state.values import task_args
 from tests.scheduler.world import World, job_resubmission, submission
 
 

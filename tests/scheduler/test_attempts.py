@@ -2,11 +2,19 @@
 
 import pytest
 
-from raftd.scheduler.attempts import RETURN_BACKOFF_FIRST_MS
-from raftd.scheduler.blob_records import find_blob
-from raftd.scheduler.commands import NodeLost, Occupy, RecordBlob, Vacate
-from raftd.scheduler.model import AttemptOutcome, BlobRef, FencingToken, Settings, TaskSpec, TaskState, Usage
-from raftd.scheduler.replies import (
+from raftd.scheduler.rules.attempts import RETURN_BACKOFF_FIRST_MS
+from raftd.scheduler.rules.blob_records import find_blob
+from raftd.scheduler.state.commands import NodeLost, Occupy, RecordBlob, Vacate
+from raftd.scheduler.state.model import (
+    AttemptOutcome,
+    BlobRef,
+    FencingToken,
+    Settings,
+    TaskSpec,
+    TaskState,
+    Usage,
+)
+from raftd.scheduler.state.replies import (
     Assigned,
     Occupied,
     Recorded,

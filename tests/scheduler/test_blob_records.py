@@ -4,12 +4,12 @@ import pytest
 from msgspec.structs import replace
 
 from raftd.codec.api import encode_task
-from raftd.scheduler.blob_records import is_unused
-from raftd.scheduler.commands import ForgetBlobs, NameBlob, Purge, RecordBlob, RemoveBlobName
-from raftd.scheduler.file_names import SURROUNDINGS, name_for_index
-from raftd.scheduler.model import ArraySpec, AttemptOutcome, BlobRef, Settings, TaskSpec, TaskState
-from raftd.scheduler.queries import assignment, blob_page
-from raftd.scheduler.replies import Accepted, Affected, Named
+from raftd.scheduler.reads.queries import assignment, blob_page
+from raftd.scheduler.rules.blob_records import is_unused
+from raftd.scheduler.state.commands import ForgetBlobs, NameBlob, Purge, RecordBlob, RemoveBlobName
+from raftd.scheduler.state.file_names import SURROUNDINGS, name_for_index
+from raftd.scheduler.state.model import ArraySpec, AttemptOutcome, BlobRef, Settings, TaskSpec, TaskState
+from raftd.scheduler.state.replies import Accepted, Affected, Named
 from tests.scheduler.world import World, resubmission, submission
 
 DIGEST, OTHER = "ab" * 32, "cd" * 32

@@ -1,8 +1,8 @@
 """Tests of Cancel and timeouts: the request is recorded at once, the slot becomes free when the attempt ends."""
 
-from raftd.scheduler.commands import Cancel, MarkStopping, Occupy
-from raftd.scheduler.model import AttemptOutcome, Dependency, FencingToken, StopReason, TaskState
-from raftd.scheduler.replies import (
+from raftd.scheduler.state.commands import Cancel, MarkStopping, Occupy
+from raftd.scheduler.state.model import AttemptOutcome, Dependency, FencingToken, StopReason, TaskState
+from raftd.scheduler.state.replies import (
     Affected,
     JobChange,
     JobChanged,

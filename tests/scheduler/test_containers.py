@@ -3,8 +3,8 @@
 from hypothesis import given
 from hypothesis import strategies as st
 
-from raftd.scheduler.indexes import OrderedKeys
-from raftd.scheduler.tables import Table
+from raftd.scheduler.state.indexes import OrderedKeys
+from raftd.scheduler.state.tables import Table
 
 keys = st.integers(min_value=0, max_value=3_000)
 steps = st.lists(st.tuples(st.sampled_from(("put", "remove", "freeze")), keys), max_size=300)

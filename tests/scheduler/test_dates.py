@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-from raftd.scheduler.commands import Batch, Header
-from raftd.scheduler.dates import EARLIEST_DATE_MS, EXACT_MS, MAX_READINGS, Dates
-from raftd.scheduler.model import TaskSpec
+from raftd.scheduler.state.commands import Batch, Header
+from raftd.scheduler.state.dates import EARLIEST_DATE_MS, EXACT_MS, MAX_READINGS, Dates
+from raftd.scheduler.state.model import TaskSpec
 from tests.scheduler.world import World, submission
 
 HOUR = 3_600_000

@@ -5,8 +5,8 @@ from typing import Any
 import pytest
 
 from raftd.errors import InvalidRequest
-from raftd.scheduler.demand import MAX_WORKERS, Offer, demand
-from raftd.scheduler.model import ArraySpec, Dependency, Needs, TaskSpec
+from raftd.scheduler.reads.demand import MAX_WORKERS, Offer, demand
+from raftd.scheduler.state.model import ArraySpec, Dependency, Needs, TaskSpec
 from tests.scheduler.world import World, submission
 
 OFFER = Offer(4, (("gpus", "0,1"), ("mem", "8G")), time_limit_ms=3_600_000)

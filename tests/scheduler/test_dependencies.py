@@ -2,9 +2,9 @@
 
 import pytest
 
-from raftd.scheduler import dependencies
-from raftd.scheduler.commands import Cancel, Expire, Occupy
-from raftd.scheduler.model import (
+from raftd.scheduler.rules import dependencies
+from raftd.scheduler.state.commands import Cancel, Expire, Occupy
+from raftd.scheduler.state.model import (
     ArraySpec,
     AttemptOutcome,
     Condition,
@@ -13,7 +13,7 @@ from raftd.scheduler.model import (
     TaskSpec,
     TaskState,
 )
-from raftd.scheduler.replies import JobChanged, Refused, TaskChange, TaskChanged
+from raftd.scheduler.state.replies import JobChanged, Refused, TaskChange, TaskChanged
 from tests.scheduler.world import World, submission
 
 P, S, F, C = TaskState.PENDING, TaskState.SUCCEEDED, TaskState.FAILED, TaskState.CANCELLED

@@ -2,9 +2,16 @@
 
 from msgspec.structs import replace
 
-from raftd.scheduler.commands import NodeLost
-from raftd.scheduler.model import AttemptOutcome, Condition, Dependency, Eligibility, StopReason, TaskSpec
-from raftd.scheduler.queries import Explanation, explain
+from raftd.scheduler.reads.queries import Explanation, explain
+from raftd.scheduler.state.commands import NodeLost
+from raftd.scheduler.state.model import (
+    AttemptOutcome,
+    Condition,
+    Dependency,
+    Eligibility,
+    StopReason,
+    TaskSpec,
+)
 from tests.scheduler.world import World, submission
 
 

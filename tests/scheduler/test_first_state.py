@@ -4,11 +4,11 @@ from __future__ import annotations
 
 from raftd.base.formats import FORMAT
 from raftd.codec.snapshot import decode_snapshot, encode_snapshot
-from raftd.scheduler.blob_records import is_not_in_backup
-from raftd.scheduler.commands import Invite, NameBlob, RecordBlob, SetSettings
-from raftd.scheduler.first_state import SKIPPED_IDS
-from raftd.scheduler.members import Genesis, Member
-from raftd.scheduler.model import (
+from raftd.scheduler.rules.blob_records import is_not_in_backup
+from raftd.scheduler.rules.first_state import SKIPPED_IDS
+from raftd.scheduler.state.commands import Invite, NameBlob, RecordBlob, SetSettings
+from raftd.scheduler.state.members import Genesis, Member
+from raftd.scheduler.state.model import (
     AttemptOutcome,
     BlobRef,
     Eligibility,
@@ -17,7 +17,7 @@ from raftd.scheduler.model import (
     TaskSpec,
     TaskState,
 )
-from raftd.scheduler.replies import Refused
+from raftd.scheduler.state.replies import Refused
 from tests.codec.formats import previous_format
 from tests.scheduler.world import World, submission
 

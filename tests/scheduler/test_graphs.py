@@ -7,11 +7,11 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from raftd.scheduler import dependencies
-from raftd.scheduler.commands import GraphEdge, GraphTask, SubmitGraph
-from raftd.scheduler.model import AttemptOutcome, Condition, Dependency, Settings, TaskSpec, TaskState
-from raftd.scheduler.replies import Accepted, JobChanged, Refused
-from raftd.scheduler.submission import find_cycle
+from raftd.scheduler.rules import dependencies
+from raftd.scheduler.rules.submission import find_cycle
+from raftd.scheduler.state.commands import GraphEdge, GraphTask, SubmitGraph
+from raftd.scheduler.state.model import AttemptOutcome, Condition, Dependency, Settings, TaskSpec, TaskState
+from raftd.scheduler.state.replies import Accepted, JobChanged, Refused
 from tests.scheduler.world import World, graph
 
 NOOP = TaskSpec("noop")

@@ -10,10 +10,10 @@ from hypothesis import example, given, settings
 from msgspec.structs import replace
 
 from raftd.codec.snapshot import decode_snapshot, encode_snapshot
-from raftd.scheduler.commands import Batch, OccupyNew
-from raftd.scheduler.machine import OutOfOrder, StateMachine
-from raftd.scheduler.members import Standing
-from raftd.scheduler.model import (
+from raftd.scheduler.rules.machine import OutOfOrder, StateMachine
+from raftd.scheduler.state.commands import Batch, OccupyNew
+from raftd.scheduler.state.members import Standing
+from raftd.scheduler.state.model import (
     AttemptOutcome,
     BlobRecord,
     BlobRef,
@@ -23,8 +23,8 @@ from raftd.scheduler.model import (
     NodeRole,
     TaskState,
 )
-from raftd.scheduler.replies import MembersChanged, Refused
-from raftd.scheduler.state import State
+from raftd.scheduler.state.replicated import State
+from raftd.scheduler.state.replies import MembersChanged, Refused
 from tests.scheduler import invariants
 from tests.scheduler.histories import SMALL, Change, Historian, lengths, play, reread, seeds
 from tests.scheduler.world import GENESIS, World

@@ -7,8 +7,10 @@ from typing import Any
 import pytest
 from msgspec.structs import replace
 
-from raftd.scheduler.commands import Purge, RecordBlob, SetPriority
-from raftd.scheduler.model import (
+from raftd.scheduler.reads.queries import assignment
+from raftd.scheduler.rules.submission import refuse_new
+from raftd.scheduler.state.commands import Purge, RecordBlob, SetPriority
+from raftd.scheduler.state.model import (
     INLINE_PAYLOAD_BYTES,
     ArraySpec,
     AttemptOutcome,
@@ -16,9 +18,7 @@ from raftd.scheduler.model import (
     Settings,
     TaskSpec,
 )
-from raftd.scheduler.queries import assignment
-from raftd.scheduler.replies import Accepted, Refused
-from raftd.scheduler.submission import refuse_new
+from raftd.scheduler.state.replies import Accepted, Refused
 from tests.scheduler.world import World, job_resubmission, resubmission, submission
 
 LONG = "x" * 60_000

@@ -5,7 +5,8 @@ from __future__ import annotations
 import pytest
 from msgspec.structs import replace
 
-from raftd.scheduler.commands import (
+from raftd.scheduler.rules.invitations import MAX_INVITATIONS, current_invitations
+from raftd.scheduler.state.commands import (
     ForgetNode,
     Invite,
     NodeLost,
@@ -14,9 +15,8 @@ from raftd.scheduler.commands import (
     SetEligibility,
     Uninvite,
 )
-from raftd.scheduler.invitations import MAX_INVITATIONS, current_invitations
-from raftd.scheduler.model import MAX_DURATION_MS, Eligibility, Invitation, NodeRole, TaskState
-from raftd.scheduler.replies import Affected, NodeSet, Uninvited
+from raftd.scheduler.state.model import MAX_DURATION_MS, Eligibility, Invitation, NodeRole, TaskState
+from raftd.scheduler.state.replies import Affected, NodeSet, Uninvited
 from tests.scheduler.world import World, registration
 
 DIGEST = b"digest"

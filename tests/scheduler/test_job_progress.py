@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import pytest
 
-from raftd.scheduler import job_progress
-from raftd.scheduler.model import Settings
-from raftd.scheduler.state import State
+from raftd.scheduler.reads import job_progress
+from raftd.scheduler.state.model import Settings
+from raftd.scheduler.state.replicated import State
 from tests.scheduler.world import World
 
 

@@ -2,8 +2,8 @@
 
 import pytest
 
-from raftd.scheduler.keys import next_step
-from raftd.scheduler.model import Keys
+from raftd.scheduler.rules.keys import next_step
+from raftd.scheduler.state.model import Keys
 
 
 @pytest.mark.parametrize(("removed_count", "end"), [(1, Keys(("new",), "", 1)), (2, None)])

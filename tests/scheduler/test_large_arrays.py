@@ -4,8 +4,9 @@ import pytest
 from msgspec.structs import replace
 
 from raftd.codec.snapshot import decode_snapshot, encode_snapshot
-from raftd.scheduler.commands import Expire, SetPriority
-from raftd.scheduler.model import (
+from raftd.scheduler.reads.queries import Counts, counts
+from raftd.scheduler.state.commands import Expire, SetPriority
+from raftd.scheduler.state.model import (
     ArraySpec,
     AttemptOutcome,
     Condition,
@@ -14,9 +15,8 @@ from raftd.scheduler.model import (
     TaskSpec,
     TaskState,
 )
-from raftd.scheduler.queries import Counts, counts
-from raftd.scheduler.replies import Affected, Refused
-from raftd.scheduler.values import task_args
+from raftd.scheduler.state.replies import Affected, Refused
+from raftd.scheduler.state.values import task_args
 from tests.scheduler.world import World, job_resubmission, submission
 
 SMALL = Settings(max_array=3, max_queue=50)

@@ -4,13 +4,13 @@ import pytest
 from msgspec.structs import replace
 
 from raftd.codec.snapshot import decode_snapshot, encode_snapshot
-from raftd.scheduler.blob_records import find_blob
-from raftd.scheduler.commands import MembershipChange, MembershipChangeKind, RecordBlob
-from raftd.scheduler.machine import StateMachine
-from raftd.scheduler.member_rules import check_change
-from raftd.scheduler.members import MemberRecord, Standing
-from raftd.scheduler.model import AttemptOutcome, BlobRef, Eligibility, NodeRole, TaskState
-from raftd.scheduler.replies import (
+from raftd.scheduler.rules.blob_records import find_blob
+from raftd.scheduler.rules.machine import StateMachine
+from raftd.scheduler.rules.member_rules import check_change
+from raftd.scheduler.state.commands import MembershipChange, MembershipChangeKind, RecordBlob
+from raftd.scheduler.state.members import MemberRecord, Standing
+from raftd.scheduler.state.model import AttemptOutcome, BlobRef, Eligibility, NodeRole, TaskState
+from raftd.scheduler.state.replies import (
     Lost,
     MembersChanged,
     NodeChange,

@@ -7,11 +7,11 @@ from collections.abc import Callable
 import pytest
 
 from raftd.codec.entries import decode_batch, encode_batch
-from raftd.scheduler import tables
-from raftd.scheduler.commands import Batch, Command, Header, Occupy, Submit, Vacate
-from raftd.scheduler.machine import StateMachine
-from raftd.scheduler.model import ArraySpec, AttemptOutcome, TaskSpec
-from raftd.scheduler.replies import Occupied, Reply
+from raftd.scheduler.rules.machine import StateMachine
+from raftd.scheduler.state import tables
+from raftd.scheduler.state.commands import Batch, Command, Header, Occupy, Submit, Vacate
+from raftd.scheduler.state.model import ArraySpec, AttemptOutcome, TaskSpec
+from raftd.scheduler.state.replies import Occupied, Reply
 from tests.scheduler.world import GENESIS, START_MS, registration, submission
 
 TASKS = 4_000

@@ -7,12 +7,12 @@ from hypothesis import strategies as st
 from msgspec.structs import replace
 
 from raftd.codec.entries import encode_batch
-from raftd.scheduler.commands import Batch, Cancel, Header, OccupyNew, RecordBlob, Submit
-from raftd.scheduler.merging import merge, split, split_replies
-from raftd.scheduler.model import ArraySpec, BlobRef, Dependency, Needs, Settings, TaskSpec, TaskState
-from raftd.scheduler.planner import InFlight, Observations, PlanningView, place_new_tasks
-from raftd.scheduler.replies import Accepted, Refused
-from raftd.scheduler.submission import accepts_all
+from raftd.scheduler.planning.planner import InFlight, Observations, PlanningView, place_new_tasks
+from raftd.scheduler.rules.merging import merge, split, split_replies
+from raftd.scheduler.rules.submission import accepts_all
+from raftd.scheduler.state.commands import Batch, Cancel, Header, OccupyNew, RecordBlob, Submit
+from raftd.scheduler.state.model import ArraySpec, BlobRef, Dependency, Needs, Settings, TaskSpec, TaskState
+from raftd.scheduler.state.replies import Accepted, Refused
 from tests.scheduler import invariants
 from tests.scheduler.world import World, submission
 from tests.support import EFFORT

@@ -4,12 +4,12 @@ from __future__ import annotations
 
 import pytest
 
-from raftd.scheduler import limits
-from raftd.scheduler.commands import GraphTask, NodeLost, Occupy
-from raftd.scheduler.model import ArraySpec, Needs, Settings, TaskSpec, TaskState
-from raftd.scheduler.planner import InFlight
-from raftd.scheduler.replies import Refused
-from raftd.scheduler.resources import rounded_up
+from raftd.scheduler.planning.planner import InFlight
+from raftd.scheduler.rules import limits
+from raftd.scheduler.state.commands import GraphTask, NodeLost, Occupy
+from raftd.scheduler.state.model import ArraySpec, Needs, Settings, TaskSpec, TaskState
+from raftd.scheduler.state.replies import Refused
+from raftd.scheduler.state.resources import rounded_up
 from tests.scheduler.test_explain import explained, reasons
 from tests.scheduler.test_planner import apply_unchecked, calls_of
 from tests.scheduler.test_reserving import Leader, placed_at_once

@@ -5,10 +5,10 @@ from typing import Any
 import pytest
 from msgspec.structs import replace
 
-from raftd.scheduler.commands import DeclareDead, ForgetNode, NodeLost, Occupy, Vacate
-from raftd.scheduler.model import AttemptOutcome, Health, NodeRole, TaskState
-from raftd.scheduler.nodes import OUT_OF_MEMORY_WINDOW_MS
-from raftd.scheduler.replies import (
+from raftd.scheduler.rules.nodes import OUT_OF_MEMORY_WINDOW_MS
+from raftd.scheduler.state.commands import DeclareDead, ForgetNode, NodeLost, Occupy, Vacate
+from raftd.scheduler.state.model import AttemptOutcome, Health, NodeRole, TaskState
+from raftd.scheduler.state.replies import (
     Lost,
     NodeChange,
     NodeChanged,

@@ -2,7 +2,7 @@
 
 import pytest
 
-from raftd.scheduler.commands import (
+from raftd.scheduler.state.commands import (
     Batch,
     ForgetNode,
     Header,
@@ -12,8 +12,8 @@ from raftd.scheduler.commands import (
     SetEligibility,
     SetLabels,
 )
-from raftd.scheduler.model import AttemptOutcome, BlobRef, Eligibility, NodeRole, StopReason, TaskState
-from raftd.scheduler.replies import Marked, NodeChange, NodeChanged, NodeForgotten, NodeSet, Refused
+from raftd.scheduler.state.model import AttemptOutcome, BlobRef, Eligibility, NodeRole, StopReason, TaskState
+from raftd.scheduler.state.replies import Marked, NodeChange, NodeChanged, NodeForgotten, NodeSet, Refused
 from tests.scheduler.world import World
 
 READY, CORDONED, DRAINING = Eligibility.READY, Eligibility.CORDONED, Eligibility.DRAINING

@@ -5,8 +5,8 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from msgspec.structs import replace
 
-from raftd.scheduler import tables
-from raftd.scheduler.model import (
+from raftd.scheduler.state import tables
+from raftd.scheduler.state.model import (
     MAX_TIME_MS,
     Attempt,
     AttemptOutcome,
@@ -18,7 +18,7 @@ from raftd.scheduler.model import (
     TaskSpec,
     TaskState,
 )
-from raftd.scheduler.tables import SharingTask, TaskTable, as_task, pack, unpack
+from raftd.scheduler.state.tables import SharingTask, TaskTable, as_task, pack, unpack
 from tests.support import EFFORT
 
 ENDS = (TaskState.SUCCEEDED, TaskState.FAILED, TaskState.CANCELLED)

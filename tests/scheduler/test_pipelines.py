@@ -8,9 +8,18 @@ from typing import Any
 import pytest
 from msgspec.structs import replace
 
-from raftd.scheduler import cancellation, retries
-from raftd.scheduler.commands import Command, ForgetBlobs, GraphEdge, GraphTask, Purge, RecordBlob, Submit
-from raftd.scheduler.model import (
+from raftd.scheduler.rules import cancellation, retries
+from raftd.scheduler.rules.returned_files import files_of
+from raftd.scheduler.state.commands import (
+    Command,
+    ForgetBlobs,
+    GraphEdge,
+    GraphTask,
+    Purge,
+    RecordBlob,
+    Submit,
+)
+from raftd.scheduler.state.model import (
     ArraySpec,
     AttemptOutcome,
     BlobRef,
@@ -22,9 +31,8 @@ from raftd.scheduler.model import (
     TaskSpec,
     TaskState,
 )
-from raftd.scheduler.replies import Accepted, Affected, Refused
-from raftd.scheduler.returned_files import files_of
-from raftd.scheduler.state import State
+from raftd.scheduler.state.replicated import State
+from raftd.scheduler.state.replies import Accepted, Affected, Refused
 from tests.scheduler import invariants
 from tests.scheduler.world import World, graph, job_resubmission, resubmission, submission
 from tests.support import EFFORT

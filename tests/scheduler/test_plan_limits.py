@@ -6,11 +6,17 @@ from collections import Counter
 
 import pytest
 
-from raftd.scheduler import planner, turns
-from raftd.scheduler.commands import Command, Expire, Occupy
-from raftd.scheduler.model import ArraySpec, TaskSpec
-from raftd.scheduler.planner import MAX_COMMANDS, MAX_PLACEMENTS, Observations, PlanningView, place_new_tasks
-from raftd.scheduler.reservations import OVERDUE_MS
+from raftd.scheduler.planning import planner, turns
+from raftd.scheduler.planning.planner import (
+    MAX_COMMANDS,
+    MAX_PLACEMENTS,
+    Observations,
+    PlanningView,
+    place_new_tasks,
+)
+from raftd.scheduler.planning.reservations import OVERDUE_MS
+from raftd.scheduler.state.commands import Command, Expire, Occupy
+from raftd.scheduler.state.model import ArraySpec, TaskSpec
 from tests.scheduler.test_reserving import Leader, leading
 from tests.scheduler.world import World, registration, submission
 from tests.support import calls_of

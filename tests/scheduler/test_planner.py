@@ -10,10 +10,27 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from raftd.base.formats import BASE_FORMAT
-from raftd.scheduler import queries
-from raftd.scheduler.commands import Batch, Cancel, Command, Header, MarkStopping, NodeLost, Occupy, UseFormat
-from raftd.scheduler.indexes import class_of
-from raftd.scheduler.model import (
+from raftd.scheduler.planning.planner import (
+    RUN_TIMEOUT_GRACE_MS,
+    InFlight,
+    Observations,
+    PlanningView,
+    next_wakeup_ms,
+    plan,
+)
+from raftd.scheduler.reads import queries
+from raftd.scheduler.state.commands import (
+    Batch,
+    Cancel,
+    Command,
+    Header,
+    MarkStopping,
+    NodeLost,
+    Occupy,
+    UseFormat,
+)
+from raftd.scheduler.state.indexes import class_of
+from raftd.scheduler.state.model import (
     ArraySpec,
     AttemptOutcome,
     FencingToken,
@@ -24,15 +41,7 @@ from raftd.scheduler.model import (
     TaskSpec,
     TaskState,
 )
-from raftd.scheduler.planner import (
-    RUN_TIMEOUT_GRACE_MS,
-    InFlight,
-    Observations,
-    PlanningView,
-    next_wakeup_ms,
-    plan,
-)
-from raftd.scheduler.replies import Refused
+from raftd.scheduler.state.replies import Refused
 from tests.scheduler.world import World, registration, submission
 from tests.support import EFFORT
 

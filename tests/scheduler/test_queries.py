@@ -4,10 +4,10 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from raftd.scheduler import queries
-from raftd.scheduler.model import ArraySpec, AttemptOutcome, StopReason, TaskSpec, TaskState
-from raftd.scheduler.search import Search
-from raftd.scheduler.values import task_args
+from raftd.scheduler.reads import queries
+from raftd.scheduler.reads.search import Search
+from raftd.scheduler.state.model import ArraySpec, AttemptOutcome, StopReason, TaskSpec, TaskState
+from raftd.scheduler.state.values import task_args
 from tests.scheduler.world import World, submission
 
 

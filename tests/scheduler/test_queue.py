@@ -2,8 +2,17 @@
 
 import pytest
 
-from raftd.scheduler.commands import Expire, MarkStopping, NodeLost, Occupy, SetPriority, SetSettings, Vacate
-from raftd.scheduler.model import (
+from raftd.scheduler.planning.planner import InFlight, next_wakeup_ms
+from raftd.scheduler.state.commands import (
+    Expire,
+    MarkStopping,
+    NodeLost,
+    Occupy,
+    SetPriority,
+    SetSettings,
+    Vacate,
+)
+from raftd.scheduler.state.model import (
     MAX_TIME_MS,
     ArraySpec,
     AttemptOutcome,
@@ -13,8 +22,7 @@ from raftd.scheduler.model import (
     TaskSpec,
     TaskState,
 )
-from raftd.scheduler.planner import InFlight, next_wakeup_ms
-from raftd.scheduler.replies import Affected, Expired, Refused, TaskChange, TaskChanged
+from raftd.scheduler.state.replies import Affected, Expired, Refused, TaskChange, TaskChanged
 from tests.scheduler.world import World, submission
 
 P, F = TaskState.PENDING, TaskState.FAILED

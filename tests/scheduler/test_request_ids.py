@@ -5,8 +5,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 from msgspec.structs import replace
 
-from raftd.scheduler.model import RequestRecord
-from raftd.scheduler.tables import RequestTable, id_of, key_of, read_request
+from raftd.scheduler.state.model import RequestRecord
+from raftd.scheduler.state.tables import RequestTable, id_of, key_of, read_request
 from tests.scheduler.invariants import request_records
 
 ids = (

@@ -4,9 +4,16 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from msgspec.structs import replace
 
-from raftd.scheduler.commands import Command, MarkStopping, Occupy
-from raftd.scheduler.model import AttemptOutcome, Eligibility, Placement, Settings, StopReason, TaskState
-from raftd.scheduler.planner import InFlight, Observations, PlanningView, next_wakeup_ms, plan
+from raftd.scheduler.planning.planner import InFlight, Observations, PlanningView, next_wakeup_ms, plan
+from raftd.scheduler.state.commands import Command, MarkStopping, Occupy
+from raftd.scheduler.state.model import (
+    AttemptOutcome,
+    Eligibility,
+    Placement,
+    Settings,
+    StopReason,
+    TaskState,
+)
 from tests.scheduler.world import World
 from tests.support import EFFORT
 

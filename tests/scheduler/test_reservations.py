@@ -2,9 +2,9 @@
 
 import pytest
 
-from raftd.scheduler import queries
-from raftd.scheduler.commands import MarkStopping, Occupy, OccupyNew, Vacate
-from raftd.scheduler.model import (
+from raftd.scheduler.reads import queries
+from raftd.scheduler.state.commands import MarkStopping, Occupy, OccupyNew, Vacate
+from raftd.scheduler.state.model import (
     ArraySpec,
     AttemptOutcome,
     FencingToken,
@@ -13,7 +13,7 @@ from raftd.scheduler.model import (
     TaskSpec,
     TaskState,
 )
-from raftd.scheduler.replies import (
+from raftd.scheduler.state.replies import (
     Assigned,
     JobChanged,
     Occupied,

@@ -4,8 +4,17 @@ from __future__ import annotations
 
 import pytest
 
-from raftd.scheduler.commands import Command, MarkStopping, Occupy, OccupyNew
-from raftd.scheduler.model import (
+from raftd.scheduler.planning.planner import InFlight, Observations, PlanningView, place_new_tasks, plan
+from raftd.scheduler.planning.reservations import (
+    LATE_MS,
+    MAX_WAIT_US,
+    OVERDUE_MS,
+    ReservableSlots,
+    RunTimes,
+    withdrawals,
+)
+from raftd.scheduler.state.commands import Command, MarkStopping, Occupy, OccupyNew
+from raftd.scheduler.state.model import (
     ArraySpec,
     AttemptOutcome,
     Eligibility,
@@ -14,16 +23,7 @@ from raftd.scheduler.model import (
     TaskSpec,
     TaskState,
 )
-from raftd.scheduler.planner import InFlight, Observations, PlanningView, place_new_tasks, plan
-from raftd.scheduler.replies import Effect, Refused
-from raftd.scheduler.reservations import (
-    LATE_MS,
-    MAX_WAIT_US,
-    OVERDUE_MS,
-    ReservableSlots,
-    RunTimes,
-    withdrawals,
-)
+from raftd.scheduler.state.replies import Effect, Refused
 from tests.scheduler.world import World, submission
 
 

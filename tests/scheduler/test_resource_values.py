@@ -4,10 +4,10 @@ import pytest
 from hypothesis import example, given
 from hypothesis import strategies as st
 
-from raftd.scheduler.commands import SetLabels
-from raftd.scheduler.model import Needs, TaskSpec
-from raftd.scheduler.replies import Refused
-from raftd.scheduler.resources import MAX_MEMORY_MIB, format_memory, parse_memory_mib, rounded_up
+from raftd.scheduler.state.commands import SetLabels
+from raftd.scheduler.state.model import Needs, TaskSpec
+from raftd.scheduler.state.replies import Refused
+from raftd.scheduler.state.resources import MAX_MEMORY_MIB, format_memory, parse_memory_mib, rounded_up
 from tests.scheduler.world import World, submission
 
 

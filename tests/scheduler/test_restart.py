@@ -9,10 +9,10 @@ import pytest
 from msgspec import structs
 
 from raftd.codec.snapshot import decode_snapshot, encode_snapshot
-from raftd.scheduler import tables
-from raftd.scheduler.commands import Batch, Header
-from raftd.scheduler.model import ArraySpec, Parameter, Task, TaskSpec
-from raftd.scheduler.state import State
+from raftd.scheduler.state import tables
+from raftd.scheduler.state.commands import Batch, Header
+from raftd.scheduler.state.model import ArraySpec, Parameter, Task, TaskSpec
+from raftd.scheduler.state.replicated import State
 from tests.scheduler import invariants
 from tests.scheduler.world import World, submission
 from tests.support import calls_of

@@ -2,8 +2,8 @@
 
 from typing import Any
 
-from raftd.scheduler.commands import Cancel
-from raftd.scheduler.model import ArraySpec, Settings, TaskSpec
+from raftd.scheduler.state.commands import Cancel
+from raftd.scheduler.state.model import ArraySpec, Settings, TaskSpec
 from tests.scheduler.world import World, submission
 
 

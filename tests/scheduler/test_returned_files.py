@@ -9,10 +9,11 @@ from hypothesis import strategies as st
 from msgspec.structs import replace
 
 from raftd.codec.snapshot import decode_snapshot, encode_snapshot
-from raftd.scheduler import retention, returned_files
-from raftd.scheduler.commands import ForgetBlobs, GraphEdge, GraphTask, Purge, RecordBlob
-from raftd.scheduler.machine import StateMachine
-from raftd.scheduler.model import (
+from raftd.scheduler.reads.queries import assignment
+from raftd.scheduler.rules import retention, returned_files
+from raftd.scheduler.rules.machine import StateMachine
+from raftd.scheduler.state.commands import ForgetBlobs, GraphEdge, GraphTask, Purge, RecordBlob
+from raftd.scheduler.state.model import (
     ArraySpec,
     AttemptOutcome,
     BlobRef,
@@ -22,8 +23,7 @@ from raftd.scheduler.model import (
     TaskSpec,
     TaskState,
 )
-from raftd.scheduler.queries import assignment
-from raftd.scheduler.replies import Accepted, Refused, Vacated
+from raftd.scheduler.state.replies import Accepted, Refused, Vacated
 from tests.scheduler.world import World, graph, job_resubmission, resubmission, submission
 from tests.support import EFFORT
 

@@ -3,10 +3,10 @@
 import pytest
 from msgspec.structs import fields
 
-from raftd.scheduler.commands import SetSettings
-from raftd.scheduler.model import Placement, Settings, TaskSpec
-from raftd.scheduler.replies import Refused, SettingsSet
-from raftd.scheduler.settings import LIMITS
+from raftd.scheduler.rules.settings import LIMITS
+from raftd.scheduler.state.commands import SetSettings
+from raftd.scheduler.state.model import Placement, Settings, TaskSpec
+from raftd.scheduler.state.replies import Refused, SettingsSet
 from tests.scheduler.world import World, submission
 
 

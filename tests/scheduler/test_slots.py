@@ -2,10 +2,10 @@
 
 import pytest
 
-from raftd.scheduler import queries
-from raftd.scheduler.commands import Occupy
-from raftd.scheduler.model import StopReason, TaskState
-from raftd.scheduler.replies import SlotFreed
+from raftd.scheduler.reads import queries
+from raftd.scheduler.state.commands import Occupy
+from raftd.scheduler.state.model import StopReason, TaskState
+from raftd.scheduler.state.replies import SlotFreed
 from tests.scheduler.world import World
 
 

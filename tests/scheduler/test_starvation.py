@@ -6,9 +6,9 @@ from random import Random
 
 import pytest
 
-from raftd.scheduler.commands import Occupy, Vacate
-from raftd.scheduler.model import AttemptOutcome, Task, TaskSpec
-from raftd.scheduler.planner import InFlight, Observations, PlanningView, held_now
+from raftd.scheduler.planning.planner import InFlight, Observations, PlanningView, held_now
+from raftd.scheduler.state.commands import Occupy, Vacate
+from raftd.scheduler.state.model import AttemptOutcome, Task, TaskSpec
 from tests.scheduler.test_needs import cluster, needs, running
 from tests.scheduler.test_planner import apply_unchecked
 from tests.scheduler.world import World, submission

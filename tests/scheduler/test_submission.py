@@ -5,12 +5,12 @@ import pickle
 import pytest
 from msgspec.structs import replace
 
-from raftd.scheduler.commands import GraphTask, Purge, Submit
-from raftd.scheduler.file_names import SURROUNDINGS, SURROUNDINGS_VARIABLE
-from raftd.scheduler.model import ArraySpec, Backoff, Settings, TaskSpec, TaskState, encode
-from raftd.scheduler.replies import Accepted, JobChanged, Refused, TaskChange, TaskChanged
-from raftd.scheduler.request_ids import created_ms, graph_digest, request_digest
-from raftd.scheduler.state import State
+from raftd.scheduler.rules.request_ids import created_ms, graph_digest, request_digest
+from raftd.scheduler.state.commands import GraphTask, Purge, Submit
+from raftd.scheduler.state.file_names import SURROUNDINGS, SURROUNDINGS_VARIABLE
+from raftd.scheduler.state.model import ArraySpec, Backoff, Settings, TaskSpec, TaskState, encode
+from raftd.scheduler.state.replicated import State
+from raftd.scheduler.state.replies import Accepted, JobChanged, Refused, TaskChange, TaskChanged
 from tests.scheduler import invariants
 from tests.scheduler.invariants import request_records
 from tests.scheduler.world import START_MS, World, submission

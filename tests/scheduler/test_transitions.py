@@ -5,10 +5,17 @@ from hypothesis import given
 from hypothesis import strategies as st
 from msgspec.structs import replace
 
-from raftd.scheduler.attempts import CHARGES, MOVES, Charge, backoff_ms, mix
-from raftd.scheduler.commands import Command, MarkStopping, Occupy, Vacate
-from raftd.scheduler.model import AttemptOutcome, FencingToken, Schedule, StopReason, TaskSpec, TaskState
-from raftd.scheduler.replies import Refused
+from raftd.scheduler.rules.attempts import CHARGES, MOVES, Charge, backoff_ms, mix
+from raftd.scheduler.state.commands import Command, MarkStopping, Occupy, Vacate
+from raftd.scheduler.state.model import (
+    AttemptOutcome,
+    FencingToken,
+    Schedule,
+    StopReason,
+    TaskSpec,
+    TaskState,
+)
+from raftd.scheduler.state.replies import Refused
 from tests.scheduler.world import World, submission
 
 P, R, S, F, C, W = (

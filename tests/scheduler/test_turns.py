@@ -6,8 +6,8 @@ from collections import Counter
 
 import pytest
 
-from raftd.scheduler.model import ArraySpec, Needs, Settings, TaskSpec
-from raftd.scheduler.planner import InFlight
+from raftd.scheduler.planning.planner import InFlight
+from raftd.scheduler.state.model import ArraySpec, Needs, Settings, TaskSpec
 from tests.scheduler.test_explain import explained
 from tests.scheduler.test_needs import cluster, needs, running
 from tests.scheduler.test_reserving import Leader, placed_at_once

@@ -7,9 +7,9 @@ from hypothesis import given
 from hypothesis import strategies as st
 from msgspec.structs import replace
 
-from raftd.scheduler.model import ArraySpec, TaskSpec, Value
-from raftd.scheduler.queries import assignment
-from raftd.scheduler.values import MAX_TITLE_CHARS, PARTS, fill, task_args, task_title
+from raftd.scheduler.reads.queries import assignment
+from raftd.scheduler.state.model import ArraySpec, TaskSpec, Value
+from raftd.scheduler.state.values import MAX_TITLE_CHARS, PARTS, fill, task_args, task_title
 from tests.scheduler.world import World, job_resubmission, resubmission, submission
 
 NAMES = st.text("ab{}$.*\\", max_size=3)

@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
-from raftd.scheduler.commands import Occupy, OccupyNew, SetWaiting, Vacate
-from raftd.scheduler.model import AttemptOutcome, FencingToken, TaskSpec, TaskState
-from raftd.scheduler.planner import InFlight
-from raftd.scheduler.queries import explain
-from raftd.scheduler.replies import Refused
+from raftd.scheduler.planning.planner import InFlight
+from raftd.scheduler.reads.queries import explain
+from raftd.scheduler.state.commands import Occupy, OccupyNew, SetWaiting, Vacate
+from raftd.scheduler.state.model import AttemptOutcome, FencingToken, TaskSpec, TaskState
+from raftd.scheduler.state.replies import Refused
 from tests.scheduler.world import World, submission
 
 

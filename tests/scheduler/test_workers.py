@@ -4,12 +4,12 @@ from __future__ import annotations
 
 from msgspec.structs import replace
 
-from raftd.scheduler.commands import ForgetNode, NodeLost, RecordBlob, RegisterNode
-from raftd.scheduler.indexes import class_of
-from raftd.scheduler.model import BlobRef, Eligibility, NodeRole, TaskSpec, TaskState
-from raftd.scheduler.nodes import LOST_KEPT_MS
-from raftd.scheduler.planner import InFlight, Observations, PlanningView, place_new_tasks
-from raftd.scheduler.queries import explain
+from raftd.scheduler.planning.planner import InFlight, Observations, PlanningView, place_new_tasks
+from raftd.scheduler.reads.queries import explain
+from raftd.scheduler.rules.nodes import LOST_KEPT_MS
+from raftd.scheduler.state.commands import ForgetNode, NodeLost, RecordBlob, RegisterNode
+from raftd.scheduler.state.indexes import class_of
+from raftd.scheduler.state.model import BlobRef, Eligibility, NodeRole, TaskSpec, TaskState
 from tests.scheduler.test_reserving import Leader
 from tests.scheduler.world import START_MS, World, registration, submission
 

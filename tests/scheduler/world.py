@@ -12,8 +12,12 @@ from typing import TypeVar
 
 from msgspec import structs
 
-from raftd.scheduler import planner, queries, request_ids
-from raftd.scheduler.commands import (
+from raftd.scheduler.planning import planner
+from raftd.scheduler.planning.turns import LastPlan
+from raftd.scheduler.reads import queries
+from raftd.scheduler.rules import request_ids
+from raftd.scheduler.rules.machine import Outcome, StateMachine
+from raftd.scheduler.state.commands import (
     Batch,
     Cancel,
     Command,
@@ -31,9 +35,8 @@ from raftd.scheduler.commands import (
     SubmitGraph,
     Vacate,
 )
-from raftd.scheduler.machine import Outcome, StateMachine
-from raftd.scheduler.members import Genesis, Member
-from raftd.scheduler.model import (
+from raftd.scheduler.state.members import Genesis, Member
+from raftd.scheduler.state.model import (
     ArraySpec,
     Attempt,
     AttemptOutcome,
@@ -49,9 +52,8 @@ from raftd.scheduler.model import (
     TaskSpec,
     TaskState,
 )
-from raftd.scheduler.replies import Accepted, Effect, Occupied, Refused, Registered, Reply
-from raftd.scheduler.state import State, reserved_on
-from raftd.scheduler.turns import LastPlan
+from raftd.scheduler.state.replicated import State, reserved_on
+from raftd.scheduler.state.replies import Accepted, Effect, Occupied, Refused, Registered, Reply
 from tests.scheduler import invariants
 
 T = TypeVar("T")

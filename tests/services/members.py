@@ -24,7 +24,7 @@ from raftd.output.batches import CopyStore
 from raftd.output.streams import OutputStore
 from raftd.pb.admin_pb2_grpc import AdminStub
 from raftd.pb.scheduler_pb2_grpc import SchedulerStub
-from raftd.scheduler.model import FencingToken
+from raftd.scheduler.state.model import FencingToken
 from raftd.services.admin_calls import AdminService
 from raftd.services.callers import MemberCallers
 from raftd.services.consensus_calls import ConsensusService

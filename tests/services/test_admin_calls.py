@@ -16,7 +16,7 @@ from raftd.codec.contents import content_of
 from raftd.codec.entries import encode_batch, encode_conf_change
 from raftd.pb import admin_pb2 as pb
 from raftd.raft.types import Entry, EntryType
-from raftd.scheduler.commands import (
+from raftd.scheduler.state.commands import (
     Batch,
     Cancel,
     Command,
@@ -26,8 +26,8 @@ from raftd.scheduler.commands import (
     MembershipChangeKind,
     NodeLost,
 )
-from raftd.scheduler.model import Eligibility, NodeRole, Settings
-from raftd.scheduler.replies import NodeChanged
+from raftd.scheduler.state.model import Eligibility, NodeRole, Settings
+from raftd.scheduler.state.replies import NodeChanged
 from raftd.transport.caller import CallFailed
 from raftd.transport.channels import USER_KEY
 from tests.scheduler.world import registration

@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from raftd.errors import NoLeader, Unavailable
-from raftd.scheduler.attach import AttachDown, AttachUp, Heartbeat, Hello
+from raftd.scheduler.state.attach import AttachDown, AttachUp, Heartbeat, Hello
 from raftd.transport.attach_client import AttachStream, AttachTransport
 from raftd.transport.caller import Caller
 from raftd.transport.cuts import FaultTable

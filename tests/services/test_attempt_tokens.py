@@ -14,8 +14,8 @@ import pytest
 from raftd.errors import NoLeader, Unauthenticated
 from raftd.pb.admin_pb2 import MembersRequest
 from raftd.pb.admin_pb2_grpc import AdminStub
-from raftd.scheduler.commands import Occupy
-from raftd.scheduler.model import FencingToken
+from raftd.scheduler.state.commands import Occupy
+from raftd.scheduler.state.model import FencingToken
 from raftd.security.attempt_tokens import new_seal, token_of
 from raftd.services.callers import MemberCallers
 from raftd.services.tokens import AttemptId

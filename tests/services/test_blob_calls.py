@@ -22,10 +22,10 @@ from raftd.blobs.ref import FRAME_BYTES
 from raftd.pb import blobs_pb2 as pb
 from raftd.pb import scheduler_pb2
 from raftd.pb.blobs_pb2_grpc import BlobsStub
-from raftd.scheduler.commands import Command, RecordBlob
-from raftd.scheduler.model import BlobRecord
-from raftd.scheduler.replies import Recorded, Reply
-from raftd.scheduler.state import State
+from raftd.scheduler.state.commands import Command, RecordBlob
+from raftd.scheduler.state.model import BlobRecord
+from raftd.scheduler.state.replicated import State
+from raftd.scheduler.state.replies import Recorded, Reply
 from raftd.services.blob_calls import BlobsService
 from raftd.services.forwarding import Forwarder
 from raftd.services.serving_member import ServingMember

@@ -10,8 +10,8 @@ import pytest
 
 from raftd.pb import scheduler_pb2 as pb
 from raftd.pb.scheduler_pb2_grpc import SchedulerStub
-from raftd.scheduler import commands
-from raftd.scheduler.model import ArraySpec
+from raftd.scheduler.state import commands
+from raftd.scheduler.state.model import ArraySpec
 from raftd.security.encryption import store_name
 from raftd.services import submissions
 from tests.raftctl.harness.cluster import CLUSTER_ID, Cluster

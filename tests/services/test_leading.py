@@ -11,8 +11,8 @@ import pytest
 from raftd.base.formats import FORMAT
 from raftd.errors import NoLeader
 from raftd.pb import scheduler_pb2 as pb
-from raftd.scheduler.attach import Assignment, AttachDown
-from raftd.scheduler.model import FencingToken, Invitation
+from raftd.scheduler.state.attach import Assignment, AttachDown
+from raftd.scheduler.state.model import FencingToken, Invitation
 from raftd.transport.channels import RemoteNode, call_metadata
 from raftd.transport.stream import Stream
 from tests.certificates import INVITE_WORKERS, worker_node

@@ -11,11 +11,11 @@ import pytest
 from raftd.codec.api import decode_submission
 from raftd.codec.entries import decode_batch
 from raftd.pb import scheduler_pb2 as pb
-from raftd.scheduler.commands import SetSettings, Submit
-from raftd.scheduler.file_names import SURROUNDINGS, SURROUNDINGS_VARIABLE
-from raftd.scheduler.model import INLINE_PAYLOAD_BYTES, TaskSpec
-from raftd.scheduler.request_ids import request_digest
-from raftd.scheduler.state import State
+from raftd.scheduler.rules.request_ids import request_digest
+from raftd.scheduler.state.commands import SetSettings, Submit
+from raftd.scheduler.state.file_names import SURROUNDINGS, SURROUNDINGS_VARIABLE
+from raftd.scheduler.state.model import INLINE_PAYLOAD_BYTES, TaskSpec
+from raftd.scheduler.state.replicated import State
 from raftd.services.grpc_status import own_call
 from raftd.services.submissions import Submissions
 from tests.node.test_node import run
@@ -118,7 +118,7 @@ def test_a_rule_that_raises_ends_only_the_call_even_if_its_id_is_open(
         if kind == "bug":
             raise ZeroDivisionError
 
-    monkeypatch.setattr("raftd.scheduler.submission.refuse_kind", with_a_bug)
+    monkeypatch.setattr("raftd.scheduler.rules.submission.refuse_kind", with_a_bug)
 
     async def scenario() -> None:
         async with served_cluster(tmp_path, 1) as served:

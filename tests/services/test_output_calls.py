@@ -18,8 +18,8 @@ from raftd.output.batches import CopyStore, Outbox
 from raftd.output.copier import STORE_LOGS, OutputCopier, choose_holders
 from raftd.output.streams import OutputStore
 from raftd.pb import scheduler_pb2 as pb
-from raftd.scheduler.machine import StateMachine
-from raftd.scheduler.model import AttemptOutcome
+from raftd.scheduler.rules.machine import StateMachine
+from raftd.scheduler.state.model import AttemptOutcome
 from raftd.services import output_calls as logs_module
 from raftd.services.grpc_status import OwnCall, status_code, trailing_metadata
 from raftd.services.output_calls import OutputCalls

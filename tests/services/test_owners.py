@@ -16,8 +16,8 @@ from google.protobuf.message import Message
 
 from raftd.pb import scheduler_pb2 as pb
 from raftd.pb.scheduler_pb2_grpc import SchedulerStub
-from raftd.scheduler import commands
-from raftd.scheduler.model import ArraySpec, Backoff, Parameter
+from raftd.scheduler.state import commands
+from raftd.scheduler.state.model import ArraySpec, Backoff, Parameter
 from raftd.security.encryption import store_name
 from raftd.services.submissions import Submissions
 from tests.raftctl.harness.cluster import CLUSTER_ID, Cluster

@@ -20,8 +20,8 @@ from raftctl.discovery.endpoints import Endpoints
 from raftd.blobs.ref import ref_of
 from raftd.errors import Overloaded
 from raftd.pb import scheduler_pb2 as pb
-from raftd.scheduler.commands import Cancel
-from raftd.scheduler.model import AttemptOutcome, BlobRef
+from raftd.scheduler.state.commands import Cancel
+from raftd.scheduler.state.model import AttemptOutcome, BlobRef
 from raftd.services import run_stream, submissions
 from raftd.services.grpc_status import Context
 from raftd.transport.stream import Stream

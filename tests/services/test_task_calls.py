@@ -15,10 +15,10 @@ from raftd.codec.api import encode_change
 from raftd.errors import NotLeader
 from raftd.node.history import Changed, Page
 from raftd.pb import scheduler_pb2 as pb
-from raftd.scheduler.commands import Command, SetSettings
-from raftd.scheduler.dates import Dates
-from raftd.scheduler.replies import Reply, TaskChanged
-from raftd.scheduler.values import MAX_TITLE_CHARS
+from raftd.scheduler.state.commands import Command, SetSettings
+from raftd.scheduler.state.dates import Dates
+from raftd.scheduler.state.replies import Reply, TaskChanged
+from raftd.scheduler.state.values import MAX_TITLE_CHARS
 from raftd.services import submissions, watchers
 from raftd.services import task_calls as service
 from raftd.services.watchers import WATCH_BYTES

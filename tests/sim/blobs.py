@@ -20,11 +20,11 @@ from raftd.leader.blob_upkeep import Upkeep
 from raftd.node.blob_cleanup import Cleanup
 from raftd.node.blob_directory import ASK_TIMEOUT_S, AppliedDirectory
 from raftd.node.member import Member
-from raftd.scheduler.commands import Command, ForgetBlobs, RecordBlob
-from raftd.scheduler.indexes import blob_key
-from raftd.scheduler.model import BlobRecord, BlobRef
-from raftd.scheduler.replies import Recorded, Reply
-from raftd.scheduler.state import State
+from raftd.scheduler.state.commands import Command, ForgetBlobs, RecordBlob
+from raftd.scheduler.state.indexes import blob_key
+from raftd.scheduler.state.model import BlobRecord, BlobRef
+from raftd.scheduler.state.replicated import State
+from raftd.scheduler.state.replies import Recorded, Reply
 from tests.sim.disk import SimulatedDisk
 from tests.sim.network import Host
 

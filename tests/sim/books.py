@@ -17,7 +17,7 @@ from typing import Any
 
 from msgspec import structs
 
-from raftd.scheduler.commands import (
+from raftd.scheduler.state.commands import (
     Cancel,
     Command,
     Occupy,
@@ -32,7 +32,7 @@ from raftd.scheduler.commands import (
     SubmitGraph,
     Vacate,
 )
-from raftd.scheduler.model import (
+from raftd.scheduler.state.model import (
     AttemptOutcome,
     Condition,
     Dependency,
@@ -44,7 +44,8 @@ from raftd.scheduler.model import (
     TaskSpec,
     TaskState,
 )
-from raftd.scheduler.replies import (
+from raftd.scheduler.state.replicated import State
+from raftd.scheduler.state.replies import (
     Accepted,
     Assigned,
     Expired,
@@ -60,7 +61,6 @@ from raftd.scheduler.replies import (
     TaskChange,
     TaskChanged,
 )
-from raftd.scheduler.state import State
 from tests.sim.trace import Trace
 
 Answered = Sequence[tuple[Command, Reply]]

@@ -20,7 +20,7 @@ from raftd.raft.messages import (
 )
 from raftd.raft.ready import Transition
 from raftd.raft.types import Configuration, Entry, EntryType, InvariantViolation, Role
-from raftd.scheduler.replies import Reply
+from raftd.scheduler.state.replies import Reply
 from raftd.storage.replay import Recovered
 from tests.raft import invariants as core_invariants
 from tests.scheduler import invariants as state_invariants

@@ -16,9 +16,19 @@ from msgspec.structs import replace
 
 from raftd.errors import NoLeader, NotLeader, OutcomeUnknown, RaftdError, TooManyUncommitted
 from raftd.node.clock import START_MS
-from raftd.scheduler.commands import Cancel, Command, GraphEdge, GraphTask, Purge, Retry, Submit, SubmitGraph
-from raftd.scheduler.merging import merge, split_replies
-from raftd.scheduler.model import (
+from raftd.scheduler.rules.merging import merge, split_replies
+from raftd.scheduler.rules.request_ids import created_ms, graph_digest, request_digest, retry_digest
+from raftd.scheduler.state.commands import (
+    Cancel,
+    Command,
+    GraphEdge,
+    GraphTask,
+    Purge,
+    Retry,
+    Submit,
+    SubmitGraph,
+)
+from raftd.scheduler.state.model import (
     INLINE_PAYLOAD_BYTES,
     ArraySpec,
     Backoff,
@@ -28,8 +38,7 @@ from raftd.scheduler.model import (
     TaskSpec,
     TaskState,
 )
-from raftd.scheduler.replies import Accepted, Refused, Reply
-from raftd.scheduler.request_ids import created_ms, graph_digest, request_digest, retry_digest
+from raftd.scheduler.state.replies import Accepted, Refused, Reply
 from tests.sim.books import Broken
 from tests.sim.loop import sleep
 from tests.sim.network import Host

@@ -14,10 +14,11 @@ from msgspec.structs import replace
 
 from raftd.codec.entries import decode_batch
 from raftd.raft.types import Entry
-from raftd.scheduler.commands import Command, OccupyNew, Retry, Submit, SubmitGraph, Vacate
-from raftd.scheduler.merging import split, split_replies, submission_count
-from raftd.scheduler.model import AttemptOutcome, FencingToken, TaskState
-from raftd.scheduler.replies import (
+from raftd.scheduler.rules.merging import split, split_replies, submission_count
+from raftd.scheduler.state.commands import Command, OccupyNew, Retry, Submit, SubmitGraph, Vacate
+from raftd.scheduler.state.model import AttemptOutcome, FencingToken, TaskState
+from raftd.scheduler.state.replicated import State
+from raftd.scheduler.state.replies import (
     Accepted,
     Assigned,
     NodeChange,
@@ -30,7 +31,6 @@ from raftd.scheduler.replies import (
     TaskChanged,
     Vacated,
 )
-from raftd.scheduler.state import State
 from tests.sim.books import Books, Broken
 from tests.sim.plan import Plan
 from tests.sim.trace import Trace

@@ -34,9 +34,9 @@ from raftd.raft.messages import InstallSnapshot, Message
 from raftd.raft.raw_node import RawNode
 from raftd.raft.ready import Transition
 from raftd.raft.types import Configuration, Entry, HardState, LostEntries, Snapshot
-from raftd.scheduler.machine import StateMachine
-from raftd.scheduler.replies import Reply
-from raftd.scheduler.state import State
+from raftd.scheduler.rules.machine import StateMachine
+from raftd.scheduler.state.replicated import State
+from raftd.scheduler.state.replies import Reply
 from raftd.storage.directory import DataDirectory, init_directory
 from raftd.storage.identity import Identity
 from raftd.storage.refusals import DamagedLog, StorageFailed

@@ -14,7 +14,7 @@ from typing import Generic, Protocol, TypeVar, cast
 
 from raftd.errors import OutcomeUnknown, PeerUnreachable, RaftdError, Unavailable
 from raftd.raft.messages import AppendEntries, AppendEntriesReply, Message, RequestVote, RequestVoteReply
-from raftd.scheduler.attach import AttachDown, AttachUp
+from raftd.scheduler.state.attach import AttachDown, AttachUp
 from tests.sim.loop import NO_PROCESS, Process, SimulatedLoop, sleep
 from tests.sim.trace import Trace
 

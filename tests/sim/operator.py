@@ -10,7 +10,7 @@ from random import Random
 from typing import TYPE_CHECKING, cast
 
 from raftd.errors import RaftdError
-from raftd.scheduler.members import MemberRecord
+from raftd.scheduler.state.members import MemberRecord
 from tests.sim.network import Host
 
 if TYPE_CHECKING:

@@ -13,8 +13,8 @@ from msgspec import structs
 
 from raftd.codec.entries import encode_genesis
 from raftd.raft.types import Config, Entry, EntryType
-from raftd.scheduler.members import Genesis, Member
-from raftd.scheduler.model import Settings
+from raftd.scheduler.state.members import Genesis, Member
+from raftd.scheduler.state.model import Settings
 
 CLUSTER_ID = 0xC1
 DATA = "/data"

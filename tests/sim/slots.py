@@ -19,8 +19,8 @@ from raftd.executor.slot_link import Results, SlotLink
 from raftd.executor.slot_pool import SlotPool
 from raftd.executor.slot_states import Attempt
 from raftd.output.streams import OutputStore
-from raftd.scheduler.attach import Assignment, AttemptEnded
-from raftd.scheduler.model import AttemptOutcome, BlobRef, FencingToken
+from raftd.scheduler.state.attach import Assignment, AttemptEnded
+from raftd.scheduler.state.model import AttemptOutcome, BlobRef, FencingToken
 from raftd.slot.frames import Frame, RunRequest
 from tests.executor.slot_world import check_agreement
 from tests.sim.blobs import NodeBlobs, content_of

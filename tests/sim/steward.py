@@ -9,9 +9,9 @@ from random import Random
 from typing import TYPE_CHECKING, cast
 
 from raftd.errors import RaftdError
-from raftd.scheduler.commands import Command, SetEligibility, SetLabels, SetSettings
-from raftd.scheduler.model import Eligibility, Health, Node, Placement
-from raftd.scheduler.state import State
+from raftd.scheduler.state.commands import Command, SetEligibility, SetLabels, SetSettings
+from raftd.scheduler.state.model import Eligibility, Health, Node, Placement
+from raftd.scheduler.state.replicated import State
 from tests.sim.loop import sleep
 from tests.sim.network import Host
 

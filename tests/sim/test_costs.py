@@ -5,9 +5,9 @@ from __future__ import annotations
 from pathlib import Path
 
 from raftd.base.config import Config
-from raftd.scheduler.commands import Submit
-from raftd.scheduler.model import ArraySpec, TaskSpec, TaskState
-from raftd.scheduler.request_ids import request_digest
+from raftd.scheduler.rules.request_ids import request_digest
+from raftd.scheduler.state.commands import Submit
+from raftd.scheduler.state.model import ArraySpec, TaskSpec, TaskState
 from tests.sim.loop import Process, sleep
 from tests.sim.plan import Plan
 from tests.sim.world import World

@@ -6,9 +6,9 @@ from collections.abc import Sequence
 
 import pytest
 
-from raftd.scheduler.commands import Submit
-from raftd.scheduler.model import BlobRef, Health, Settings, TaskSpec, TaskState
-from raftd.scheduler.request_ids import request_digest
+from raftd.scheduler.rules.request_ids import request_digest
+from raftd.scheduler.state.commands import Submit
+from raftd.scheduler.state.model import BlobRef, Health, Settings, TaskSpec, TaskState
 from tests.sim.blobs import GRACE_S, NodeBlobs
 from tests.sim.loop import sleep
 from tests.sim.machine import SimulatedNode

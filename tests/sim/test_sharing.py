@@ -8,10 +8,10 @@ from typing import cast
 import pytest
 from msgspec.structs import replace
 
-from raftd.scheduler.commands import Cancel, Command, SetLabels, Submit
-from raftd.scheduler.model import ArraySpec, Needs, Task, TaskSpec, TaskState
-from raftd.scheduler.replies import Accepted, Reply
-from raftd.scheduler.request_ids import request_digest
+from raftd.scheduler.rules.request_ids import request_digest
+from raftd.scheduler.state.commands import Cancel, Command, SetLabels, Submit
+from raftd.scheduler.state.model import ArraySpec, Needs, Task, TaskSpec, TaskState
+from raftd.scheduler.state.replies import Accepted, Reply
 from tests.sim.loop import sleep
 from tests.sim.machine import SimulatedNode
 from tests.sim.plan import Plan

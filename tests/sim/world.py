@@ -14,7 +14,7 @@ from functools import partial
 from random import Random
 from tempfile import TemporaryDirectory
 
-from raftd.scheduler.model import TaskState
+from raftd.scheduler.state.model import TaskState
 from tests.scheduler import invariants as state_invariants
 from tests.sim.blobs import BlobsKept
 from tests.sim.books import Broken

@@ -18,8 +18,8 @@ import pytest
 from msgspec.structs import replace
 
 from raftd.base import capacity
-from raftd.scheduler.attach import Assignment
-from raftd.scheduler.model import AttemptOutcome
+from raftd.scheduler.state.attach import Assignment
+from raftd.scheduler.state.model import AttemptOutcome
 from raftd.slot import interpreter_pool as kept
 from raftd.slot import kernel
 from raftd.slot.frames import RunRequest

@@ -12,8 +12,8 @@ from pathlib import Path
 import pytest
 from msgspec.structs import replace
 
-from raftd.scheduler.attach import AttemptEnded
-from raftd.scheduler.model import AttemptOutcome
+from raftd.scheduler.state.attach import AttemptEnded
+from raftd.scheduler.state.model import AttemptOutcome
 from raftd.slot.interpreter import MAX_CHILDREN
 from raftd.slot.kernel import process_table
 from raftd.slot.usage import Limits

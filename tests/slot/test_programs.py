@@ -10,9 +10,9 @@ from pathlib import Path
 import cloudpickle
 from msgspec.structs import replace
 
-from raftd.scheduler.attach import Assignment
-from raftd.scheduler.file_names import SHELL_VARIABLE
-from raftd.scheduler.model import AttemptOutcome, StopReason
+from raftd.scheduler.state.attach import Assignment
+from raftd.scheduler.state.file_names import SHELL_VARIABLE
+from raftd.scheduler.state.model import AttemptOutcome, StopReason
 from raftd.slot.kernel import process_table
 from raftd.slot.usage import Limits
 from raftd.tasks.builtin import PYTHON_VERSION

@@ -11,9 +11,9 @@ from typing import Any
 from msgspec.structs import replace
 
 from raftctl.client.pickling import dump_call
-from raftd.scheduler.attach import Assignment
-from raftd.scheduler.file_names import PROJECT
-from raftd.scheduler.model import AttemptOutcome
+from raftd.scheduler.state.attach import Assignment
+from raftd.scheduler.state.file_names import PROJECT
+from raftd.scheduler.state.model import AttemptOutcome
 from raftd.slot import projects
 from raftd.tasks.builtin import PYTHON_VERSION
 from raftd.tasks.files import files_below, pack

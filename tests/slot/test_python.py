@@ -11,9 +11,9 @@ import pytest
 from msgspec.structs import replace
 
 from raftd.errors import BlobNotFound, NoLeader, PeerUnreachable
-from raftd.scheduler.attach import Assignment, AttemptEnded
-from raftd.scheduler.file_names import STDIN
-from raftd.scheduler.model import AttemptOutcome, BlobRef
+from raftd.scheduler.state.attach import Assignment, AttemptEnded
+from raftd.scheduler.state.file_names import STDIN
+from raftd.scheduler.state.model import AttemptOutcome, BlobRef
 from raftd.slot.usage import Limits
 from raftd.tasks.builtin import PYTHON_VERSION as VERSION
 from raftd.tasks.builtin import RemoteError

@@ -5,7 +5,7 @@ from pathlib import Path
 
 import pytest
 
-from raftd.scheduler.model import AttemptOutcome
+from raftd.scheduler.state.model import AttemptOutcome
 from raftd.slot.scripts import FROM_WINDOWS, describe_refusal, find_fault
 from tests.executor.fakes import Rig, assignment
 

@@ -12,7 +12,7 @@ import cloudpickle
 import pytest
 
 from raftd.executor.slot_pool import BECAME_DAEMON
-from raftd.scheduler.model import AttemptOutcome, StopReason
+from raftd.scheduler.state.model import AttemptOutcome, StopReason
 from raftd.slot.frames import Decoder, FetchBlob, Ready, StopRequest, encode
 from raftd.tasks.context import current_context
 from tests.executor.fakes import WAIT_S, Rig, assignment, token

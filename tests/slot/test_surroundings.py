@@ -12,9 +12,9 @@ from msgspec import msgpack
 from msgspec.structs import replace
 
 from raftd import __version__
-from raftd.scheduler.attach import Assignment
-from raftd.scheduler.file_names import NOT_IN_BACKUP, PROJECT, SURROUNDINGS, SURROUNDINGS_VARIABLE
-from raftd.scheduler.model import AttemptOutcome
+from raftd.scheduler.state.attach import Assignment
+from raftd.scheduler.state.file_names import NOT_IN_BACKUP, PROJECT, SURROUNDINGS, SURROUNDINGS_VARIABLE
+from raftd.scheduler.state.model import AttemptOutcome
 from raftd.slot.frames import RunRequest
 from raftd.tasks import cipher
 from raftd.tasks.builtin import PYTHON_VERSION

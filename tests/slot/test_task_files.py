@@ -6,8 +6,8 @@ import cloudpickle
 import pytest
 from msgspec.structs import replace
 
-from raftd.scheduler.attach import Assignment
-from raftd.scheduler.model import AttemptOutcome, BlobRef
+from raftd.scheduler.state.attach import Assignment
+from raftd.scheduler.state.model import AttemptOutcome, BlobRef
 from raftd.slot.log_files import LogFiles
 from raftd.tasks.builtin import PYTHON_VERSION
 from raftd.tasks.context import current_context

@@ -8,7 +8,7 @@ import pytest
 
 from raftd.errors import StorageError, WrongIdentity
 from raftd.raft.types import HardState
-from raftd.scheduler.members import Member
+from raftd.scheduler.state.members import Member
 from raftd.storage.directory import (
     NODES_FILE,
     DataDirectory,

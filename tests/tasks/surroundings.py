@@ -6,7 +6,7 @@ import hashlib
 from pathlib import Path
 from tempfile import NamedTemporaryFile
 
-from raftd.scheduler.file_names import SURROUNDINGS_VARIABLE
+from raftd.scheduler.state.file_names import SURROUNDINGS_VARIABLE
 from raftd.tasks.surroundings import Surroundings, read
 
 

@@ -8,7 +8,7 @@ from collections.abc import AsyncGenerator, Awaitable, Callable, Sequence
 import pytest
 
 from raftd.errors import PeerUnreachable, StorageError
-from raftd.scheduler.members import Member
+from raftd.scheduler.state.members import Member
 from raftd.transport import discovery
 from raftd.transport.channels import RemoteNode
 from raftd.transport.discovery import Discovery

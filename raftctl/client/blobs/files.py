@@ -17,9 +17,9 @@ from raftctl.client.blobs.store import BlobStore
 from raftctl.client.models import ArrayRange, BlobRef, Task
 from raftctl.errors import naming_file
 from raftd.base.replacing import replacing
-from raftd.scheduler.file_names import INLINE_BYTES, PROJECT, STDIN, files_for, name_for_index
-from raftd.scheduler.model import MAX_FILES
-from raftd.scheduler.values import fill, has_placeholder
+from raftd.scheduler.state.file_names import INLINE_BYTES, PROJECT, STDIN, files_for, name_for_index
+from raftd.scheduler.state.model import MAX_FILES
+from raftd.scheduler.state.values import fill, has_placeholder
 from raftd.tasks.files import (
     HERE,
     check_name,

@@ -21,7 +21,7 @@ from raftctl.client.models import Submission
 from raftctl.client.parts import NO_CALL, pickle_call
 from raftctl.client.program.surroundings import ProgramSurroundings, SentSurroundings
 from raftd.pb import scheduler_pb2 as pb
-from raftd.scheduler.file_names import PROJECT
+from raftd.scheduler.state.file_names import PROJECT
 
 log = logging.getLogger(__name__)  # without other settings, Python prints its warnings to stderr
 

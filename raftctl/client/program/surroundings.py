@@ -29,7 +29,7 @@ from raftctl.client.program.main_program import MAIN, ExecutorSetup
 from raftctl.client.program.modules import PROGRAM
 from raftctl.client.program.process_limits import process_limits
 from raftd.pb import scheduler_pb2 as pb
-from raftd.scheduler.file_names import PROJECT, SURROUNDINGS, SURROUNDINGS_VARIABLE
+from raftd.scheduler.state.file_names import PROJECT, SURROUNDINGS, SURROUNDINGS_VARIABLE
 from raftd.tasks.files import KEPT, inputs_of
 from raftd.tasks.surroundings import SETUP, Surroundings, encrypt
 

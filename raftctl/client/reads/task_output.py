@@ -13,7 +13,7 @@ from raftctl.client.routing.router import Router
 from raftctl.client.routing.tries import Tries
 from raftd.base.pauses import GrowingPause
 from raftd.pb import scheduler_pb2 as pb
-from raftd.scheduler.file_names import STDOUT_RESULT_BYTES
+from raftd.scheduler.state.file_names import STDOUT_RESULT_BYTES
 
 CONFIRM_BYTES = 4 * 1024 * 1024
 """After this many bytes, a program that reads a complete output confirms them. Its node then deletes them."""

@@ -19,7 +19,7 @@ from raftctl.cluster.membership import all_named, named
 from raftctl.commands.node.names import Node, Nodes, check_leader_is_meant
 from raftctl.discovery.cluster_files import ClusterDirectory
 from raftctl.errors import CliError, UsageError
-from raftd.scheduler.resources import GPUS_LABEL, MEMORY_LABEL, parse_gpus
+from raftd.scheduler.state.resources import GPUS_LABEL, MEMORY_LABEL, parse_gpus
 
 DRAIN_POLL_S = 0.25
 """The pause between two looks at a draining node. It may take hours, and the leader answers each look."""

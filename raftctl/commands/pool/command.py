@@ -26,7 +26,7 @@ from raftctl.commands.pool.variables import withheld_from_workers
 from raftctl.commands.submit.option_values import pair
 from raftctl.discovery.choice import NAME
 from raftctl.errors import UsageError
-from raftd.scheduler.resources import MAX_GPUS, MEMORY_LABEL, check_labels, parse_memory_mib
+from raftd.scheduler.state.resources import MAX_GPUS, MEMORY_LABEL, check_labels, parse_memory_mib
 from raftd.security import join_file
 
 app = Commands()

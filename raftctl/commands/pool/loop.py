@@ -20,7 +20,7 @@ from raftctl.commands.pool.core import TICKET_LABEL, Plan, Pool
 from raftctl.commands.pool.engines import Allocations, CommandFailed, Workers
 from raftctl.errors import CliError, UsageError
 from raftd.errors import RaftdError, Unavailable
-from raftd.scheduler.resources import GPUS_LABEL
+from raftd.scheduler.state.resources import GPUS_LABEL
 
 MAX_PAUSE_S = 900.0
 

@@ -10,7 +10,7 @@ from raftctl.cli.input_files import read_file, read_stdin
 from raftctl.client.models import ArrayRange, Backoff, Submission
 from raftctl.errors import UsageError
 from raftd.errors import InvalidRequest
-from raftd.scheduler.resources import new_needs
+from raftd.scheduler.state.resources import new_needs
 
 _INDEXES = r"(?a)(\d{1,18})(?:-(\d{1,18})(?::(\d{1,18}))?)?"
 _MAX_INDEXES = 1_000_000

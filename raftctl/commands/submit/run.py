@@ -30,7 +30,7 @@ from raftctl.commands.submit.task_options import TaskOptions, path_option, with_
 from raftctl.commands.waiting.downloads import Downloads
 from raftctl.errors import UsageError
 from raftd.errors import ExitCode
-from raftd.scheduler.file_names import SHELL_VARIABLE, from_utf8
+from raftd.scheduler.state.file_names import SHELL_VARIABLE, from_utf8
 
 app = Commands()
 

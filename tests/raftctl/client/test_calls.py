@@ -29,8 +29,8 @@ from raftctl.client.models import Submission
 from raftctl.client.program.surroundings import ProgramSurroundings
 from raftctl.client.sync_client import Client
 from raftd.pb import scheduler_pb2 as pb
-from raftd.scheduler.commands import Purge
-from raftd.scheduler.file_names import INLINE_BYTES, SURROUNDINGS_VARIABLE
+from raftd.scheduler.state.commands import Purge
+from raftd.scheduler.state.file_names import INLINE_BYTES, SURROUNDINGS_VARIABLE
 from raftd.services import run_stream
 from tests.raftctl.conftest import with_client
 from tests.raftctl.harness.cluster import Cluster

@@ -13,9 +13,9 @@ import pytest
 from raftctl.client.parts import pickle_call
 from raftctl.client.sync_client import Client
 from raftd.errors import BlobNotFound
-from raftd.scheduler.commands import ForgetBlobs
-from raftd.scheduler.file_names import INLINE_BYTES
-from raftd.scheduler.model import MAX_FILES
+from raftd.scheduler.state.commands import ForgetBlobs
+from raftd.scheduler.state.file_names import INLINE_BYTES
+from raftd.scheduler.state.model import MAX_FILES
 from tests.raftctl.harness.cluster import Cluster
 from tests.raftctl.harness.faults import Failure
 from tests.raftctl.harness.functions import Functions

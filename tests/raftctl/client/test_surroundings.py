@@ -22,7 +22,7 @@ from raftctl.client.program.surroundings import ProgramSurroundings, file_system
 from raftctl.client.sync_client import Client
 from raftd import __version__
 from raftd.pb import scheduler_pb2 as pb
-from raftd.scheduler.file_names import PROJECT, SURROUNDINGS, SURROUNDINGS_VARIABLE
+from raftd.scheduler.state.file_names import PROJECT, SURROUNDINGS, SURROUNDINGS_VARIABLE
 from raftd.tasks.surroundings import Surroundings
 from tests.raftctl.harness.cluster import Cluster
 from tests.raftctl.harness.functions import Functions

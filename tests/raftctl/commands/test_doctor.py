@@ -21,8 +21,8 @@ from raftctl.discovery.cluster_files import MARK_VARIABLE, ClusterDirectory
 from raftctl.discovery.process import identify
 from raftd.errors import ExitCode
 from raftd.pb.admin_pb2 import PeerProgress
-from raftd.scheduler.commands import SetEligibility
-from raftd.scheduler.model import Eligibility
+from raftd.scheduler.state.commands import SetEligibility
+from raftd.scheduler.state.model import Eligibility
 from raftd.storage.refusals import EntryFailed
 from tests.operations import rows, shape
 from tests.raftctl.commands.conftest import Shell

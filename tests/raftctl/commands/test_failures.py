@@ -9,7 +9,7 @@ import pytest
 from raftctl.client.user import user_name
 from raftd.errors import ExitCode
 from raftd.pb import scheduler_pb2 as pb
-from raftd.scheduler.commands import Cancel, Occupy
+from raftd.scheduler.state.commands import Cancel, Occupy
 from tests.raftctl.commands.conftest import Shell
 from tests.raftctl.harness.cluster import Cluster
 

@@ -14,7 +14,7 @@ import pytest
 
 from raftd.errors import ExitCode
 from raftd.pb import scheduler_pb2 as pb
-from raftd.scheduler.file_names import INLINE_BYTES, SURROUNDINGS
+from raftd.scheduler.state.file_names import INLINE_BYTES, SURROUNDINGS
 from raftd.tasks.files import files_below, pack, unpack
 from tests.raftctl.commands.conftest import Shell
 from tests.raftctl.harness.cluster import Cluster

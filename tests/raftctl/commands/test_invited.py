@@ -15,7 +15,7 @@ from raftctl.client.sync_client import Client
 from raftd.errors import RaftdError
 from raftd.pb.admin_pb2 import BackupRequest
 from raftd.pb.admin_pb2_grpc import AdminStub
-from raftd.scheduler.commands import Uninvite
+from raftd.scheduler.state.commands import Uninvite
 from raftd.security import join_file
 from raftd.services import gate
 from raftd.services.callers import MemberCallers

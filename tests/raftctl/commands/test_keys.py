@@ -20,9 +20,9 @@ from raftd.errors import ExitCode, PeerUnreachable, Unauthenticated
 from raftd.pb import admin_pb2, scheduler_pb2
 from raftd.pb.consensus_pb2_grpc import ConsensusStub
 from raftd.pb.scheduler_pb2_grpc import SchedulerStub
-from raftd.scheduler.attach import AttachUp
-from raftd.scheduler.commands import NodeLost, RegisterNode
-from raftd.scheduler.model import NodeRole
+from raftd.scheduler.state.attach import AttachUp
+from raftd.scheduler.state.commands import NodeLost, RegisterNode
+from raftd.scheduler.state.model import NodeRole
 from raftd.security import join_file
 from raftd.security.certificates import create_key, create_signer, public_key, store_id_of
 from raftd.security.encryption import Encryption, Owner, open_channel

@@ -15,7 +15,7 @@ from raftd.errors import RaftdError, StoreRemoved, Unauthenticated
 from raftd.pb import admin_pb2
 from raftd.pb import scheduler_pb2 as pb
 from raftd.pb.scheduler_pb2_grpc import SchedulerStub
-from raftd.scheduler.commands import ForgetNode, NodeLost
+from raftd.scheduler.state.commands import ForgetNode, NodeLost
 from raftd.security.certificates import create_key, issue, private_key, public_key, store_id_of
 from raftd.security.encryption import Encryption, Owner
 from raftd.services import gate

@@ -13,8 +13,8 @@ from raftctl.client.reads import task_output
 from raftctl.commands.task import affected
 from raftd.errors import ExitCode
 from raftd.pb import scheduler_pb2 as pb
-from raftd.scheduler.commands import Cancel
-from raftd.scheduler.file_names import STDOUT_RESULT_BYTES
+from raftd.scheduler.state.commands import Cancel
+from raftd.scheduler.state.file_names import STDOUT_RESULT_BYTES
 from tests.raftctl.commands.conftest import Shell
 from tests.raftctl.commands.test_work import Later
 from tests.raftctl.harness.cluster import Cluster

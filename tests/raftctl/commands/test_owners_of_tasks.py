@@ -9,7 +9,7 @@ import pytest
 from raftctl import Client
 from raftd.errors import Refused
 from raftd.pb import scheduler_pb2 as pb
-from raftd.scheduler.model import ArraySpec
+from raftd.scheduler.state.model import ArraySpec
 from tests.raftctl.commands.conftest import Shell
 from tests.raftctl.commands.test_invited import become
 from tests.raftctl.harness.cluster import Cluster

@@ -8,7 +8,7 @@ import pytest
 
 from raftctl import Client, Submission
 from raftd.errors import InvalidRequest, Refused
-from raftd.scheduler.commands import Fire
+from raftd.scheduler.state.commands import Fire
 from tests.raftctl.commands.conftest import Shell
 from tests.raftctl.harness.cluster import Cluster
 from tests.support import wait_until

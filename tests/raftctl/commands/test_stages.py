@@ -10,7 +10,7 @@ import pytest
 
 from raftd.errors import ExitCode
 from raftd.pb import scheduler_pb2 as pb
-from raftd.scheduler.commands import Cancel
+from raftd.scheduler.state.commands import Cancel
 from tests.e2e.test_documents import Command, File, recipe
 from tests.raftctl.commands.conftest import Shell
 from tests.raftctl.commands.test_work import Later

@@ -2,7 +2,7 @@
 
 from raftd.errors import ExitCode
 from raftd.pb import scheduler_pb2 as pb
-from raftd.scheduler.model import ArraySpec
+from raftd.scheduler.state.model import ArraySpec
 from tests.raftctl.commands.conftest import Shell
 from tests.raftctl.harness.cluster import Cluster
 

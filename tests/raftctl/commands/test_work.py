@@ -24,8 +24,8 @@ from raftctl.commands.render import picture
 from raftctl.commands.render.command import ending
 from raftd.errors import ExitCode
 from raftd.pb import scheduler_pb2 as pb
-from raftd.scheduler.commands import SetLabels
-from raftd.scheduler.model import ArraySpec
+from raftd.scheduler.state.commands import SetLabels
+from raftd.scheduler.state.model import ArraySpec
 from raftd.tasks.render.frame import FrameSpec
 from tests.raftctl.commands.conftest import Ran, Shell
 from tests.raftctl.harness.cluster import Cluster

@@ -15,7 +15,7 @@ from raftctl.client.routing import limits
 from raftctl.dashboard import feed as feeds
 from raftctl.dashboard.feed import Feed
 from raftd.pb import scheduler_pb2 as pb
-from raftd.scheduler.commands import Purge
+from raftd.scheduler.state.commands import Purge
 from tests.raftctl.conftest import with_client
 from tests.raftctl.harness.cluster import Cluster
 from tests.support import eventually

@@ -18,8 +18,8 @@ from raftctl.client.models import Dependency, Submission
 from raftctl.dashboard.one_file import PAGE
 from raftctl.dashboard.server import Dashboard
 from raftd.pb import scheduler_pb2 as pb
-from raftd.scheduler.commands import Submit
-from raftd.scheduler.model import ArraySpec, TaskSpec
+from raftd.scheduler.state.commands import Submit
+from raftd.scheduler.state.model import ArraySpec, TaskSpec
 from raftd.tasks.builtin import PYTHON_VERSION
 from tests.raftctl.conftest import with_client
 from tests.raftctl.harness.cluster import Cluster

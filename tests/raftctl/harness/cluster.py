@@ -26,11 +26,11 @@ from raftd.base.config import ALLOW_ALL, Config
 from raftd.codec.api import encode_task
 from raftd.codec.mirror import parse_id
 from raftd.pb import scheduler_pb2 as pb
-from raftd.scheduler import commands
-from raftd.scheduler.file_names import SURROUNDINGS
-from raftd.scheduler.model import ArraySpec, Task, TaskSpec
-from raftd.scheduler.replies import Refused
-from raftd.scheduler.state import State
+from raftd.scheduler.state import commands
+from raftd.scheduler.state.file_names import SURROUNDINGS
+from raftd.scheduler.state.model import ArraySpec, Task, TaskSpec
+from raftd.scheduler.state.replicated import State
+from raftd.scheduler.state.replies import Refused
 from raftd.security import join_file
 from raftd.services.tokens import InvitationToken
 from raftd.slot.frames import EndReport, RunRequest, add_failure_result, add_result

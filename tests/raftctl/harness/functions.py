@@ -15,7 +15,7 @@ from typing import Self
 
 import cloudpickle
 
-from raftd.scheduler.file_names import STDIN
+from raftd.scheduler.state.file_names import STDIN
 from raftd.slot.frames import EndReport, RunRequest, add_failure_result, add_result
 from raftd.tasks.context import TaskContext, set_current_context
 from tests.raftctl.harness.cluster import Cluster

@@ -21,7 +21,7 @@ from raftd.base.config import Config
 from raftd.blobs.cluster import Blobs
 from raftd.leader.leadership import Leadership
 from raftd.raft.types import NO_NODE, Event, Role
-from raftd.scheduler.settings import LIMITS
+from raftd.scheduler.rules.settings import LIMITS
 from raftd.services.serving import ServingNode
 from raftd.services.serving_member import ServingMember
 from raftd.storage.directory import DataDirectory, WorkerDirectory

@@ -9,7 +9,7 @@ from typing import Any
 from raftd.executor.executor import Executor
 from raftd.executor.slot_pool import SlotPool
 from raftd.executor.slot_states import Attempt
-from raftd.scheduler.model import AttemptOutcome
+from raftd.scheduler.state.model import AttemptOutcome
 from raftd.slot.frames import EndReport, RunRequest
 
 

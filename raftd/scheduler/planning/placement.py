@@ -1,0 +1,369 @@
+"""The choice of a node for a task, among all nodes that could run it now.
+
+``Settings.placement`` says whether the least busy or the busiest node is chosen. The load of a node is the share of its
+slots that are occupied, so a node with more slots gets more tasks. Nodes with equal loads are sorted by name.
+
+Tasks of one class have the same candidates. For a class without required labels, candidates are read from an index that
+is sorted by load, and only as many as a plan needs. For a class with labels, the index of labels returns the few nodes
+that have them.
+"""
+
+from __future__ import annotations
+
+import math
+from collections import Counter
+from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Set as AbstractSet
+from dataclasses import dataclass
+from heapq import heappop, heappush, merge
+
+from msgspec.structs import replace
+
+from raftd.scheduler.state.indexes import TaskClass, load_of
+from raftd.scheduler.state.model import Needs, Node, Placement, Task, TaskSpec
+from raftd.scheduler.state.replicated import State
+from raftd.scheduler.state.room import Room, can_run, room_of, waiting_among
+
+Place = tuple[str, int, int, tuple[int, ...]]
+"""Node name, incarnation, slot and extra slots, in the order of the fields of Occupy."""
+
+_NO_NEEDS = Needs()
+
+
+@dataclass(frozen=True, slots=True)
+class Held:
+    """The slots, memory, GPUs and limits that a plan keeps free for a task that cannot start yet (``Ranking.hold``).
+
+    Attributes:
+        node: where slots, memory and GPUs are kept; empty if only limits are kept.
+        is_partial: at least a part of its slots, of its memory and of its GPUs is free there.
+    """
+
+    task_id: int
+    wanted: TaskClass
+    node: str = ""
+    is_partial: bool = False
+
+
+class _Failures:
+    """Classes for which a plan has looked at all nodes without success.
+
+    A class that differs only in its owner, in its limits or by more memory would fail, too. So a plan does not look at
+    all nodes again for each owner and each size.
+    """
+
+    def __init__(self) -> None:
+        self._least_mib: dict[tuple[TaskClass, int], int] = {}
+        self._last: TaskClass | None = None
+
+    def __contains__(self, wanted: TaskClass) -> bool:
+        if wanted is self._last:  # a plan asks again for each task that it reserves
+            return True
+        if not self._least_mib:
+            return False
+        shape, memory_mib = _shape(wanted)
+        return self._least_mib.get(shape, memory_mib + 1) <= memory_mib
+
+    def add(self, wanted: TaskClass) -> None:
+        shape, memory_mib = _shape(wanted)
+        self._least_mib[shape] = memory_mib
+        self._last = wanted
+
+
+def _shape(wanted: TaskClass) -> tuple[tuple[TaskClass, int], int]:
+    """Return what decides which nodes have room for a class: all but its memory, and its memory."""
+    needs = wanted.needs or _NO_NEEDS
+    return (replace(wanted, needs=None, owner=""), needs.milli_gpus), needs.memory_mib
+
+
+class _Candidates:
+    """The nodes that could run tasks of one class, the preferred node first.
+
+    The order depends on the loads of the nodes, including commands that are proposed but not applied. For most nodes
+    there are no such commands: ``untouched`` yields these nodes in order, from an index of the applied state. The other
+    nodes are in a heap. Each time that a task is placed on a node, the node is added to the heap with its new load, and
+    its older entries become invalid.
+
+    Args:
+        most_nodes: take only this many nodes from ``untouched``.
+    """
+
+    __slots__ = ("_class", "_heap", "_nodes_left", "_ranking", "_seen", "_untouched", "_upcoming")
+
+    def __init__(
+        self, ranking: Ranking, wanted: TaskClass, untouched: Iterator[tuple[int, str]], most_nodes: float
+    ) -> None:
+        self._nodes_left = most_nodes
+        self._ranking = ranking
+        self._class = wanted
+        self._untouched = untouched
+        self._upcoming = next(untouched, None)
+        self._heap: list[tuple[int, str]] = []
+        self._seen = 0
+
+    def best(self) -> str | None:
+        """Return the preferred node that has room for a task of this class, or None."""
+        heap, ranking = self._heap, self._ranking
+        while self._seen < len(ranking.touched):
+            self._offer(ranking.touched[self._seen])
+            self._seen += 1
+        while True:
+            while heap and not self._holds(*heap[0]):
+                heappop(heap)
+            upcoming = self._upcoming if self._nodes_left > 0 else None
+            if upcoming is None or (heap and heap[0][0] <= upcoming[0]):
+                return heap[0][1] if heap else None
+            self._upcoming = next(self._untouched, None)
+            if not ranking.is_touched(upcoming[1]):
+                self._nodes_left -= self._offer(upcoming[1])
+
+    def _offer(self, name: str) -> bool:
+        """Add a node to the heap if it has room. Return whether it has."""
+        if has_room := self._ranking.has_room(name, self._class):
+            heappush(self._heap, (self._ranking.rank(name), name))
+        return has_room
+
+    def _holds(self, rank: int, name: str) -> bool:
+        """Return whether the node ``name`` still has this rank, and room for the task."""
+        return self._ranking.has_room(name, self._class) and self._ranking.rank(name) == rank
+
+
+class Ranking:
+    """The free slots, memory, GPUs and limits that one plan can use, and the order in which nodes are preferred.
+
+    Args:
+        taken: slots that proposed commands will occupy, by node name.
+        excluded: names of nodes on which nothing may be placed.
+        placing: pending tasks that proposed commands will start, each with the name of its node.
+        now_ms: cluster time.
+
+    Attributes:
+        touched: names of the nodes whose loads in the applied state are out of date, because tasks are being placed on
+            them. Each placement by this plan appends a name, even if it is in the list already: the load has changed
+            again, so the node must be ranked again.
+        held: what is kept free, for one task of each sort (``hold``).
+        looks: how often this plan has checked whether a node could run a task.
+    """
+
+    def __init__(
+        self,
+        state: State,
+        taken: Mapping[str, set[int]],
+        excluded: AbstractSet[str],
+        placing: Iterable[tuple[Task, str]],
+        now_ms: int,
+    ) -> None:
+        self._state = state
+        self._now_ms = now_ms
+        self.excluded = excluded
+        self._taken = taken
+        self._mine: dict[str, set[int]] = {}
+        self._sign = -1 if state.settings.placement is Placement.BINPACK else 1
+        self._candidates: dict[object, _Candidates] = {}
+        self.touched: list[str] = list(taken)
+        self.held: dict[str, Held] = {}
+        self.looks = 0
+        self._kept_slots: dict[str, int] = {}
+        self._rooms: dict[str, Room] = {}
+        self._more_limited: Counter[str] = Counter()
+        self._without_room, self._without_hold = _Failures(), _Failures()
+        for task, name in placing:
+            if task.spec.needs is not None and name in state.nodes:
+                self._use(name, task.spec.needs)
+
+    def take(
+        self, wanted: TaskClass, avoided: AbstractSet[str] = frozenset(), most_nodes: float = math.inf
+    ) -> Place | None:
+        """Take the slots for a task of this class, or return None if there is no room.
+
+        Args:
+            avoided: names of nodes that get the task only if no other node has room.
+            most_nodes: this plan begins to fill at most this many nodes with tasks of the class.
+        """
+        name = self._best(wanted, most_nodes)
+        if name is None:
+            return None
+        if name in avoided:
+            others = {node.name for node in self._known(wanted) if self.has_room(node.name, wanted)} - avoided
+            name = min(others, key=lambda other: (self.rank(other), other), default=name)
+        slots = self._free_slots(name)[: wanted.slots]
+        self._mine.setdefault(name, set()).update(slots)
+        self.touched.append(name)
+        if wanted.needs is not None:
+            self._use(name, wanted.needs)
+        return name, self._state.nodes[name].incarnation, slots[0], tuple(slots[1:])
+
+    def hold(self, wanted: TaskClass, task_id: int) -> Held | None:
+        """Keep what this task needs free until the end of the plan, on the node that lacks the least.
+
+        Without this, a large task could wait for ever, because each slot or byte that becomes free would go to a small
+        one. Later tasks get only what the node has beyond the needs of this task. So the node frees more of what
+        it needs with each task that ends there, until it can start.
+
+        So that few resources are idle, a plan does this for only one task of each sort (``sort_of``), and not for a
+        task that no node could ever run. It does not do it if the task needs what a waiting task has
+        (``Node.waiting``): that one ends only after its children, which may need what is kept.
+
+        Returns:
+            What is kept; None if nothing is.
+        """
+        needs = wanted.needs or _NO_NEEDS
+        is_at_limit = self.is_at_limit(wanted)
+        if is_at_limit and len(needs.limits) == 1:
+            return None  # it gets the next turn of its limit anyway
+        sort = "limits" if is_at_limit else sort_of(wanted)
+        if sort in self.held or wanted in self._without_hold or self._waiting_tasks_fill_a_limit(needs):
+            return None
+        fitting = [
+            node.name
+            for node in self._known(wanted)
+            if self._fits(node, wanted) and room_of(self._state, node, node.waiting).pick(needs) is not None
+        ]
+        if not fitting:
+            self._without_hold.add(wanted)
+            return None
+        if is_at_limit:
+            held = Held(task_id, wanted)
+            self._use("", Needs(limits=needs.limits))
+        else:
+            name = max(sorted(fitting), key=lambda name: self._free_shares(name, wanted))
+            held = Held(task_id, wanted, name, all(self._free_shares(name, wanted)))
+            self._kept_slots[name] = self._kept_slots.get(name, 0) + wanted.slots
+            self._use(name, needs)
+        self.held[sort] = held
+        return held
+
+    def is_at_limit(self, wanted: TaskClass) -> bool:
+        """Return whether a named limit forbids another task of this class."""
+        return wanted.needs is not None and bool(self._reached_limits(wanted.needs))
+
+    def _reached_limits(self, needs: Needs) -> list[str]:
+        limits, more = self._state.indexes.limits, self._more_limited
+        return [name for name, most in needs.limits if len(limits[name].running) + more[name] >= most]
+
+    def lack(self, wanted: TaskClass) -> str:
+        """Return what a task without room waits for: the name of a limit, or else its sort."""
+        return min(self._reached_limits(wanted.needs or _NO_NEEDS), default=sort_of(wanted))
+
+    def has_spare_slot(self, wanted: TaskClass) -> bool:
+        """Return whether there is room for a task of this kind that needs nothing but one slot."""
+        return self._best(replace(wanted, require=(), slots=1, needs=None), math.inf) is not None
+
+    def could_run(self, wanted: TaskClass) -> bool:
+        """Return whether a node could run a task of this class if it ran nothing else."""
+        return wanted not in self._without_hold and any(
+            self._fits(one, wanted) for one in self._known(wanted)
+        )
+
+    def spare_slots(self, name: str) -> int:
+        """Return how many free slots of a node are not kept for a task. It is negative if such a task lacks slots."""
+        return len(self._free_slots(name)) - self._kept_slots.get(name, 0)
+
+    def is_touched(self, name: str) -> bool:
+        """Return whether something is being placed on this node."""
+        return name in self._taken or name in self._mine
+
+    def rank(self, name: str) -> int:
+        """Return the rank of a node, as if all proposed commands were applied. Nodes with lower ranks are preferred."""
+        slots = self._state.nodes[name].slots
+        return self._sign * load_of(slots - len(self._free_slots(name)), slots)
+
+    def has_room(self, name: str, wanted: TaskClass) -> bool:
+        """Return whether a task of this class can be placed on the node now."""
+        node = self._state.nodes.get(name)
+        return (
+            node is not None
+            and self.spare_slots(name) >= wanted.slots
+            and self.lacks_only_slots(node, wanted)
+        )
+
+    def lacks_only_slots(self, node: Node, wanted: TaskClass) -> bool:
+        """Return whether a task of this class could be placed on the node now if it had enough free slots."""
+        needs = wanted.needs
+        return self._fits(node, wanted) and (needs is None or self._room(node.name).pick(needs) is not None)
+
+    def _room(self, name: str) -> Room:
+        if name not in self._rooms:
+            self._rooms[name] = room_of(self._state, self._state.nodes[name])
+        return self._rooms[name]
+
+    def _use(self, name: str, needs: Needs) -> None:
+        if needs.memory_mib or needs.milli_gpus:
+            self._room(name).take(needs)
+        for limit, _ in needs.limits:
+            self._more_limited[limit] += 1
+
+    def _free_shares(self, name: str, wanted: TaskClass) -> tuple[float, float]:
+        """Return which share of the memory and GPUs of a task is free on a node, and which share of its slots.
+
+        Later tasks cannot lower these shares on the node that is held. So the next plan chooses it again, or a better
+        one.
+        """
+        needs, room, shares = wanted.needs or _NO_NEEDS, self._room(name), [1.0]
+        if needs.memory_mib:
+            shares.append(max(room.memory_mib, 0) / needs.memory_mib)
+        if needs.milli_gpus:
+            shares.append(room.free_of(room.best_gpus(needs), needs) / needs.milli_gpus)
+        return min(shares), min(max(self.spare_slots(name), 0) / wanted.slots, 1.0)
+
+    def _waiting_tasks_fill_a_limit(self, needs: Needs) -> bool:
+        state = self._state
+        return any(
+            len(waiting_among(state, state.indexes.limits[name].running)) >= most
+            for name, most in needs.limits
+        )
+
+    def _best(self, wanted: TaskClass, most_nodes: float) -> str | None:
+        if wanted in self._without_room or self.is_at_limit(wanted):
+            return None
+        shape = _shape(wanted)
+        candidates = self._candidates.get(shape)
+        if candidates is None:
+            candidates = self._candidates[shape] = _Candidates(
+                self, wanted, self._untouched(wanted), most_nodes
+            )
+        name = candidates.best()
+        if name is None:
+            self._without_room.add(wanted)
+        return name
+
+    def _untouched(self, wanted: TaskClass) -> Iterator[tuple[int, str]]:
+        if wanted.require:
+            names = (node.name for node in self._known(wanted) if self.has_room(node.name, wanted))
+            return iter(sorted((self.rank(name), name) for name in names))
+        groups = [ranked for kinds, ranked in self._state.indexes.free.items() if wanted.kind in kinds]
+        if self._sign > 0:
+            return merge(*groups)
+        return ((-load, name) for load, name in merge(*map(reversed, groups), reverse=True))
+
+    def _known(self, wanted: TaskClass) -> Iterable[Node]:
+        """Return all nodes that could ever run a task of this class, and possibly some others."""
+        nodes, labelled = self._state.nodes, self._state.indexes.labelled
+        if not wanted.require:
+            return nodes.values()
+        return [nodes[name] for name in min((labelled.get(label, {}) for label in wanted.require), key=len)]
+
+    def _fits(self, node: Node, wanted: TaskClass) -> bool:
+        self.looks += 1
+        return node.name not in self.excluded and can_run(node, wanted, self._now_ms)
+
+    def _free_slots(self, name: str) -> list[int]:
+        taken = self._taken.get(name, ())
+        mine = self._mine.get(name, ())
+        node = self._state.nodes[name]
+        free = [
+            slot
+            for slot, task_id in enumerate(node.executing)
+            if task_id is None and slot not in taken and slot not in mine
+        ]
+        # While a task waits for others, another task can run in its place, on an added slot. When the first task
+        # continues, the added slot must stay empty, because the node would otherwise run too many tasks.
+        return free[: max(0, node.slots_free - len({*taken, *mine}))] if node.added_slots else free
+
+
+def sort_of(wanted: TaskClass | TaskSpec) -> str:
+    """Return what is hardest to get for a task, apart from its limits."""
+    needs = wanted.needs or _NO_NEEDS
+    if needs.milli_gpus or needs.memory_mib:
+        return "GPUs" if needs.milli_gpus else "memory"
+    return "slots" if wanted.slots > 1 else "one slot"

@@ -1,0 +1,523 @@
+"""What the leader proposes: which task goes to which slot, which node is lost, which attempt has run too long.
+
+The planner reads the state and the leader's observations and changes neither. Only its commands are in the log, and
+``apply`` checks each of them. So nodes with different versions of the planner still get the same state from a log.
+
+The cost of a plan grows with the number of its commands and of task classes, not with the number of pending tasks.
+Tasks come from the queues of their classes, in the order of their turns (``turns``); nodes come in order of their load
+from the index of nodes with a free slot. The number of proposed commands is limited, too: otherwise a leader that is
+late would plan more, and become later.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Set as AbstractSet
+from copy import copy
+from dataclasses import dataclass, field
+from heapq import merge
+from itertools import islice, takewhile
+
+from raftd.scheduler.planning.placement import Held, Ranking
+from raftd.scheduler.planning.reservations import ReservableSlots
+from raftd.scheduler.planning.turns import MAX_LOOKS, LastPlan, Passed, Turns, queues_to_plan
+from raftd.scheduler.state.attach import NodeKey
+from raftd.scheduler.state.commands import (
+    Cancel,
+    Command,
+    Expire,
+    Fire,
+    ForgetNode,
+    MarkStopping,
+    NodeLost,
+    Occupy,
+    OccupyNew,
+    Submit,
+    UseFormat,
+)
+from raftd.scheduler.state.indexes import TaskClass, class_of, order_of, task_of
+from raftd.scheduler.state.model import (
+    MAX_TIME_MS,
+    AttemptOutcome,
+    FencingToken,
+    Health,
+    StopReason,
+    Task,
+    TaskState,
+)
+from raftd.scheduler.state.replicated import State
+
+MAX_COMMANDS = 512
+"""The maximum number of commands of one plan. The next plan continues with the rest."""
+
+MAX_PLACEMENTS = 128
+"""One plan places at most this many tasks, and none while twice as many placements are not applied yet."""
+
+MIN_NODES = 4
+"""A plan spreads short tasks over at least this many nodes (``_most_nodes``)."""
+
+_LOOKS_FOR_A_PLACEMENT = 8  # about this many are needed, and so are not wasted
+_LOOKS_FOR_A_CLASS = 2  # a class in a plan takes about as long as this many looks at a node
+
+RUN_TIMEOUT_GRACE_MS = 10_000
+"""The executor enforces run timeouts. If an attempt still runs this long after its timeout, the leader stops it."""
+
+
+@dataclass(slots=True)
+class InFlight:
+    """Commands that this leader has proposed and that are not applied yet, so that it does not propose them again.
+
+    Everything is dropped when the leader steps down.
+
+    Attributes:
+        tasks: tasks that are being placed.
+        nodes: the names of the nodes of those tasks that will start at once, by task id.
+        slots: slots that are being occupied, by node name.
+        reserved: tasks that are being reserved, by node name and slot.
+        stopping: tasks that are being asked to stop.
+        expiring: tasks whose queue timeout is being enforced.
+        firing: schedules that are being fired.
+        lost: nodes that are being marked as lost, as (name, incarnation).
+        forgetting: nodes whose records are being deleted.
+        format: the format that the cluster is about to use; 0 if it does not change.
+    """
+
+    tasks: set[int] = field(default_factory=set)
+    nodes: dict[int, str] = field(default_factory=dict)
+    slots: dict[str, set[int]] = field(default_factory=dict)
+    reserved: dict[tuple[str, int], list[int]] = field(default_factory=dict)
+    stopping: set[int] = field(default_factory=set)
+    expiring: set[int] = field(default_factory=set)
+    firing: set[int] = field(default_factory=set)
+    lost: set[tuple[str, int]] = field(default_factory=set)
+    forgetting: set[str] = field(default_factory=set)
+    format: int = 0
+
+    def room(self, max_commands: int = MAX_COMMANDS) -> int:
+        """Return how many more commands that stop or expire tasks may be proposed."""
+        return max(0, max_commands - len(self.stopping) - len(self.expiring))
+
+    def proposed(self, commands: Iterable[Command]) -> None:
+        """Add commands that have been proposed."""
+        for command in commands:
+            match command:
+                case Occupy(reserve=True):
+                    self.tasks.add(command.task_id)
+                    self.reserved.setdefault((command.node, command.slot), []).append(command.task_id)
+                case Occupy():
+                    self.tasks.add(command.task_id)
+                    self.nodes[command.task_id] = command.node
+                    self._take(command)
+                case OccupyNew():
+                    self._take(command)
+                case MarkStopping() | Cancel(task_id=int()):
+                    self.stopping.add(command.task_id or 0)
+                case Expire():
+                    self.expiring.add(command.task_id)
+                case Fire():
+                    self.firing.add(command.task_id)
+                case NodeLost():
+                    self.lost.add((command.name, command.incarnation))
+                case ForgetNode():
+                    self.forgetting.add(command.name)
+                case UseFormat():
+                    self.format = command.format
+                case _:
+                    pass
+
+    def settled(self, commands: Iterable[Command]) -> None:
+        """Remove commands that were applied or have failed."""
+        for command in commands:
+            match command:
+                case Occupy(reserve=True):
+                    self.tasks.discard(command.task_id)
+                    waiting = self.reserved.get((command.node, command.slot), [])
+                    if command.task_id in waiting:
+                        waiting.remove(command.task_id)
+                    if not waiting:
+                        self.reserved.pop((command.node, command.slot), None)
+                case Occupy():
+                    self.tasks.discard(command.task_id)
+                    self.nodes.pop(command.task_id, None)
+                    self._give_back(command)
+                case OccupyNew():
+                    self._give_back(command)
+                case MarkStopping() | Cancel(task_id=int()):
+                    self.stopping.discard(command.task_id or 0)
+                case Expire():
+                    self.expiring.discard(command.task_id)
+                case Fire():
+                    self.firing.discard(command.task_id)
+                case NodeLost():
+                    self.lost.discard((command.name, command.incarnation))
+                case ForgetNode():
+                    self.forgetting.discard(command.name)
+                case UseFormat():
+                    self.format = 0
+                case _:
+                    pass
+
+    def _take(self, command: Occupy | OccupyNew) -> None:
+        self.slots.setdefault(command.node, set()).update((command.slot, *command.extra_slots))
+
+    def _give_back(self, command: Occupy | OccupyNew) -> None:
+        slots = self.slots.get(command.node)
+        if slots is not None:
+            slots.difference_update((command.slot, *command.extra_slots))
+            if not slots:
+                del self.slots[command.node]
+
+
+@dataclass(frozen=True, slots=True)
+class PlanningView:
+    """What a plan is based on: the applied state and this leader's proposals that are not applied yet.
+
+    Attributes:
+        reservable: the slots on which tasks may be reserved; None for a plan without reservations.
+        last: what the leader remembers of its last plan. ``plan`` updates it.
+    """
+
+    state: State
+    in_flight: InFlight
+    reservable: ReservableSlots | None = None
+    last: LastPlan = field(default_factory=LastPlan)
+
+
+@dataclass(frozen=True, slots=True)
+class Observations:
+    """What the leader knows in addition to the state.
+
+    Attributes:
+        expired: nodes whose leases have expired (``LeaseBook.expired``), each with the attempts that have a lease of
+            their own.
+        silent: names of nodes whose executor has no working connection (Attach stream) to this leader. They get no new
+            tasks.
+        departed: clients that have been silent for too long.
+        format: the newest format that all nodes can read; 0 if it is not known.
+    """
+
+    expired: Mapping[NodeKey, AbstractSet[FencingToken]] = field(default_factory=dict)
+    silent: frozenset[str] = frozenset()
+    departed: tuple[str, ...] = ()
+    format: int = 0
+
+
+def plan(
+    view: PlanningView, observations: Observations, now_ms: int, *, max_commands: int = MAX_COMMANDS
+) -> tuple[Command, ...]:
+    """Return the commands to propose now.
+
+    The tasks of a node return to the queue when its ``NodeLost`` command is applied. A later plan places them.
+
+    Args:
+        now_ms: cluster time. The log entry with these commands must have this time or a later one.
+    """
+    commands: list[Command] = []
+    if observations.format > max(view.state.format, view.in_flight.format):
+        commands.append(UseFormat(observations.format))
+    commands += _losses(view, observations)
+    room = view.in_flight.room(max_commands)
+    commands += _forgotten(view, now_ms, room - len(commands))
+    commands += _timeouts(view, now_ms, room - len(commands))
+    commands += _drains(view, now_ms, room - len(commands))
+    commands += _departures(view, observations, room - len(commands))
+    view.last.wasted_looks = 0
+    indexes = view.state.indexes
+    if not (indexes.queue or indexes.delayed) or len(view.in_flight.tasks) >= 2 * MAX_PLACEMENTS:
+        return tuple(commands)
+    lost = {command.name for command in commands if isinstance(command, NodeLost)}
+    expiring = {command.task_id for command in commands if isinstance(command, Expire)}
+    left = min(max_commands - len(commands), MAX_PLACEMENTS)
+    ranking = _ranking(view, lost | observations.silent, now_ms)
+    commands += _placements(view, ranking, now_ms, left, expiring)
+    return tuple(commands)
+
+
+def held_now(view: PlanningView, observations: Observations, now_ms: int) -> list[Held]:
+    """Return what a plan would now keep free for tasks that cannot start yet."""
+    ranking = _ranking(view, observations.silent, now_ms)
+    _try_placements(view, ranking, now_ms, MAX_COMMANDS)
+    return list(ranking.held.values())
+
+
+def _try_placements(view: PlanningView, ranking: Ranking, now_ms: int, limit: int) -> list[Occupy]:
+    """Return the tasks that a plan would start now. Change nothing but ``ranking``."""
+    trial = PlanningView(view.state, view.in_flight, None, copy(view.last))
+    return _placements(trial, ranking, now_ms, limit, frozenset())
+
+
+def next_wakeup_ms(state: State, now_ms: int) -> int | None:
+    """Return the cluster time at which to plan again even if no entry is applied until then, or None.
+
+    For example, a delayed task may start then. Times up to ``now_ms`` do not count, because a plan has just been made.
+    """
+    indexes = state.indexes
+    ascending_ms: tuple[Iterable[int], ...] = (
+        map(order_of, indexes.delayed),
+        map(order_of, indexes.queue_deadlines),
+        (order_of(key) + RUN_TIMEOUT_GRACE_MS for key in indexes.run_deadlines),
+        (deadline_ms for deadline_ms, _ in indexes.unready),
+    )
+    firsts_ms = [next((one for one in times if one > now_ms), MAX_TIME_MS) for times in ascending_ms]
+    return min([one for one in firsts_ms if one < MAX_TIME_MS], default=None)
+
+
+def _losses(view: PlanningView, observations: Observations) -> list[Command]:
+    commands: list[Command] = []
+    state = view.state
+    for (name, incarnation), leased in observations.expired.items():
+        node = state.nodes.get(name)
+        if node is None or node.health is Health.LOST or node.incarnation != incarnation:
+            continue
+        if (name, incarnation) in view.in_flight.lost:
+            continue
+        running = [state.tasks[task_id].attempts[-1].token for task_id in node.occupants]
+        kept = tuple(token for token in running if token in leased)
+        if node.health is Health.UP or not kept or kept != tuple(running):
+            commands.append(NodeLost(name, incarnation, kept))
+    return commands
+
+
+def _forgotten(view: PlanningView, now_ms: int, limit: int) -> Sequence[Command]:
+    """Return commands that delete the records of temporary workers that were lost long ago."""
+    due = takewhile(lambda key: key[0] <= now_ms, view.state.indexes.forgettable)
+    return [ForgetNode(name) for _, name in due if name not in view.in_flight.forgetting][: max(limit, 0)]
+
+
+def _timeouts(view: PlanningView, now_ms: int, limit: int) -> list[Command]:
+    commands: list[Command] = []
+    for key in view.state.indexes.run_deadlines:
+        if len(commands) >= limit or order_of(key) + RUN_TIMEOUT_GRACE_MS > now_ms:
+            break
+        task_id = task_of(key)
+        if task_id not in view.in_flight.stopping:
+            attempt = view.state.tasks[task_id].attempts[-1]
+            commands.append(MarkStopping(task_id, attempt.number, attempt.token, StopReason.TIMED_OUT))
+    for key in view.state.indexes.queue_deadlines:
+        if len(commands) >= limit or order_of(key) > now_ms:
+            break
+        task_id = task_of(key)
+        # Do not expire a task that is being placed. If the placement fails, the next plan expires it.
+        if task_id not in view.in_flight.expiring and task_id not in view.in_flight.tasks:
+            commands.append(Expire(task_id))
+    return commands
+
+
+def _drains(view: PlanningView, now_ms: int, limit: int) -> list[Command]:
+    """Return commands that stop attempts on cordoned and draining nodes.
+
+    Reserved attempts stop at once, running attempts at the drain deadline."""
+    state = view.state
+    commands: list[Command] = []
+    for deadline_ms, name in state.indexes.unready:
+        node = state.nodes[name]
+        asked = [(task_id, StopReason.WITHDRAWN) for waiting in node.reserved for task_id in waiting]
+        if deadline_ms <= now_ms:
+            asked += [(task_id, StopReason.DRAINED) for task_id in node.occupants]
+        for task_id, reason in asked:
+            attempt = state.tasks[task_id].attempts[-1]
+            weaker = attempt.stopping is None or (
+                attempt.stopping is StopReason.WITHDRAWN and reason is StopReason.DRAINED
+            )
+            if not weaker or task_id in view.in_flight.stopping:
+                continue
+            if len(commands) >= limit:
+                return commands
+            commands.append(MarkStopping(task_id, attempt.number, attempt.token, reason))
+    return commands
+
+
+def _departures(view: PlanningView, observations: Observations, limit: int) -> Sequence[Command]:
+    """Return commands that cancel the tasks of clients that have been silent for too long."""
+    state = view.state
+    tasks = [
+        task for client in observations.departed for task in sorted(state.indexes.clients.get(client, ()))
+    ]
+    reason = f"its client has not reported for {state.settings.client_timeout_ms // 1000} s"
+    commands = (
+        Cancel(task_id, reason=reason)
+        for task_id in tasks
+        if task_id not in view.in_flight.stopping and not _is_being_cancelled(state.tasks[task_id])
+    )
+    return list(islice(commands, max(limit, 0)))
+
+
+def _is_being_cancelled(task: Task) -> bool:
+    return task.current is not None and task.current.stopping is StopReason.CANCELLED
+
+
+def _ranking(view: PlanningView, unusable: AbstractSet[str], now_ms: int) -> Ranking:
+    in_flight = view.in_flight
+    excluded = {name for name, _ in in_flight.lost} | unusable
+    placing = [(task, in_flight.nodes[task.id]) for task in _pending(view.state, in_flight.nodes)]
+    return Ranking(view.state, in_flight.slots, excluded, placing, now_ms)
+
+
+def _pending(state: State, task_ids: Iterable[int]) -> Iterator[Task]:
+    """Yield those of these tasks that are still pending."""
+    return (task for task in map(state.tasks.get, task_ids) if task and task.state is TaskState.PENDING)
+
+
+def _placements(
+    view: PlanningView, ranking: Ranking, now_ms: int, limit: int, expiring: AbstractSet[int]
+) -> list[Occupy]:
+    state, in_flight, reservable, last = view.state, view.in_flight, view.reservable, view.last
+    if reservable is not None:
+        reservable.begin_plan(state, in_flight.reserved, in_flight.stopping, ranking.excluded, now_ms)
+    commands: list[Occupy] = []
+    due = due_tasks(state, now_ms, limit + len(in_flight.tasks))
+    if limit <= 0:
+        return commands
+    queues = queues_to_plan(state, last)
+    queues.update({wanted: merge(queues.get(wanted, ()), keys) for wanted, keys in due.items()})
+    skipped = in_flight.tasks | in_flight.expiring | expiring
+    turns = Turns(state, queues, skipped, _pending(state, in_flight.nodes), last)
+    reserving: set[TaskClass] = set()
+    without_room: list[TaskClass] = []
+    passed = Passed(state, ranking)
+    wasted, looks = dict.fromkeys(turns.slots.used, 0), 0
+    for task, wanted in turns:
+        if wasted[wanted.owner] > MAX_LOOKS:
+            continue
+        command = None if wanted in reserving else _place(view, ranking, task, wanted)
+        if command is None and reservable is not None and reservable.accepts(task):
+            reserving.add(wanted)
+            if reservation := reservable.take(wanted):
+                command = Occupy(task.id, *reservation, reserve=True)
+        elif command is None:
+            if turns.largest_owners:
+                passed.add(task, wanted)
+            _make_way(ranking, reservable, task, wanted, has_most=wanted.owner in turns.largest_owners)
+        before, looks = looks, ranking.looks + (0 if reservable is None else reservable.looks)
+        wasted[wanted.owner] += looks - before - (0 if command is None else _LOOKS_FOR_A_PLACEMENT)
+        if command is None:
+            without_room.append(wanted)
+        else:
+            commands.append(command)
+            turns.placed(wanted)
+            if len(commands) == limit:
+                break
+    last.slot_turns, last.gpu_turns = turns.slots.last_turns, turns.gpus.last_turns
+    last.passed = frozenset(
+        [one for one in (*last.passed, *without_room) if wasted.get(one.owner, 0) > MAX_LOOKS]
+    )
+    last.number += not last.passed
+    last.wasted_looks = _LOOKS_FOR_A_CLASS * len(queues) + sum(wasted.values())
+    if turns.largest_owners:
+        started = _pending(state, [*in_flight.nodes, *[command.task_id for command in commands]])
+        last.holders = passed.holders(_pending(state, last.holders), {task.id: task for task in started})
+    else:
+        last.holders = [one.task_id for one in ranking.held.values() if one.is_partial]
+    return commands
+
+
+def _place(view: PlanningView, ranking: Ranking, task: Task, wanted: TaskClass) -> Occupy | None:
+    """Return the command that starts a task, or None if there is no room for it."""
+    # If a node has given the task back, it probably does so again. For example, its version cannot read the task.
+    returned_by = {attempt.node for attempt in task.attempts if attempt.outcome is AttemptOutcome.NOT_STARTED}
+    place = ranking.take(wanted, returned_by, _most_nodes(view, task, wanted))
+    if place is None:
+        return None
+    if view.reservable is not None and wanted.slots == 1:
+        view.reservable.placed(place[0], place[2], wanted)
+    return Occupy(task.id, *place)
+
+
+def _most_nodes(view: PlanningView, task: Task, wanted: TaskClass) -> float:
+    """Return over how many nodes one plan spreads the tasks of a class.
+
+    A message to a node costs the leader more than a short task does. So if the queue has short tasks for many plans,
+    each node gets its share of them in one plan, instead of one task in each plan.
+    """
+    indexes = view.state.indexes
+    count = len(indexes.queue.get(wanted, ()))
+    if count <= MAX_PLACEMENTS or view.reservable is None or not view.reservable.accepts(task):
+        return math.inf
+    return max(MIN_NODES, sum(map(len, indexes.free.values())) * MAX_PLACEMENTS / count)
+
+
+def _make_way(
+    ranking: Ranking, reservable: ReservableSlots | None, task: Task, wanted: TaskClass, *, has_most: bool
+) -> None:
+    """Make sure that later tasks do not keep this one waiting for ever. It has no room now, and is not reserved.
+
+    Args:
+        has_most: other owners wait, but none of them occupies more slots than the owner of this task.
+    """
+    held = ranking.hold(wanted, task.id) if wanted.slots > 1 or wanted.needs is not None else None
+    if reservable is None:
+        return
+    # A slot never becomes free as long as further tasks are reserved on it.
+    if held is not None and held.node:
+        if ranking.spare_slots(held.node) < 0:
+            reservable.close([held.node])
+        if held.is_partial:
+            return
+    elif wanted.slots > 1 or ranking.is_at_limit(wanted):
+        return
+    # The task waits for the first slot that becomes free on any suitable node.
+    names = [node.name for node in reservable.open_nodes() if ranking.lacks_only_slots(node, wanted)]
+    if names and has_most:
+        reservable.close_for(wanted.owner)  # the other owners would get their slots back anyway
+    else:
+        reservable.close(names)
+
+
+def due_tasks(state: State, now_ms: int, limit: int) -> dict[TaskClass, list[int]]:
+    """Return the delayed tasks that may start now, as queue keys by class.
+
+    They are not in the queue yet: only applying the next entry moves them there. At most ``limit`` tasks are returned:
+    those that have waited the longest.
+    """
+    keys: dict[TaskClass, list[int]] = {}
+    for count, key in enumerate(state.indexes.delayed):
+        if count >= limit or order_of(key) > now_ms:
+            break
+        task = state.tasks[task_of(key)]
+        keys.setdefault(class_of(task.spec), []).append(state.indexes.queue_key(task))
+    for found in keys.values():
+        found.sort()
+    return keys
+
+
+def place_new_tasks(
+    view: PlanningView, observations: Observations, batch: Sequence[Command], now_ms: int
+) -> tuple[OccupyNew, ...]:
+    """Return commands that start tasks in the same log entry that creates them, which saves one log round trip.
+
+    A task is started this way only if no older task can start, and only on a slot that is not kept for one.
+
+    Args:
+        batch: the commands of the entry, in order.
+    """
+    state = view.state
+    if not state.indexes.free:
+        return ()
+    submits = [
+        (-command.spec.priority, position, command)
+        for position, command in enumerate(batch)
+        if isinstance(command, Submit)
+        and not command.after
+        and not command.spec.inputs
+        and not command.spec.delay_ms
+        and command.spec.needs is None  # ``InFlight`` could not count them, because the tasks have no ids yet
+        and not command.spec.cron
+    ]
+    if not submits:
+        return ()
+    ranking = _ranking(view, observations.silent, now_ms)
+    if state.indexes.queue and _try_placements(view, ranking, now_ms, 1):
+        return ()
+    commands: list[OccupyNew] = []
+    for _, position, command in sorted(submits, key=lambda submit: submit[:2]):
+        array, wanted = command.array, class_of(command.spec)
+        count = len(command.requests)
+        if array is not None:
+            count = min(array.size, array.max_running or array.size, state.settings.max_array)
+        for offset in range(min(count, MAX_COMMANDS - len(commands))):
+            place = ranking.take(wanted) if ranking.looks <= MAX_LOOKS else None
+            if place is None:
+                break
+            commands.append(OccupyNew(position, offset, *place))
+    return tuple(commands)

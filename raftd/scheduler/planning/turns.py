@@ -1,0 +1,258 @@
+"""Fair turns: the order in which one plan looks at the tasks of the queue.
+
+A slot goes to the owner who occupies the fewest slots. If the next task of this owner needs GPUs, the turn goes to the
+owner with the fewest GPUs among those who wait for some. Owners with equal numbers alternate. The tasks of one owner
+come in the order of the queue.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Set as AbstractSet
+from dataclasses import dataclass, field
+from heapq import heapify, heappop, heapreplace
+from itertools import chain, islice
+
+from raftd.scheduler.planning.placement import Ranking, sort_of
+from raftd.scheduler.state.indexes import TaskClass, class_of, task_of
+from raftd.scheduler.state.model import Task, TaskSpec, TaskState
+from raftd.scheduler.state.replicated import State
+
+MAX_CLASSES = 1_000
+"""One plan looks at this many classes of each owner at most."""
+
+MAX_LOOKS = 5_000
+"""After this many looks at nodes and slots for one owner, a plan leaves that owner's other classes to the next plan."""
+
+
+@dataclass(slots=True)
+class LastPlan:
+    """What a leader remembers from one plan to the next. A new leader begins without it.
+
+    Attributes:
+        holders: ids of the tasks that keep their turns (``Passed``). They come before all others, in this order.
+        slot_turns, gpu_turns: for the owners who wait, the number of their last turn. Without this, the owner with
+            the oldest tasks would always get the only GPU of a cluster.
+        number: how many plans have looked at all of their classes.
+        passed: the classes without room that the next plan leaves out, so that it gets further (``MAX_LOOKS``).
+        wasted_looks: about how many classes and nodes the last plan has looked at without placing a task.
+    """
+
+    holders: Sequence[int] = ()
+    slot_turns: dict[str, int] = field(default_factory=dict)
+    gpu_turns: dict[str, int] = field(default_factory=dict)
+    number: int = 0
+    passed: frozenset[TaskClass] = frozenset()
+    wasted_looks: int = 0
+
+
+def queues_to_plan(state: State, last: LastPlan) -> dict[TaskClass, Iterable[int]]:
+    """Return the queues that the next plan looks at.
+
+    If an owner has more than ``MAX_CLASSES``, each plan takes another part of them. So the tasks of this owner may
+    start in another order, but those of the other owners are in every plan.
+    """
+    queue = state.indexes.queue
+    if len(queue) <= MAX_CLASSES and not last.passed:
+        return {**queue}
+    chosen = [class_of(task.spec) for task in map(state.tasks.get, last.holders) if task]
+    for classes in state.indexes.classes.values():
+        start = last.number % -(-len(classes) // MAX_CLASSES) * MAX_CLASSES
+        chosen += [
+            wanted for wanted in islice(classes, start, start + MAX_CLASSES) if wanted not in last.passed
+        ]
+    return {wanted: queue[wanted] for wanted in chosen if wanted in queue}
+
+
+class _Owners:
+    """Some classes of tasks, in the order in which their owners get one resource.
+
+    There is a heap of owners, and for each owner a heap of classes. So a turn costs the same with many of either. All
+    values in them only grow. An entry is corrected when it is at the top.
+
+    Args:
+        heads: the queue key of the next task of each class. The caller changes it, and removes classes.
+        last_turns: see ``LastPlan``.
+
+    Attributes:
+        used: how much of the resource each owner has.
+    """
+
+    def __init__(
+        self, classes: Iterable[TaskClass], heads: Mapping[TaskClass, int], last_turns: Mapping[str, int]
+    ) -> None:
+        self._heads = heads
+        self._classes: dict[str, list[tuple[int, TaskClass]]] = {}
+        for wanted in classes:
+            self._classes.setdefault(wanted.owner, []).append((heads[wanted], wanted))
+        for heap in self._classes.values():
+            heapify(heap)
+        self.used = dict.fromkeys(self._classes, 0)
+        self.last_turns = {owner: last_turns.get(owner, 0) for owner in self._classes}
+        self._turn = max(self.last_turns.values(), default=0)
+        self._order = [(-1, 0, 0, owner) for owner in sorted(self._classes)]
+
+    def first(self) -> TaskClass | None:
+        """Return the class whose turn it is; None if none is left."""
+        if len(self._heads) == 1:
+            return next(iter(self._heads))  # the usual case: one class
+        order = self._order
+        while order:
+            owner = order[0][-1]
+            heap = self._classes[owner]
+            while heap and (key := self._heads.get(heap[0][1])) != heap[0][0]:
+                if key is None:
+                    heappop(heap)
+                else:
+                    heapreplace(heap, (key, heap[0][1]))
+            if not heap:
+                heappop(order)
+                continue
+            entry = self.used[owner], self.last_turns[owner], heap[0][0], owner
+            heapreplace(order, entry)
+            if order[0] is entry:
+                return heap[0][1]
+        return None
+
+    def give(self, owner: str, amount: int) -> None:
+        """Count a turn of an owner."""
+        self.used[owner] += amount
+        self._turn += 1
+        self.last_turns[owner] = self._turn
+
+
+class Turns:
+    """The pending tasks in the order of their turns.
+
+    Call ``placed`` for each task that gets a slot. Otherwise there is no room for its class, and the other tasks of
+    the class are left out.
+
+    Args:
+        queues: the queue keys of each class, in ascending order.
+        skipped: ids of tasks in ``queues`` that must be left out.
+        placing: pending tasks that proposed commands will start.
+
+    Attributes:
+        largest_owners: if several owners wait, those of them who occupy the most slots when the plan begins.
+    """
+
+    def __init__(
+        self,
+        state: State,
+        queues: Mapping[TaskClass, Iterable[int]],
+        skipped: AbstractSet[int],
+        placing: Iterable[Task],
+        last: LastPlan,
+    ) -> None:
+        self._state, self._skipped = state, skipped
+        self._queues = {wanted: iter(keys) for wanted, keys in queues.items()}
+        self._heads: dict[TaskClass, int] = {}
+        for wanted in queues:
+            self._advance(wanted)
+        heads = self._heads
+        self.slots = _Owners(heads, heads, last.slot_turns)
+        self.gpus = _Owners(filter(_milli_gpus, heads), heads, last.gpu_turns)
+        self._holders: dict[TaskClass, None] = {}  # the task that is first in such a class now gets the turn
+        self.largest_owners: set[str] = set()
+        if len(self.slots.used) > 1:
+            for task in filter(None, map(state.tasks.get, last.holders)):
+                wanted = class_of(task.spec)
+                if wanted in heads and task.id not in skipped and task.state is TaskState.PENDING:
+                    self._holders[wanted] = None
+            self._count_used(placing)
+            most = max(self.slots.used.values())
+            self.largest_owners = {owner for owner, used in self.slots.used.items() if used == most}
+
+    def __iter__(self) -> Iterator[tuple[Task, TaskClass]]:
+        for wanted in chain(self._holders, iter(self._next_class, None)):
+            yield self._state.tasks[task_of(self._heads.pop(wanted))], wanted
+
+    def placed(self, wanted: TaskClass) -> None:
+        """Count a task of this class for its owner, and go on with the next task of the class."""
+        self.slots.give(wanted.owner, wanted.slots)
+        if milli_gpus := _milli_gpus(wanted):
+            self.gpus.give(wanted.owner, milli_gpus)
+        self._advance(wanted)
+
+    def _next_class(self) -> TaskClass | None:
+        if len(self._heads) == 1:  # the usual case, which needs no heaps
+            return next(iter(self._heads))
+        wanted = self.slots.first()
+        if wanted is not None and _milli_gpus(wanted):
+            return self.gpus.first() or wanted
+        return wanted
+
+    def _advance(self, wanted: TaskClass) -> None:
+        for key in self._queues[wanted]:
+            if task_of(key) not in self._skipped:
+                self._heads[wanted] = key
+                return
+
+    def _count_used(self, placing: Iterable[Task]) -> None:
+        state = self._state
+        amounts = [(owner, *amount) for owner, amount in state.indexes.occupied.items()]
+        amounts += [(one.spec.owner, one.spec.slots, _milli_gpus(one.spec)) for one in placing]
+        # Tasks that wait for other tasks do not count, or their children might never get a turn.
+        for node in [node for node in state.nodes.values() if node.waiting]:
+            for spec in [state.tasks[one].spec for one in node.waiting if one in node.executing]:
+                amounts.append((spec.owner, -spec.slots, -_milli_gpus(spec)))
+        for owner, slots, milli_gpus in amounts:
+            if owner in self.slots.used:
+                self.slots.used[owner] += slots
+            if owner in self.gpus.used:
+                self.gpus.used[owner] += milli_gpus
+
+
+class Passed:
+    """The tasks that have no room in their turn. Some of them keep this turn until they start.
+
+    A task keeps it if a part of what it needs is kept free. Otherwise each task that ends there would make its owner
+    the next one, who would take that part.
+
+    It also keeps it if its owner could have had a slot, or has got one for a later task. Otherwise the owner's other
+    tasks could for ever be the reason why other owners come first. So that shares stay fair, this holds for one task
+    of an owner for each ``Ranking.lack``, and not while an older task of this owner has that.
+    """
+
+    def __init__(self, state: State, ranking: Ranking) -> None:
+        self._state, self._ranking = state, ranking
+        self._tasks: list[tuple[Task, TaskClass, str, bool]] = []
+
+    def add(self, task: Task, wanted: TaskClass) -> None:
+        """Note a task in its turn, before anything is kept free for it."""
+        self._tasks.append((task, wanted, self._ranking.lack(wanted), self._ranking.has_spare_slot(wanted)))
+
+    def holders(self, before: Iterable[Task], started: Mapping[int, Task]) -> list[int]:
+        """Return the next ``LastPlan.holders``, from the present ones and the tasks that are being placed, by id."""
+        order, ranking = self._state.indexes.queue_key, self._ranking
+        keeping = {class_of(task.spec) for task in before if task.id not in started}
+        keeping |= {held.wanted for held in ranking.held.values() if held.is_partial}
+        latest = {task.spec.owner: task for task in started.values()}
+        oldest = None
+        first: dict[tuple[str, str], Task] = {}
+        for task, wanted, lack, had_slot in self._tasks:
+            key = wanted.owner, lack
+            if wanted not in keeping and key not in first:
+                if not had_slot and order(latest.get(wanted.owner, task)) <= order(task):
+                    continue
+                oldest = self._oldest(started) if oldest is None else oldest
+                if oldest.get(key, task.id) < task.id:
+                    continue
+            if (key not in first or order(task) < order(first[key])) and ranking.could_run(wanted):
+                first[key] = task
+        return [task.id for task in first.values()]
+
+    def _oldest(self, started: Iterable[int]) -> dict[tuple[str, str], int]:
+        """Return the oldest task that runs or starts, by its owner and by its sort and each of its limits."""
+        oldest = {}
+        running = [node.occupants for node in self._state.nodes.values()]
+        newest = max(task.id for task, *_ in self._tasks)  # later ones do not count, and they can be many
+        for task_id in sorted([one for one in chain(started, *running) if one < newest], reverse=True):
+            spec = self._state.tasks[task_id].spec
+            for name in (sort_of(spec), *dict(spec.needs.limits if spec.needs else ())):
+                oldest[spec.owner, name] = task_id
+        return oldest
+
+
+def _milli_gpus(of: TaskClass | TaskSpec) -> int:
+    return 0 if of.needs is None else of.needs.milli_gpus

@@ -1,0 +1,137 @@
+"""Which tasks wait for a slot, and how many more workers they would fill. ``raftctl pool`` asks this.
+
+Only tasks that may start now count. Those that wait for other tasks, for a time or for their turn in a job are not in
+the queue. The tasks of a large array that have no record yet wait until another one has ended, not for a slot.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from itertools import islice
+
+from msgspec import Struct
+
+from raftd.errors import InvalidRequest
+from raftd.scheduler.planning.planner import due_tasks
+from raftd.scheduler.state.indexes import TaskClass, task_of
+from raftd.scheduler.state.model import (
+    MAX_LABELS,
+    MAX_SLOTS,
+    Eligibility,
+    Health,
+    Needs,
+    Node,
+    NodeRole,
+    TaskId,
+)
+from raftd.scheduler.state.replicated import State
+from raftd.scheduler.state.resources import check_labels
+from raftd.scheduler.state.room import Room, why_unfit
+
+MAX_WORKERS = 32
+"""Counting ends here, because the node does nothing else meanwhile. A pool asks for only a few workers at a time."""
+
+START_MS = 60_000
+"""How much of its time limit a worker may need to start. Otherwise workers would come for a task, each too late."""
+
+MAX_CLASSES = 1_000
+"""An answer lists at most this many classes. The others count, too."""
+
+
+class Offer(Struct, frozen=True):
+    """A worker that could be started; see ``GetDemandRequest`` in scheduler.proto."""
+
+    slots: int
+    labels: tuple[tuple[str, str], ...] = ()
+    kinds: tuple[str, ...] = ()
+    time_limit_ms: int = 0
+
+
+class WaitingClass(Struct, frozen=True):
+    """The waiting tasks of one class: one of them, their number, and why the worker could not run them."""
+
+    task_id: TaskId
+    count: int
+    reasons: tuple[str, ...]
+
+
+class Demand(Struct, frozen=True):
+    """The waiting tasks, and how many workers they would fill."""
+
+    classes: tuple[WaitingClass, ...]
+    workers: int
+
+
+def demand(state: State, offer: Offer, now_ms: int) -> Demand:
+    """Return the demand for workers like this one.
+
+    Raises:
+        InvalidRequest: no node can have these slots or labels.
+    """
+    if offer.slots > MAX_SLOTS or len(offer.labels) > MAX_LABELS:
+        raise InvalidRequest(f"a node can have at most {MAX_SLOTS} slots and {MAX_LABELS} labels")
+    check_labels(offer.labels)
+    counts: Counter[TaskClass] = Counter()
+    examples: dict[TaskClass, int] = {}
+    for queues in (state.indexes.queue, due_tasks(state, now_ms, MAX_WORKERS * offer.slots)):
+        for wanted, keys in queues.items():
+            counts[wanted] += len(keys)
+            examples.setdefault(wanted, task_of(next(iter(keys))))
+    start_ms = min(START_MS, offer.time_limit_ms // 4)
+    node = Node(
+        name="",
+        store_id=0,
+        incarnation=0,
+        role=NodeRole.WORKER,
+        labels=offer.labels,
+        kinds=offer.kinds or tuple({wanted.kind for wanted in counts}),
+        address="",
+        health=Health.UP,
+        eligibility=Eligibility.READY,
+        executing=(None,) * offer.slots,
+        changed_index=0,
+        ends_at_ms=offer.time_limit_ms and now_ms + offer.time_limit_ms - start_ms,
+    )
+    reasons = {wanted: tuple(why_unfit(node, wanted, now_ms)) for wanted in counts}
+    classes = (WaitingClass(examples[wanted], count, reasons[wanted]) for wanted, count in counts.items())
+    fitting = {
+        wanted: counts[wanted] for wanted in sorted(counts, key=_size, reverse=True) if not reasons[wanted]
+    }
+    allowed = {name: limit.most - len(limit.running) for name, limit in state.indexes.limits.items()}
+    workers = 0
+    while workers < MAX_WORKERS and _fill(node, fitting, allowed):
+        workers += 1
+    return Demand(tuple(islice(classes, MAX_CLASSES)), workers)
+
+
+def _size(wanted: TaskClass) -> tuple[int, int, int]:
+    """Return the order in which tasks are packed: small ones last, into the gaps."""
+    needs = wanted.needs or Needs()
+    return needs.milli_gpus, wanted.slots, needs.memory_mib
+
+
+def _fill(node: Node, waiting: dict[TaskClass, int], allowed: dict[str, int]) -> bool:
+    """Put tasks on an empty node, and subtract them from the other arguments. Return whether it got any.
+
+    Args:
+        allowed: how many more tasks may start, for each name of a limit.
+    """
+    room, free = Room(node), node.slots
+    for wanted in tuple(waiting):
+        needs = wanted.needs or Needs()
+        while (
+            wanted in waiting
+            and wanted.slots <= free
+            and all(allowed[name] > 0 for name, _ in needs.limits)
+            and (gpus := room.pick(needs)) is not None
+        ):
+            room.take(needs, gpus)
+            free -= wanted.slots
+            waiting[wanted] -= 1
+            if not waiting[wanted]:
+                del waiting[wanted]
+            for name, _ in needs.limits:
+                allowed[name] -= 1
+        if not free:
+            break
+    return free < node.slots

@@ -1,0 +1,181 @@
+"""The directory of blobs: which nodes hold which blobs, their names, and which ones can be deleted.
+
+The bytes themselves are in ``raftd.blobs``. A blob is kept as long as a task or a name refers to it, and for
+``Settings.blob_retention_ms`` after that. Then the leader proposes to forget it, and the nodes delete their copies.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Sequence
+
+from msgspec.structs import replace
+
+from raftd.scheduler.state.commands import ForgetBlobs, NameBlob, RecordBlob, RemoveBlobName
+from raftd.scheduler.state.file_names import without_index
+from raftd.scheduler.state.indexes import blob_key
+from raftd.scheduler.state.members import FIRST_EPOCH
+from raftd.scheduler.state.model import MAX_FILES, BlobName, BlobRecord, BlobRef
+from raftd.scheduler.state.replicated import ApplyContext, State
+from raftd.scheduler.state.replies import Affected, Named, Recorded, Refused, Reply
+
+MAX_BLOB_BYTES = 1 << 50
+MAX_NAME_CHARS = 255
+MAX_NAMES = 1_000_000
+
+_DIGEST = re.compile(r"[0-9a-f]{64}")
+
+
+def is_valid_digest(digest: str) -> bool:
+    """Return whether this is a SHA-256 digest as the blob store writes it: 64 lower-case hex digits."""
+    return _DIGEST.fullmatch(digest) is not None
+
+
+def is_valid_ref(ref: BlobRef) -> bool:
+    """Return whether the digest and the size of a reference are possible."""
+    return is_valid_digest(ref.digest) and 0 <= ref.size_bytes <= MAX_BLOB_BYTES
+
+
+def find_blob(state: State, digest: str) -> BlobRecord | None:
+    """Return the record of a blob, or None. Unlike ``State.blob``, this accepts any text."""
+    return state.blob(digest) if is_valid_digest(digest) else None
+
+
+def record_blob(ctx: ApplyContext, command: RecordBlob) -> Reply:
+    """Record that nodes have stored a blob, or that an attempt will store it."""
+    state, ref = ctx.state, command.ref
+    if not is_valid_ref(ref):
+        return Refused("invalid_request", f"{ref.digest[:80]!r} is not a valid reference to a blob")
+    known = state.blob(ref.digest)
+    if known is not None and known.ref != ref:
+        return Refused(
+            "invalid_request",
+            f"blob {ref.digest[:12]} is recorded with {known.ref.size_bytes} bytes, not {ref.size_bytes}",
+        )
+    if (task := state.tasks.get(command.task_id)) is not None and task.current is not None:
+        state.add_stored(task, ref.digest)
+    if known is None and (command.is_copy or not command.holders):
+        return Recorded(ref.digest, ()) if command.is_copy or command.task_id else _unknown(ref.digest)
+    # A copy must not change `BlobRecord.is_payload`. `record_holders` keeps the old value if it gets True.
+    return Recorded(ref.digest, record_holders(state, ref, command.holders, is_payload=command.is_copy))
+
+
+def record_holders(
+    state: State, ref: BlobRef, holders: tuple[str, ...], *, is_payload: bool = False
+) -> tuple[str, ...]:
+    """Record that these nodes have a blob. Unknown names and temporary workers are ignored.
+
+    Args:
+        is_payload: see ``BlobRecord``.
+
+    Returns:
+        The names of all nodes that have the blob, sorted.
+    """
+    known = state.blob(ref.digest)
+    ref = known.ref if known else ref
+    names = {*(known.holders if known else ()), *holders}
+    members = {member.name for member in state.members}
+    lasting = {name for name in names if name in state.nodes and not state.nodes[name].temporary}
+    kept = tuple(sorted(lasting | (names & members)))
+    is_payload = is_payload and (known is None or known.is_payload)
+    state.put_blob(BlobRecord(ref, kept, state.cluster_time_ms, is_payload))
+    return kept
+
+
+def is_not_in_backup(state: State, digest: str) -> bool:
+    """Return whether tasks or names refer to a blob that was not in the backup from which the cluster was made."""
+    return (
+        state.epoch > FIRST_EPOCH
+        and state.blob(digest) is None
+        and blob_key(digest) in state.indexes.blob_users
+    )
+
+
+def is_unused(state: State, record: BlobRecord, now_ms: int) -> bool:
+    """Return whether no task and no name has referred to a blob for ``Settings.blob_retention_ms``."""
+    return (
+        blob_key(record.ref.digest) not in state.indexes.blob_users
+        and now_ms - record.used_at_ms >= state.settings.blob_retention_ms
+    )
+
+
+def is_needed_on(state: State, digest: str, node: str) -> bool:
+    """Return whether a node must keep its copy of a blob: it is a holder, or something refers to the blob."""
+    record = state.blob(digest)
+    return blob_key(digest) in state.indexes.blob_users or (record is not None and node in record.holders)
+
+
+def forget_blobs(ctx: ApplyContext, command: ForgetBlobs) -> Reply:
+    """Delete the records of unused blobs, and reply how many. The nodes then delete the bytes."""
+    state = ctx.state
+    count = 0
+    for digest in command.digests:
+        record = find_blob(state, digest)
+        if record is None or blob_key(digest) in state.indexes.blob_users:
+            continue
+        if command.at_once or is_unused(state, record, ctx.now_ms):
+            state.blobs.remove(blob_key(digest))
+            count += 1
+    return Affected(count, None)
+
+
+def name_blob(ctx: ApplyContext, command: NameBlob) -> Reply:
+    """Give a blob a name. Do nothing if it already has this name.
+
+    A name always refers to the same bytes. So a removed name can be given again, but only to the same blob.
+    """
+    state, name = ctx.state, command.name
+    if not 0 < len(name) <= MAX_NAME_CHARS:
+        return Refused("invalid_request", f"the name of a blob has 1 to {MAX_NAME_CHARS} characters")
+    record = find_blob(state, command.digest)
+    if record is None:
+        return _unknown(command.digest)
+    known = state.blob_names.get(name)
+    if known is not None and known.digest != command.digest:
+        return Refused(
+            "name_taken",
+            f"the name {name!r} refers to blob {known.digest[:12]}, and can never refer to other bytes",
+            "choose another name, for example with a version",
+        )
+    if known is None and len(state.blob_names) >= MAX_NAMES:
+        return Refused("invalid_request", f"there are {MAX_NAMES} names of blobs already, which is the limit")
+    state.put_blob_name(BlobName(name, command.digest))
+    return Named(name, record.ref)
+
+
+def remove_blob_name(ctx: ApplyContext, command: RemoveBlobName) -> Reply:
+    """Remove a name. Its blob is deleted when nothing else refers to it."""
+    known = ctx.state.blob_names.get(command.name)
+    if known is None or known.removed:
+        return Refused("blob_not_found", f"no blob has the name {command.name[:MAX_NAME_CHARS]!r}")
+    ctx.state.put_blob_name(replace(known, removed=True))
+    return Affected(1, None)
+
+
+def refuse_files(state: State, files: Sequence[tuple[str, str]]) -> Refused | None:
+    """Return why a task cannot read these files, or None."""
+    if len(files) > MAX_FILES:
+        return Refused("invalid_request", f"the task has {len(files)} files, the limit is {MAX_FILES}")
+    for name, digest in files:
+        if find_blob(state, digest) is None:
+            return _unknown(digest, f" for the input file {without_index(name)[:MAX_NAME_CHARS]!r}")
+    return None
+
+
+def _unknown(digest: str, purpose: str = "") -> Refused:
+    return Refused(
+        "blob_not_found",
+        f"there is no blob {digest[:12]!r}{purpose}",
+        "store it first; unused blobs are deleted after a while",
+    )
+
+
+def forget_holder(state: State, name: str) -> None:
+    """Record that a node no longer has any blob. Otherwise, a new node with the same name would seem to have them.
+
+    This is slow, because it reads the records of all blobs. But it happens only if an operator removes a node, or if a
+    new worker takes the place of a lost one.
+    """
+    for key, record in [(key, record) for key, record in state.blobs.items() if name in record.holders]:
+        kept = tuple([holder for holder in record.holders if holder != name])
+        state.blobs.put(key, replace(record, holders=kept))

@@ -1,0 +1,186 @@
+"""Cancel, MarkStopping and Expire: how a command ends a task, or asks its attempt to stop.
+
+A pending task ends at once. A running attempt is only marked, because its process may still be running. Its slot stays
+occupied until the node reports the end of the attempt (the command Vacate), or until the node is lost.
+"""
+
+from __future__ import annotations
+
+from msgspec.structs import replace
+
+from raftd.scheduler.state.commands import Cancel, Expire, MarkStopping
+from raftd.scheduler.state.indexes import queue_deadline_ms
+from raftd.scheduler.state.model import MAX_REASON_CHARS, Job, StopReason, Task, TaskState
+from raftd.scheduler.state.replicated import ApplyContext, State
+from raftd.scheduler.state.replies import (
+    CHANGE_TO,
+    Affected,
+    Expired,
+    JobChange,
+    Marked,
+    Refused,
+    Reply,
+    StopRequested,
+    TaskChange,
+    no_job,
+    no_task,
+)
+
+_WITHOUT_ATTEMPT = (TaskState.PENDING, TaskState.SCHEDULED)
+
+MAX_REVIVABLE = 1_000_000
+"""The maximum size of ``Indexes.revivable``. It does not count towards the queue, which would stay full for days."""
+
+_REASONS = {
+    StopReason.CANCELLED: "cancelled",
+    StopReason.TIMED_OUT: "its run timeout passed",
+    StopReason.DRAINED: "its node is drained",
+    StopReason.WITHDRAWN: "it can run elsewhere",
+}
+
+_PRECEDENCE = {
+    StopReason.WITHDRAWN: 0,
+    StopReason.DRAINED: 1,
+    StopReason.TIMED_OUT: 2,
+    StopReason.CANCELLED: 3,
+}
+"""If an attempt is asked to stop for several reasons, the one with the highest number in this table counts. So an
+attempt that has exceeded its run timeout counts as failed, even if its node is drained afterwards. And a cancelled task
+stays cancelled."""
+
+
+def cancel(ctx: ApplyContext, command: Cancel) -> Reply:
+    """Cancel a task or all tasks of a job. Tasks that have ended do not change, and the command still succeeds."""
+    reason = command.reason[:MAX_REASON_CHARS] or f"cancelled by {command.by}".removesuffix(" by ")
+    task = find_task_or_job(ctx.state, command.task_id, command.job_id)
+    if isinstance(task, Refused):
+        return task
+    _keep_cancelled(ctx.state, task)
+    if isinstance(task, Job):
+        return Affected(stop_job(ctx, task, reason), None)
+    state = TaskState.CANCELLED if task.state in _WITHOUT_ATTEMPT else task.state
+    return Affected(int(_cancel(ctx, task, reason)), state)
+
+
+def _keep_cancelled(state: State, named: Task | Job) -> None:
+    """Make sure that no retry brings back these tasks, if a dependency has cancelled them before the user did."""
+    task_ids = named.task_ids if isinstance(named, Job) else range(named.id, named.id + 1)
+    found = state.tasks.summaries(task_ids) if state.indexes.revivable else ()
+    for task in [state.tasks[one.id] for one in found if one.state is TaskState.CANCELLED]:
+        if task.revivable:
+            state.amend_task(task, replace(task, revivable=False))
+
+
+def find_task_or_job(state: State, task_id: int | None, job_id: int | None) -> Task | Job | Refused:
+    """Return the task or the job that a command names, or why there is none. One of the two ids must be None."""
+    if task_id is not None and job_id is None:
+        return state.tasks.get(task_id) or no_task(task_id)
+    if job_id is not None and task_id is None:
+        return state.jobs.get(job_id) or no_job(job_id)
+    return Refused("invalid_request", "the command must name either a task or a job")
+
+
+def mark_stopping(ctx: ApplyContext, command: MarkStopping) -> Reply:
+    """Ask the current attempt of a task to stop."""
+    task = ctx.state.tasks.get(command.task_id)
+    if task is None:
+        return no_task(command.task_id)
+    attempt = task.current
+    if attempt is None or attempt.number != command.attempt or attempt.token != command.token:
+        return Refused("stale_token", f"attempt {command.attempt} of t{task.id} is not the current one")
+    if command.reason is StopReason.WITHDRAWN and task.state is not TaskState.RESERVED:
+        return Refused("rejected", f"t{task.id} does not wait for its slot any more", retryable=True)
+    if command.reason is StopReason.TIMED_OUT and task.state is TaskState.RESERVED:
+        return Refused(
+            "rejected",
+            f"t{task.id} still waits for its slot, so its run timeout has not begun",
+            retryable=True,
+        )
+    _mark(ctx, task, command.reason, _REASONS[command.reason])
+    return Marked(task.id)
+
+
+def expire(ctx: ApplyContext, command: Expire) -> Reply:
+    """Fail a pending task that has never started and whose queue timeout has passed."""
+    task = ctx.state.tasks.get(command.task_id)
+    if task is None:
+        return no_task(command.task_id)
+    waits = task.state is TaskState.PENDING and not task.after
+    deadline_ms = queue_deadline_ms(task) if waits else None
+    if deadline_ms is None or deadline_ms > ctx.now_ms:
+        return Refused("rejected", f"the queue timeout of task t{task.id} has not passed", retryable=True)
+    reason = f"it did not start within its queue timeout of {task.spec.queue_timeout_ms} ms"
+    end_pending(ctx, task, TaskState.FAILED, reason)
+    return Expired(task.id)
+
+
+def stop_job(ctx: ApplyContext, job: Job, reason: str) -> int:
+    """Cancel the pending tasks of a job and ask the running ones to stop.
+
+    Returns:
+        How many tasks this has changed.
+    """
+    if job.finished_at_ms or job.stopping:
+        return 0
+    job = replace(job, stopping=True, changed_index=ctx.index)
+    ctx.state.put_job(job)
+    ctx.job_changed(JobChange.STOPPING, job)
+    count = job.uncreated
+    if count:
+        ctx.count_in_job(job.id, TaskState.PENDING, TaskState.CANCELLED, count)
+    for task_id in ctx.state.tasks.unfinished(job.task_ids):
+        count += _cancel(ctx, ctx.state.tasks[task_id], reason)
+    return count
+
+
+def _cancel(ctx: ApplyContext, task: Task, reason: str) -> bool:
+    """Cancel a pending task, or ask its attempt to stop. Return whether the task has changed."""
+    if task.state in _WITHOUT_ATTEMPT:
+        end_pending(ctx, task, TaskState.CANCELLED, reason)
+        return True
+    # A reserved attempt is asked to stop as well, because its executor may have started it.
+    return task.current is not None and _mark(ctx, task, StopReason.CANCELLED, reason)
+
+
+def enforce_max_failures(ctx: ApplyContext, job: Job) -> None:
+    """Stop a job if it has reached its limit of failed tasks."""
+    if job.max_failures and job.failed >= job.max_failures:
+        stop_job(ctx, job, f"job j{job.id} has reached its limit of {job.max_failures} failed tasks")
+
+
+def end_pending(
+    ctx: ApplyContext, task: Task, state: TaskState, reason: str, *, revivable: bool = False
+) -> None:
+    """End a pending task or a schedule, which have no current attempt. For ``revivable``, see ``Task``."""
+    if revivable and len(ctx.state.indexes.revivable) + len(task.after) > MAX_REVIVABLE:
+        revivable, reason = (
+            False,
+            f"{reason}; it needs a retry of its own, because too many tasks are cancelled",
+        )
+    ended = replace(task, state=state, reason=reason, finished_at_ms=ctx.now_ms, changed_index=ctx.index)
+    if state is TaskState.CANCELLED:
+        ended = replace(ended, revivable=revivable, keeps_files=revivable)
+    else:
+        ended = replace(ended, after=(), keeps_files=True)
+    ctx.state.replace_task(task, ended)
+    ctx.task_changed(CHANGE_TO[state], ended, message=reason)
+    ctx.count_in_job(task.job_id, TaskState.PENDING, state)
+
+
+def _mark(ctx: ApplyContext, task: Task, stopping: StopReason, reason: str) -> bool:
+    """Ask the current attempt to stop; return False if an earlier request has the same or a higher precedence."""
+    attempt = task.attempts[-1]
+    if attempt.stopping is not None and _PRECEDENCE[attempt.stopping] >= _PRECEDENCE[stopping]:
+        return False
+    marked = replace(
+        task,
+        attempts=(*task.attempts[:-1], replace(attempt, stopping=stopping, reason=reason)),
+        changed_index=ctx.index,
+    )
+    ctx.state.replace_task(task, marked)
+    ctx.effects.append(
+        StopRequested(ctx.index, attempt.node, attempt.incarnation, task.id, attempt.token, stopping)
+    )
+    if stopping is not StopReason.WITHDRAWN:
+        ctx.task_changed(TaskChange.STOPPING, marked, attempt.node, reason)
+    return True

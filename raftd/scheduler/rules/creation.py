@@ -1,0 +1,275 @@
+"""Create the records of tasks and jobs.
+
+An array can be large. If one entry created 100,000 tasks, every node would do nothing else for a second, and heartbeats
+would be late. So only the first ``Settings.max_array`` tasks of an array get their records with the array. When one of
+them has ended, the next task gets its record, in the same entry. The same holds for the end of an array: cancelling it
+changes only the records that exist, and counts the other tasks.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Sequence
+from typing import TypeAlias
+
+from msgspec.structs import replace
+
+from raftd.scheduler.rules.cancellation import end_pending, stop_job
+from raftd.scheduler.rules.dependencies import Resolution, resolve_dependencies, turn_in_job
+from raftd.scheduler.state.model import (
+    MAX_TIME_MS,
+    ArraySpec,
+    Dependency,
+    Job,
+    LargeArray,
+    Schedule,
+    Task,
+    TaskSpec,
+    TaskState,
+    Value,
+    encoded_bytes,
+)
+from raftd.scheduler.state.replicated import ApplyContext
+from raftd.scheduler.state.replies import JobChange, Refused, TaskChange, TaskChanged
+from raftd.scheduler.state.sizes import values_bytes
+
+ArrayTask: TypeAlias = tuple[TaskSpec, int | None, tuple[Value, ...]]
+"""The spec of a task, and its index and values in its array."""
+
+ResolvedTask: TypeAlias = tuple[ArrayTask, Resolution]
+"""A new task with dependencies of its own."""
+
+
+def add_task(
+    ctx: ApplyContext,
+    spec: TaskSpec,
+    request_id: str,
+    task_id: int,
+    job_id: int | None = None,
+    array_index: int | None = None,
+    after: tuple[Dependency, ...] = (),
+    values: tuple[Value, ...] = (),
+    submitted_at_ms: int | None = None,
+    released_at_ms: int = 0,
+    schedule: Schedule | None = None,
+) -> Task:
+    """Create a pending task, or a schedule.
+
+    Args:
+        submitted_at_ms: when its array was submitted; None for now.
+        released_at_ms: when the last dependency of its array ended; 0 if there was none.
+    """
+    if submitted_at_ms is None:
+        submitted_at_ms = ctx.now_ms
+    delayed_until_ms = min(submitted_at_ms + spec.delay_ms, MAX_TIME_MS) if spec.delay_ms else 0
+    task = Task(
+        id=task_id,
+        spec=spec,
+        state=TaskState.PENDING if schedule is None else TaskState.SCHEDULED,
+        job_id=job_id,
+        array_index=array_index,
+        request_id=request_id,
+        submitted_at_ms=submitted_at_ms,
+        not_before_ms=max(delayed_until_ms, released_at_ms),
+        attempts=(),
+        failures=0,
+        crashes=0,
+        returns=0,
+        result=None,
+        reason="",
+        finished_at_ms=0,
+        changed_index=ctx.index,
+        after=after,
+        values=values,
+        schedule=schedule,
+    )
+    ctx.state.add_task(task)
+    ctx.created_count += 1
+    ctx.task_changed(TaskChange.SUBMITTED, task)
+    return task
+
+
+def add_copies(ctx: ApplyContext, task: Task, copies: Iterable[tuple[TaskSpec, str]]) -> None:
+    """Create copies of a new task, with the next ids and these specs and request ids (``State.add_similar``)."""
+    tasks = [
+        replace(task, id=task_id, spec=spec, request_id=request_id)
+        for task_id, (spec, request_id) in enumerate(copies, task.id + 1)
+    ]
+    _add_similar(ctx, tasks)
+
+
+def _add_similar(ctx: ApplyContext, tasks: Sequence[Task]) -> None:
+    ctx.state.add_similar(tasks)
+    ctx.created_count += len(tasks)
+    ctx.effects += [TaskChanged(ctx.index, ctx.now_ms, TaskChange.SUBMITTED, one, by=ctx.by) for one in tasks]
+
+
+def add_job(
+    ctx: ApplyContext,
+    owner: str,
+    name: str,
+    kind: str,
+    max_failures: int,
+    first_task_id: int,
+    total: int,
+    max_running: int = 0,
+    large: ArraySpec | None = None,
+) -> int:
+    """Create a job, and count all its tasks as pending. The caller creates the tasks afterwards.
+
+    Args:
+        large: its array, if only the first ``Settings.max_array`` tasks get their records now.
+    """
+    state = ctx.state
+    job = Job(
+        id=state.next_job_id,
+        name=name,
+        kind=kind,
+        max_failures=max_failures,
+        first_task_id=first_task_id,
+        total=total,
+        pending=total,
+        running=0,
+        succeeded=0,
+        failed=0,
+        cancelled=0,
+        forgotten=0,
+        stopping=False,
+        submitted_at_ms=ctx.now_ms,
+        finished_at_ms=0,
+        changed_index=ctx.index,
+        max_running=max_running,
+        uncreated=0 if large is None else total - state.settings.max_array,
+        owner=owner,
+        size_bytes=encoded_bytes(name, large),
+    )
+    state.put_job(job)
+    state.next_job_id += 1
+    ctx.job_changed(JobChange.SUBMITTED, job)
+    return job.id
+
+
+def add_array(
+    ctx: ApplyContext,
+    request_id: str,
+    spec: TaskSpec,
+    array: ArraySpec,
+    after: tuple[Dependency, ...] = (),
+    cancel_reason: str = "",
+) -> int:
+    """Create the job of an array and its first tasks, and reserve ids for the others. Return the id of the job.
+
+    Args:
+        after: what the tasks depend on.
+        cancel_reason: why the tasks can never run; or empty.
+    """
+    state = ctx.state
+    count = min(array.size, state.settings.max_array)
+    large = array if count < array.size else None
+    first_task_id, max_running = state.next_task_id, array.max_running
+    job_id = add_job(
+        ctx,
+        spec.owner,
+        spec.name,
+        spec.kind,
+        array.max_failures,
+        first_task_id,
+        array.size,
+        max_running,
+        large,
+    )
+    at_once = min(max_running or count, count)
+    added: list[Task] = []
+    for positions, needed in (
+        (range(at_once), after),
+        (range(at_once, count), (*after, turn_in_job(job_id))),
+    ):
+        if positions:
+            added += _add_part(ctx, request_id, spec, state.jobs[job_id], array, positions, needed)
+    state.next_task_id = first_task_id + array.size
+    if large is not None:
+        state.arrays[job_id] = LargeArray(job_id, request_id, spec, array, after, values_bytes(array, count))
+        if cancel_reason:
+            stop_job(ctx, state.jobs[job_id], cancel_reason)
+    elif cancel_reason:
+        for task in added:
+            end_pending(ctx, task, TaskState.CANCELLED, cancel_reason, revivable=True)
+    return job_id
+
+
+def add_resolved(
+    ctx: ApplyContext, request_id: str, tasks: Sequence[ResolvedTask], job_id: int | None
+) -> None:
+    """Create tasks with the next ids. Those without a job keep their indexes, because their programs may read them."""
+    state = ctx.state
+    at_once = 0 if job_id is None else state.jobs[job_id].max_running
+    for position, ((spec, index, values), resolution) in enumerate(tasks):
+        turn = (turn_in_job(job_id),) if job_id is not None and 0 < at_once <= position else ()
+        after = ctx.shared((*resolution.unmet, *turn))
+        task = add_task(ctx, spec, request_id, state.next_task_id, job_id, index, after, values)
+        state.next_task_id += 1
+        if resolution.cancel_reason:
+            end_pending(ctx, task, TaskState.CANCELLED, resolution.cancel_reason, revivable=True)
+    ctx.ended += {(type(one), one.id): one for _, resolution in tasks for one in resolution.ended}.values()
+
+
+def _add_part(
+    ctx: ApplyContext,
+    request_id: str,
+    spec: TaskSpec,
+    job: Job,
+    array: ArraySpec,
+    positions: range,
+    after: tuple[Dependency, ...],
+) -> list[Task]:
+    """Create the tasks at these positions of a new array. There must be at least one."""
+    task_id = job.first_task_id + positions.start
+    index, *others = map(array.index_at, positions)
+    first = add_task(ctx, spec, request_id, task_id, job.id, index, after, array.values_at(index))
+    copies = [
+        replace(
+            first, id=copy_id, array_index=index, values=array.values_at(index) if array.parameters else ()
+        )
+        for copy_id, index in enumerate(others, task_id + 1)
+    ]
+    if copies:
+        _add_similar(ctx, copies)
+    return [first, *copies]
+
+
+def create_next(ctx: ApplyContext, job: Job) -> Job:
+    """Create the next tasks of a large array, as many as have ended since the last time. Return the job."""
+    state = ctx.state
+    job = state.jobs[job.id]  # it may have been stopped since the caller has read it
+    count = min(job.uncreated, state.settings.max_array - job.unfinished_count)
+    if job.stopping or count <= 0:
+        return job
+    large = state.arrays[job.id]
+    # A dependency without a record has ended well: otherwise, the first tasks would have been cancelled, and the job
+    # would be stopping. But if they still wait for it, its tasks are being retried, and they will be cancelled.
+    known = [one for one in large.after if one.target in (state.jobs if one.job else state.tasks)]
+    if any(state.indexes.dependents_of(one.target, one.job) for one in {*large.after} - {*known}):
+        return job
+    resolution = resolve_dependencies(state, known)
+    assert not isinstance(resolution, Refused)  # it refuses only dependencies without a record
+    if resolution.cancel_reason:
+        stop_job(ctx, job, resolution.cancel_reason)
+        return state.jobs[job.id]
+    after = ctx.shared((*resolution.unmet, *((turn_in_job(job.id),) if job.max_running else ())))
+    start = job.total - job.uncreated
+    for position in range(start, start + count):
+        index = large.array.index_at(position)
+        add_task(
+            ctx,
+            large.spec,
+            large.request_id,
+            job.first_task_id + position,
+            job.id,
+            index,
+            after,
+            large.array.values_at(index),
+            job.submitted_at_ms,
+            large.released_at_ms,
+        )
+    job = replace(job, uncreated=job.uncreated - count)
+    state.put_job(job)
+    return job

@@ -1,0 +1,321 @@
+"""Tasks that depend on other tasks or jobs: what a submission may depend on, and what happens when a dependency ends.
+
+The record of a pending task lists only dependencies that have not ended. The command that ends a task or job also
+removes it from the records of its dependents. The record of the ended task is deleted later.
+
+For its dependents, a job consists of its tasks and those that it reuses, with retries in place of those that have not
+succeeded. So they can wait for a job that has ended itself. Only then can the record of a dependency be deleted before
+its dependents start.
+
+A task cannot wait for itself: a submission can only depend on tasks that exist already, and a graph with a cycle is
+refused. There is one exception. If an array has a ``max_running``, the tasks over this limit depend on their own job,
+which keeps them out of the queue. ``start_next`` removes this dependency when another task of the array has ended.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import dataclass
+
+from msgspec.structs import replace
+
+from raftd.scheduler.rules.cancellation import end_pending, stop_job
+from raftd.scheduler.rules.returned_files import ReturnedFiles, refuse_source, sources_of
+from raftd.scheduler.state.indexes import dependency_key, task_of
+from raftd.scheduler.state.model import Condition, Dependency, Job, Task, TaskSpec, TaskState, Value
+from raftd.scheduler.state.replicated import ApplyContext, State
+from raftd.scheduler.state.replies import Refused, TaskChange
+
+MAX_EDGES = 100_000
+"""The maximum number of dependencies of one submission: the sum over all of its tasks."""
+
+_MAX_UNMET = 8
+"""The maximum number of unmet dependencies of all pending tasks is ``Settings.max_queue`` multiplied by this."""
+
+
+@dataclass(frozen=True, slots=True)
+class Resolution:
+    """The dependencies of a new task, compared with the current state.
+
+    Attributes:
+        unmet: dependencies that have not ended or can never be met, and those in ``ended``.
+        cancel_reason: why the task can never run, because a dependency has ended in the wrong way; or empty.
+        ended: tasks and jobs that have succeeded, and whose files the task still has to get. After the new task was
+            created, add them to ``ApplyContext.ended``, as if they had just ended.
+    """
+
+    unmet: tuple[Dependency, ...] = ()
+    cancel_reason: str = ""
+    ended: tuple[Task | Job, ...] = ()
+
+
+_NO_DEPENDENCIES = Resolution()
+
+
+def merge_duplicates(after: Sequence[Dependency]) -> tuple[Dependency, ...]:
+    """Merge dependencies on the same task or job. If one of them requires a certain end, the merged one does, too."""
+    found: dict[tuple[bool, int], Dependency] = {}
+    for one in after:
+        known = found.get((one.job, one.target))
+        if known is None or known.condition is Condition.ANY:
+            found[one.job, one.target] = one
+    return tuple(found.values())
+
+
+def refuse_conditions(after: Sequence[Dependency]) -> Refused | None:
+    """Return why one task cannot have dependencies with these conditions, or None."""
+    if any(one.condition is Condition.EACH for one in after):
+        return Refused(
+            "invalid_request",
+            "--after-each needs two arrays: the earlier job, and this one",
+            "--after instead",
+        )
+    to_fail = {(one.job, one.target) for one in after if one.condition is Condition.FAILED}
+    if any(one.condition is Condition.OK and (one.job, one.target) in to_fail for one in after):
+        return Refused(
+            "invalid_request",
+            "the task could never start: the same task or job must both fail and succeed",
+            "leave out one of the two; --in requires success, too",
+        )
+    return None
+
+
+def refuse_edges(state: State, count: int) -> Refused | None:
+    """Return why a submission with this many dependencies in total is refused, or None."""
+    if count > MAX_EDGES:
+        return Refused(
+            "invalid_request",
+            f"the tasks have {count} dependencies in total, the limit is {MAX_EDGES}",
+            "submit one task that has these dependencies, and let the other tasks depend only on it",
+        )
+    unmet, limit = (
+        len(state.indexes.dependents),
+        _MAX_UNMET * state.settings.max_queue,
+    )
+    if count and unmet + count > limit:
+        return Refused(
+            "queue_full",
+            f"the pending tasks have {unmet} dependencies in total, the limit is {limit}",
+            "try again when tasks have ended",
+            retryable=True,
+        )
+    return None
+
+
+def resolve_dependencies(
+    state: State, after: Sequence[Dependency], inputs: Sequence[str] = ()
+) -> Resolution | Refused:
+    """Compare the dependencies of a new task with the state.
+
+    Refuse dependencies on tasks and jobs that do not exist (any more).
+
+    Args:
+        inputs: see ``TaskSpec``. The task also depends on the tasks and jobs that return these files.
+    """
+    unmet: list[Dependency] = []
+    ended: list[Task | Job] = []
+    cancel_reason = ""
+    sources = sources_of(inputs)
+    if (refusal := refuse_conditions((*after, *sources))) is not None:
+        return refusal
+    for one in merge_duplicates((*after, *sources)):
+        target = state.jobs.get(one.target) if one.job else state.tasks.get(one.target)
+        if target is None:
+            name, code = (
+                (f"j{one.target}", "job_not_found") if one.job else (f"t{one.target}", "task_not_found")
+            )
+            if one in sources:
+                return Refused(
+                    code,
+                    f"there are no files of {name}: it does not exist, or its record was deleted",
+                    "raftctl task list",
+                )
+            return Refused(
+                code,
+                f"the task depends on {name}, which does not exist",
+                "leave out dependencies that have ended",
+            )
+        if isinstance(target, Task) and target.spec.cron:
+            return Refused(
+                "invalid_request",
+                f"a task cannot depend on t{target.id}, which is a schedule",
+                f"name its last run (raftctl task info t{target.id}), or schedule both: --cron ... 'FIRST && SECOND'",
+            )
+        is_source = one in sources
+        if is_source and (refusal := refuse_source(state, target)) is not None:
+            return refusal
+        if not _has_ended(target):
+            unmet.append(one)
+        elif not _is_met(one.condition, target):
+            cancel_reason = cancel_reason or _cancel_reason(target)
+            unmet.append(one)
+        elif is_source:
+            unmet.append(one)
+            ended.append(target)
+    return Resolution(tuple(unmet), cancel_reason, tuple(ended))
+
+
+def resolve_task(
+    state: State,
+    after: Sequence[Dependency],
+    spec: TaskSpec,
+    index: int | None = None,
+    values: Sequence[Value] = (),
+    returned: dict[tuple[bool, int], ReturnedFiles] | None = None,
+) -> Resolution | Refused:
+    """Return the dependencies of new tasks, or why they or the files that they get now are refused.
+
+    Args:
+        spec, index, values: those of the first of these tasks.
+        returned: the files of earlier tasks and jobs that were already read for other tasks of the same request. This
+            function adds those that it reads.
+    """
+    if not after and not spec.inputs:
+        return _NO_DEPENDENCIES
+    resolution = resolve_dependencies(state, after, spec.inputs)
+    if isinstance(resolution, Resolution):
+        returned = {} if returned is None else returned
+        for source in resolution.ended:
+            files = returned.setdefault((isinstance(source, Job), source.id), ReturnedFiles(state, source))
+            given = files.given_to(spec, index, values)
+            if isinstance(given, str):
+                if isinstance(source, Task):
+                    return Refused("blob_not_found", given, f"raftctl task info t{source.id}")
+                return Refused("blob_not_found", given, f"raftctl task list --job j{source.id}")
+    return resolution
+
+
+def update_dependents(ctx: ApplyContext) -> None:
+    """Update all tasks that depend on tasks and jobs that have just ended.
+
+    This can end further tasks, which are appended to ``ctx.ended`` while the loop runs. Recursion would be too deep,
+    because a chain of dependencies can be as long as the queue.
+    """
+    _count_retries(ctx)
+    for ended in ctx.ended:
+        if isinstance(ended, Task) or _has_ended(ended := ctx.state.jobs[ended.id]):
+            _update_dependents_of(ctx, ended)
+    ctx.ended.clear()
+
+
+def _count_retries(ctx: ApplyContext) -> None:
+    """Count the retries that have just ended in the jobs in which they stand in."""
+    state, retries, ctx.ended_retries = ctx.state, ctx.ended_retries, []
+    for task in retries:
+        for job in filter(None, map(state.jobs.get, task.stands_in)):
+            state.put_job(replace(job, retrying=job.retrying - 1, repaired=job.repaired + _succeeded(task)))
+    for job_id in dict.fromkeys([job_id for task in retries for job_id in task.stands_in]):
+        if job_id in state.jobs:
+            ctx.ended.append(state.jobs[job_id])
+            continue
+        reason = f"it depends on j{job_id}, whose record was deleted while its tasks were retried"
+        waiting = [state.tasks[task_id] for task_id in state.indexes.dependents_of(job_id, True)]
+        for task in waiting:
+            end_pending(ctx, task, TaskState.CANCELLED, reason)
+        for large_id in sorted({task.job_id or 0 for task in waiting} & state.arrays.keys()):
+            stop_job(ctx, state.jobs[large_id], reason)
+
+
+def _update_dependents_of(ctx: ApplyContext, ended: Task | Job) -> None:
+    state = ctx.state
+    job = isinstance(ended, Job)
+    waited: tuple[Dependency, ...] = ()
+    left: tuple[Dependency, ...] = ()
+    condition = Condition.ANY
+    files = ReturnedFiles(state, ended)
+    for task_id in state.indexes.dependents_of(ended.id, job):
+        task = state.tasks[task_id]
+        if task.after is not waited:
+            # The tasks of an array share one tuple of dependencies. Compute the new tuple once, so that they still
+            # share it.
+            waited = task.after
+            condition = next(one.condition for one in waited if one.target == ended.id and one.job == job)
+            left = tuple([one for one in waited if one.target != ended.id or one.job != job])
+        if not _is_met(condition, ended):
+            end_pending(ctx, task, TaskState.CANCELLED, _cancel_reason(ended), revivable=True)
+            continue
+        spec = files.given_to(task.spec, task.array_index, task.values) if task.spec.inputs else task.spec
+        if isinstance(spec, str):
+            end_pending(ctx, task, TaskState.FAILED, spec)
+        else:
+            _drop_dependency(ctx, task, left, ended.id, job, spec)
+    if isinstance(ended, Job) and (kept := state.jobs[ended.id]).returned:
+        state.release_returned(kept)
+
+
+def turn_in_job(job_id: int) -> Dependency:
+    """Return the dependency that keeps a task out of the queue while its job runs ``max_running`` other tasks."""
+    return Dependency(job_id, True, Condition.ANY)
+
+
+def start_next(ctx: ApplyContext, job: Job) -> None:
+    """Let as many tasks of a job start as its ``max_running`` allows, in the order of their ids.
+
+    Tasks that this function has released earlier count as running, even if they still wait for a slot or a retry.
+    """
+    dependents = ctx.state.indexes.dependents
+    first, last = (dependency_key(job.id, True, task_id) for task_id in (job.task_ids[0], job.task_ids[-1]))
+    waiting = dependents.count_below(last + 1) - dependents.count_below(first)
+    free = job.max_running - (job.unfinished_count - waiting)
+    turn = turn_in_job(job.id)
+    for key in dependents.between(first, last, max(free, 0)):
+        task = ctx.state.tasks[task_of(key)]
+        _drop_dependency(ctx, task, tuple([one for one in task.after if one != turn]), job.id, True)
+
+
+def _drop_dependency(
+    ctx: ApplyContext,
+    task: Task,
+    left: tuple[Dependency, ...],
+    target: int,
+    job: bool,
+    spec: TaskSpec | None = None,
+) -> None:
+    """Remove the dependency on a task or job that has ended, so that ``left`` remains.
+
+    Args:
+        spec: the spec of the task with the files that it gets from the target; None if it has not changed.
+    """
+    # The queue timeout begins when the task may start, which is now if this was its last dependency.
+    not_before_ms = task.not_before_ms if left else max(task.not_before_ms, ctx.now_ms)
+    waiting = replace(task, not_before_ms=not_before_ms, changed_index=ctx.index, after=left)
+    if spec is None or spec is task.spec:
+        ctx.state.remove_dependency(waiting, target, job)
+    else:
+        ctx.state.replace_task(task, waiting := replace(waiting, spec=spec))
+    if not left:
+        ctx.task_changed(TaskChange.RELEASED, waiting)
+        large = ctx.state.arrays.get(task.job_id or 0)
+        if large is not None and large.after and not large.released_at_ms:
+            # The tasks that get their records later could start from now on, too.
+            ctx.state.arrays[large.job_id] = replace(large, released_at_ms=ctx.now_ms)
+
+
+def _has_ended(target: Task | Job) -> bool:
+    if isinstance(target, Task):
+        return target.state.terminal
+    return not target.pending and not target.running and (not target.retrying or target.lacking_count > 0)
+
+
+def _is_met(condition: Condition, ended: Task | Job) -> bool:
+    return condition is Condition.ANY or _succeeded(ended) == (condition is Condition.OK)
+
+
+def _succeeded(target: Task | Job) -> bool:
+    if isinstance(target, Task):
+        return target.state is TaskState.SUCCEEDED
+    return target.succeeded + target.repaired == target.total + len(target.reused)
+
+
+def _cancel_reason(target: Task | Job) -> str:
+    if _succeeded(target):
+        return f"it runs only if {'t' if isinstance(target, Task) else 'j'}{target.id} fails, which has succeeded"
+    if isinstance(target, Task):
+        word = "failed" if target.state is TaskState.FAILED else "was cancelled"
+        return f"it depends on t{target.id}, which {word}"
+    if target.succeeded == target.total:
+        return f"it depends on j{target.id}, which reuses earlier tasks that did not succeed or were deleted"
+    return (
+        f"it depends on j{target.id}, which did not succeed: of {target.total} tasks {target.failed} failed "
+        f"and {target.cancelled} were cancelled"
+    )

@@ -1,0 +1,75 @@
+"""Invitations: the tokens of persons and of workers, which can end and can be withdrawn."""
+
+from __future__ import annotations
+
+from msgspec.structs import replace
+
+from raftd.scheduler.rules.cancellation import end_pending
+from raftd.scheduler.rules.nodes import dismiss
+from raftd.scheduler.state.commands import Invite, Uninvite
+from raftd.scheduler.state.model import MAX_DURATION_MS, SUBMITTING_ROLES, Dismissal, Invitation, TaskState
+from raftd.scheduler.state.replicated import ApplyContext, State
+from raftd.scheduler.state.replies import Affected, ClusterChange, NodeSet, Refused, Reply, Uninvited
+
+MAX_INVITATIONS = 1_000
+MAX_NAME_CHARS = 64
+
+
+def current_invitations(state: State, now_ms: int) -> tuple[Invitation, ...]:
+    """Return the invitations that are valid or still have workers, in the order in which they were made."""
+    used = {node.invitation for node in state.nodes.values() if not node.is_locked_out}
+    return tuple(one for one in state.invitations if one.is_valid(now_ms) or one.id in used)
+
+
+def invite(ctx: ApplyContext, command: Invite) -> Reply:
+    """Add an invitation, and delete those that are not current."""
+    current = current_invitations(ctx.state, ctx.now_ms)
+    if not 0 < len(command.name) <= MAX_NAME_CHARS or command.duration_ms > MAX_DURATION_MS:
+        return Refused("invalid_request", "the name or the duration of the invitation is too long")
+    if any(one.name == command.name and one.is_valid(ctx.now_ms) for one in current):
+        return Refused(
+            "name_taken",
+            f"there is an invitation {command.name!r} already",
+            f"another name, or first: raftctl cluster uninvite {command.name}",
+        )
+    if len(current) >= MAX_INVITATIONS:
+        return Refused(
+            "rejected",
+            f"there are {MAX_INVITATIONS} invitations, which is the limit",
+            "raftctl cluster uninvite NAME",
+        )
+    if Invitation.id_of(command.token_digest) in [one.id for one in current]:
+        return Refused("name_taken", "another invitation has the same token", "run the command again")
+    ends_ms = ctx.now_ms + command.duration_ms if command.duration_ms else 0
+    new = Invitation(command.name, command.role, command.token_digest, ends_ms)
+    ctx.state.invitations = (*current, new)
+    if new.role in SUBMITTING_ROLES:
+        ctx.state.withdrawn_owners -= {new.name}
+    ctx.cluster_changed(ClusterChange.INVITED, f"{new.name} as {new.role}")
+    return Affected(1, None)
+
+
+def uninvite(ctx: ApplyContext, command: Uninvite) -> Reply:
+    """Withdraw all invitations with a name, of which at most one is valid. Their workers and schedules end."""
+    state = ctx.state
+    ids = {one.id for one in current_invitations(state, ctx.now_ms) if one.name == command.name}
+    if not ids:
+        return Refused(
+            "not_found",
+            f"there is no invitation {command.name[:MAX_NAME_CHARS]!r}",
+            "raftctl cluster invitations",
+        )
+    ctx.cluster_changed(ClusterChange.UNINVITED, command.name)
+    if any(one.id in ids and one.role in SUBMITTING_ROLES for one in state.invitations):
+        state.withdrawn_owners |= {command.name}
+        for task, _ in state.schedules():
+            if task.spec.owner == command.name:
+                end_pending(ctx, task, TaskState.CANCELLED, f"the invitation of {command.name} was withdrawn")
+    workers = [node for node in state.nodes.values() if node.invitation in ids and not node.is_locked_out]
+    for node in workers:
+        dismiss(ctx, node, Dismissal.AT_ONCE if command.now else Dismissal.AFTER_TASKS)
+    state.invitations = tuple(
+        replace(one, withdrawn=True) if one.name == command.name else one for one in state.invitations
+    )
+    state.invitations = current_invitations(state, ctx.now_ms)
+    return Uninvited(tuple(NodeSet(node.name, len(node.occupants)) for node in workers))

@@ -1,0 +1,346 @@
+"""The limits for new tasks. Each function returns why something exceeds a limit, or None."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
+from itertools import pairwise
+from typing import TypeVar
+
+from raftd.errors import InvalidRequest
+from raftd.scheduler.rules.blob_records import is_valid_ref
+from raftd.scheduler.state.model import (
+    MAX_DURATION_MS,
+    MAX_GRACE_MS,
+    MAX_KIND_CHARS,
+    MAX_LABELS,
+    MAX_SLOTS,
+    ArraySpec,
+    Settings,
+    TaskSpec,
+    encoded_bytes,
+)
+from raftd.scheduler.state.replicated import State
+from raftd.scheduler.state.replies import Refused
+from raftd.scheduler.state.resources import check_needs
+from raftd.scheduler.state.sizes import input_sizes, values_bytes
+from raftd.scheduler.state.values import has_placeholder, placeholders
+
+T = TypeVar("T")
+
+MAX_PRIORITY = (1 << 31) - 1
+MAX_RETRIES = 1_000_000
+MAX_ARRAY_INDEX = 1 << 53
+MAX_PARAMETERS = 32
+MAX_LISTED_BYTES = 1_024
+"""The maximum size of the name, the owner and the required labels of a task together. One answer lists these for
+thousands of tasks or jobs of all owners, and must fit into a message."""
+MAX_LIMIT_NAMES = 1_000
+"""How many different named limits the unfinished tasks may have. Each plan visits all of them."""
+
+OWNER_SHARES = 4
+"""One owner may have a quarter of ``MAX_LIMIT_NAMES`` and of ``MAX_SCHEDULES``, so that some are left for others."""
+
+AT_ONCE = "at-once-j"
+"""The names of the limits that stand for the ``max_running`` of a job begin with this (``partners.with_at_once``)."""
+
+
+def refuse_spec(spec: TaskSpec, settings: Settings) -> Refused | None:
+    """Check a spec against the limits, not against the state. Return why it is refused, or None."""
+    if not 0 < len(spec.kind) <= MAX_KIND_CHARS:
+        return Refused("invalid_request", f"the name of a task kind has 1 to {MAX_KIND_CHARS} characters")
+    refusal = refuse_sizes((spec,), settings) or refuse_priority(spec.priority)
+    if refusal is not None:
+        return refusal
+    if spec.received or spec.schedule_id is not None or spec.scheduled_date_ms:
+        return Refused(
+            "invalid_request", "only the cluster can set the schedule of a task, or its received files"
+        )
+    if not 0 <= spec.retries <= MAX_RETRIES:
+        return Refused("invalid_request", f"retries {spec.retries} is not within 0 to {MAX_RETRIES}")
+    durations_ms = [spec.run_timeout_ms, spec.queue_timeout_ms, spec.delay_ms]
+    if spec.backoff is not None:
+        durations_ms += spec.backoff.first_ms, spec.backoff.max_ms
+    if min(durations_ms) < 0 or max(durations_ms) > MAX_DURATION_MS:
+        return Refused("invalid_request", "a timeout, delay or backoff is negative or longer than ten years")
+    if not 1 <= spec.slots <= MAX_SLOTS:
+        return Refused("invalid_request", f"a task needs 1 to {MAX_SLOTS} slots, not {spec.slots}")
+    if len(spec.require) > MAX_LABELS or not all(name for name, _ in spec.require):
+        return Refused(
+            "invalid_request",
+            f"a task can require at most {MAX_LABELS} labels, and no label name may be empty",
+        )
+    if encoded_bytes(spec.name, spec.owner, spec.require) > MAX_LISTED_BYTES:
+        return Refused(
+            "payload_too_large",
+            f"the name, the owner and the required labels of a task may have {MAX_LISTED_BYTES} bytes together",
+            "a shorter --name",
+        )
+    if (spec.stdout or spec.stderr) and spec.kind != "shell":
+        return Refused(
+            "invalid_request", f"--stdout and --stderr are for programs, not for {spec.kind} tasks"
+        )
+    if not 0 <= spec.grace_ms <= MAX_GRACE_MS:
+        return Refused("invalid_request", "the grace of a task is at most 10 minutes", "--grace 2m")
+    if spec.needs is None:
+        return None
+    if any(
+        name.startswith(AT_ONCE) for name, _ in spec.needs.limits
+    ):  # it could block the next job of others
+        return Refused(
+            "invalid_request", f"limits named {AT_ONCE}... are reserved for --at-once", "choose another name"
+        )
+    return refusal_of(check_needs, spec.needs)
+
+
+def refuse_sizes(specs: Iterable[TaskSpec], settings: Settings) -> Refused | None:
+    """Return why the payload of one of these specs is invalid, or why the spec is too large, or None."""
+    for spec in specs:
+        if spec.payload_ref is not None and not is_valid_ref(spec.payload_ref):
+            return Refused("invalid_request", "the payload is not a valid reference to a blob")
+        if len(spec.payload) > settings.max_payload_bytes:
+            return Refused(
+                "payload_too_large",
+                f"the payload has {len(spec.payload)} bytes, the limit is {settings.max_payload_bytes}",
+                "store large inputs as blobs and pass the reference",
+            )
+        text_bytes = encoded_bytes(spec) - len(spec.payload)
+        if text_bytes > settings.max_args_bytes:
+            return Refused(
+                "payload_too_large",
+                f"the task has {text_bytes} bytes without its payload, the limit is {settings.max_args_bytes}",
+                "pass large inputs as the payload or as a blob",
+            )
+    return None
+
+
+def refusal_of(check: Callable[[T], None], value: T) -> Refused | None:
+    """Return the error of a check that clients also use as a refusal; None if the value is valid."""
+    try:
+        check(value)
+    except InvalidRequest as error:
+        return Refused("invalid_request", error.message, error.try_)
+    return None
+
+
+def refuse_priority(priority: int) -> Refused | None:
+    """Return why this priority is invalid, or None."""
+    if -MAX_PRIORITY <= priority <= MAX_PRIORITY:
+        return None
+    return Refused("invalid_request", f"priority {priority} is not within -{MAX_PRIORITY} to {MAX_PRIORITY}")
+
+
+def refuse_kind(state: State, kind: str) -> Refused | None:
+    """Refuse a kind of task that no node has ever offered; return None if the kind is known."""
+    if kind in state.kinds:
+        return None
+    offered = ", ".join(sorted(state.kinds)) or "none yet"
+    return Refused(
+        "unknown_kind", f"no node has ever offered tasks of kind {kind!r}", f"the kinds are: {offered}"
+    )
+
+
+def refuse_named_limits(state: State, specs: Iterable[TaskSpec]) -> Refused | None:
+    """Return why the named limits of new tasks are too many, or do not agree with those of other tasks; or None."""
+    known, limits_of = state.indexes.limits, state.indexes.limits_of
+    new: dict[str, int] = {}
+    new_of: dict[str, set[str]] = {}
+    for spec in specs:
+        for name, most in () if spec.needs is None else spec.needs.limits:
+            other = known[name].most if name in known else new.setdefault(name, most)
+            if other != most:
+                user = _first_user(state, name) if name in known else "another task of this request"
+                return Refused(
+                    "invalid_request",
+                    f"the limit {name} cannot be {most}: {user} has {name}={other} and has not ended",
+                    f"--limit {name}={other}, or another name, or wait until no task has this limit",
+                )
+            if name not in limits_of.get(spec.owner, ()):
+                new_of.setdefault(spec.owner, set()).add(name)
+    share = MAX_LIMIT_NAMES // OWNER_SHARES
+    for owner, names in new_of.items():
+        if (count := len(limits_of.get(owner, ())) + len(names)) > share:
+            return Refused(
+                "invalid_request",
+                f"the tasks of {owner or 'this owner'} that have not ended would have {count} different limits; "
+                f"one owner may have {share}",
+                "let tasks share limits, or wait until some of them have ended",
+            )
+    if len(known) + len(new) <= MAX_LIMIT_NAMES:
+        return None
+    example = f", such as {_first_user(state, min(largest_share(limits_of)))}," if known else ""
+    return Refused(
+        "invalid_request",
+        f"the tasks that have not ended{example} would have {len(known) + len(new)} different limits; "
+        f"at most {MAX_LIMIT_NAMES} are allowed",
+        "let tasks share limits, or wait until some of them have ended",
+    )
+
+
+def _first_user(state: State, name: str) -> str:
+    """Return the oldest unfinished task with this limit, and its owner."""
+    return with_owner(state, next(iter(state.indexes.limits[name].task_ids)))
+
+
+def with_owner(state: State, task_id: int) -> str:
+    """Return how a refusal names a task that may belong to somebody else: ``t17 of anna``."""
+    return f"t{task_id} of {state.tasks[task_id].spec.owner}".removesuffix(" of ")
+
+
+def largest_share(shares: Mapping[str, Collection[T]]) -> Collection[T]:
+    """Return the items of the owner who has the most. A tie goes by name."""
+    return shares[min(shares, key=lambda owner: (-len(shares[owner]), owner))]
+
+
+def refuse_dependencies(count: int, settings: Settings) -> Refused | None:
+    """Return why a task with this many dependencies is refused, or None."""
+    if count <= settings.max_dependencies:
+        return None
+    return Refused(
+        "invalid_request",
+        f"the task has {count} dependencies, the limit is {settings.max_dependencies}",
+        "submit the dependencies as one job, and let the task depend on the job",
+    )
+
+
+def refuse_queue(state: State, count: int) -> Refused | None:
+    """Return why the queue has no room for this many new tasks, or None. Tasks with unmet dependencies count too."""
+    pending, limit = state.pending_count, state.settings.max_queue
+    if pending + count <= limit:
+        return None
+    return Refused(
+        "queue_full",
+        f"the queue holds {pending} pending tasks, the limit is {limit}",
+        "try again when tasks have ended",
+        retryable=True,
+    )
+
+
+def array_bytes(array: ArraySpec, spec: TaskSpec, settings: Settings) -> int:
+    """Return how many bytes a valid array can need at one time, besides its one spec."""
+    count = min(array.size, settings.max_array)
+    size_bytes = values_bytes(array, count) + encoded_bytes(array if count < array.size else array.reused)
+    if any(has_placeholder(text, array) for text in spec.inputs):
+        size_bytes += count * input_sizes((spec,))[0]  # each task gets other files, and so a spec of its own
+    return size_bytes
+
+
+def refuse_inputs(state: State, specs: Sequence[TaskSpec], more_bytes: int = 0) -> Refused | None:
+    """Return why there is no room for the inputs of new tasks, or None.
+
+    Accept a single spec if no other task is waiting or running. Otherwise, a low limit could refuse all tasks.
+
+    Args:
+        specs: the specs of the new tasks.
+        more_bytes: what the tasks need in memory besides their specs, such as their values.
+    """
+    inputs, settings = state.indexes.inputs, state.settings
+    if len(specs) == 1 and more_bytes <= settings.max_args_bytes and not inputs.memory_bytes:
+        return None
+    memory_bytes, blob_bytes = input_sizes(specs)
+    memory_bytes += more_bytes
+    used_bytes = inputs.memory_bytes
+    for array in state.arrays.values():
+        if not state.jobs[array.job_id].finished_at_ms:
+            used_bytes += array.values_bytes
+    if memory_bytes + used_bytes > settings.max_queue_memory_bytes:
+        return _refuse_bytes(settings, "max_queue_memory_bytes", memory_bytes, used_bytes)
+    if memory_bytes + blob_bytes + used_bytes + inputs.blob_bytes > settings.max_queue_bytes:
+        return _refuse_bytes(
+            settings, "max_queue_bytes", memory_bytes + blob_bytes, used_bytes + inputs.blob_bytes
+        )
+    return None
+
+
+def _refuse_bytes(settings: Settings, name: str, new_bytes: int, used_bytes: int) -> Refused:
+    limit = f"the limit is {getattr(settings, name)} ({name})"
+    if not used_bytes:
+        return Refused(
+            "payload_too_large",
+            f"the inputs of these tasks have {new_bytes} bytes, {limit}",
+            "submit them in parts, or raise the limit: raftctl settings --help",
+        )
+    return Refused(
+        "queue_full",
+        f"the inputs of all tasks that have not ended would have {used_bytes + new_bytes} bytes, {limit}",
+        "try again when tasks have ended, or raise the limit: raftctl settings --help",
+        retryable=True,
+    )
+
+
+def refuse_max_failures(max_failures: int) -> Refused | None:
+    """Return why this value of ``max_failures`` is invalid, or None."""
+    if 0 <= max_failures <= MAX_ARRAY_INDEX:
+        return None
+    return Refused("invalid_request", f"max_failures must be 0 to {MAX_ARRAY_INDEX}, not {max_failures}")
+
+
+def refuse_array(array: ArraySpec, spec: TaskSpec, settings: Settings) -> Refused | None:
+    """Return why these array indexes, values or limits are invalid, or None."""
+    if array.size > settings.max_queue:
+        return Refused(
+            "invalid_request",
+            f"the array has {array.size} tasks, and the queue has room for {settings.max_queue}",
+            "submit it in parts, or raise max_queue: raftctl settings --help",
+        )
+    ends = (array.last_index, *array.further_indexes)
+    ascending = all(before < after for before, after in pairwise(ends))
+    if not 0 <= array.first_index <= array.last_index <= ends[-1] <= MAX_ARRAY_INDEX or not ascending:
+        return Refused(
+            "invalid_request",
+            f"the array indexes must be within 0 to {MAX_ARRAY_INDEX}, in ascending order",
+            "write them as FIRST-LAST, for example 0-63",
+        )
+    if not 0 <= array.max_running <= MAX_ARRAY_INDEX:
+        return Refused(
+            "invalid_request", f"max_running must be 0 to {MAX_ARRAY_INDEX}, not {array.max_running}"
+        )
+    refusal = refuse_max_failures(array.max_failures) or _refuse_parameters(array)
+    return refusal or _refuse_filled(array, spec, settings)
+
+
+def _refuse_parameters(array: ArraySpec) -> Refused | None:
+    if not array.parameters:
+        return None
+    if len(array.parameters) > MAX_PARAMETERS or any(len(name) > MAX_KIND_CHARS for name in array.names):
+        return Refused(
+            "invalid_request",
+            f"an array can have {MAX_PARAMETERS} parameters, with names of up to {MAX_KIND_CHARS} characters",
+        )
+    count = array.combination_count
+    is_whole = (array.first_index, array.size) == (0, count)
+    fits = array.index_at(array.size - 1) < count if array.partial else is_whole
+    if len(set(array.names)) < len(array.parameters) or not fits:
+        return Refused(
+            "invalid_request",
+            f"the array has {array.size} indexes for {count} combinations of values, or a name twice",
+            "ArrayRange.each makes such an array",
+        )
+    return None
+
+
+def _refuse_filled(array: ArraySpec, spec: TaskSpec, settings: Settings) -> Refused | None:
+    """Return why the indexes or values of an array would make its tasks too large, or None."""
+    for texts in (
+        (*spec.args, *spec.outputs, spec.stdout, spec.stderr),
+        (spec.name, *spec.inputs),
+        [f"{{{name}}}" for name in array.names],  # each task also keeps its values
+    ):
+        if (size_bytes := filled_bytes(texts, array, spec)) > settings.max_args_bytes:
+            return Refused(
+                "payload_too_large",
+                f"with its values, a task could have {size_bytes} bytes of arguments, the limit is "
+                f"{settings.max_args_bytes}",
+                "write long values into files, and pass their names",
+            )
+    return None
+
+
+def filled_bytes(texts: Sequence[str], array: ArraySpec, spec: TaskSpec) -> int:
+    """Return the size of texts with the longest values of an array. A short text can contain a value many times."""
+    longest = {"": len(str(array.index_at(array.size - 1)))}
+    longest |= {one.name: max(map(len, map(str.encode, one.values))) for one in array.parameters}
+    joined = "".join(texts)
+    size_bytes = len(joined.encode())
+    for placeholder, (name, _) in placeholders(array.names).items():
+        size_bytes += joined.count(placeholder) * longest[name]
+    return size_bytes

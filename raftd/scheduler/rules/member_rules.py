@@ -1,0 +1,238 @@
+"""Changes of the cluster's membership: the checks before a leader proposes them, and their effect on the state.
+
+The checks here concern names, stores and addresses. The consensus core decides which stores vote.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+from msgspec.structs import replace
+
+from raftd.scheduler.rules.blob_records import forget_holder
+from raftd.scheduler.rules.nodes import MAX_NAME_CHARS, MAX_TEXT_CHARS, MAX_U64, drop_node
+from raftd.scheduler.state.commands import MembershipChange, MembershipChangeKind
+from raftd.scheduler.state.members import Genesis, MemberRecord, Standing
+from raftd.scheduler.state.model import Eligibility, Health, NodeRole
+from raftd.scheduler.state.replicated import ApplyContext, State
+from raftd.scheduler.state.replies import MembersChanged, NodeChange, Refused
+
+
+def add_founding_members(ctx: ApplyContext, genesis: Genesis) -> None:
+    """Set the members from the genesis entry."""
+    ctx.state.members = tuple(
+        MemberRecord(
+            member.name,
+            member.store_id,
+            member.address,
+            Standing.VOTER if member.voter else Standing.LEARNER,
+        )
+        for member in genesis.members
+    )
+    ctx.effects.append(MembersChanged(ctx.index, ctx.state.members))
+
+
+def change_members(
+    ctx: ApplyContext,
+    changes: Sequence[MembershipChange],
+    voters: frozenset[int],
+    learners: frozenset[int],
+    outgoing: frozenset[int],
+) -> None:
+    """Update the records of members and nodes after the configuration of the Raft group has changed."""
+    state, by = ctx.state, changes[0].by if changes else ""
+    members: list[MemberRecord] = []
+    removed: list[MemberRecord] = []
+    for member in _apply_changes(state.members, changes):
+        if member.store_id in voters:
+            members.append(replace(member, standing=Standing.VOTER, promote=False, replaces=0))
+        elif member.store_id in learners:
+            members.append(replace(member, standing=Standing.LEARNER))
+        elif member.store_id in outgoing:
+            members.append(replace(member, standing=Standing.LEAVING, promote=False, replaces=0, by=by))
+        else:
+            removed.append(member)
+    left = {member.store_id for member in members}
+    # If a learner was going to replace a store that is removed now, it has nothing to replace any more.
+    state.members = tuple(
+        member if not member.replaces or member.replaces in left else replace(member, replaces=0)
+        for member in members
+    )
+    state.removed_stores |= {member.store_id for member in removed}
+    for member in removed:
+        # A member that was leaving is removed by a later entry, which does not contain the name.
+        ctx.by = member.by if member.standing is Standing.LEAVING else by
+        _retire(ctx, member)
+    ctx.by = by
+    for member in state.members:
+        _update_role(ctx, member)
+    ctx.effects.append(MembersChanged(ctx.index, state.members, tuple(removed)))
+
+
+def _apply_changes(
+    members: Sequence[MemberRecord], changes: Sequence[MembershipChange]
+) -> list[MemberRecord]:
+    """Return the member records after the changes. Existing members keep their names and addresses."""
+    records = {member.store_id: member for member in members}
+    for change in changes:
+        if change.kind is MembershipChangeKind.REMOVE:
+            continue
+        old = records.get(change.store_id)
+        records[change.store_id] = MemberRecord(
+            change.name if old is None else old.name,
+            change.store_id,
+            change.address if old is None else old.address,
+            Standing.LEARNER,
+            change.promote,
+            change.replaces,
+            change.by if old is None else old.by,
+        )
+    return list(records.values())
+
+
+def _retire(ctx: ApplyContext, member: MemberRecord) -> None:
+    """Stop placing tasks on the node of a removed member. Its attempts may continue until its lease ends."""
+    node = ctx.state.node_of(member.store_id)
+    if node is None:
+        forget_holder(ctx.state, member.name)
+    elif node.health is Health.LOST:
+        drop_node(ctx, node)
+        ctx.node_changed(NodeChange.REMOVED, node)
+    else:
+        ctx.change_node(
+            NodeChange.REMOVED, replace(node, role=NodeRole.WORKER, eligibility=Eligibility.DRAINING)
+        )
+
+
+def _update_role(ctx: ApplyContext, member: MemberRecord) -> None:
+    node = ctx.state.node_of(member.store_id)
+    if node is not None and node.role is not member.role:
+        ctx.change_node(NodeChange.UPDATED, replace(node, role=member.role))
+
+
+def check_change(state: State, changes: Sequence[MembershipChange]) -> Refused | None:
+    """Return why a leader must not propose these changes, or None if it may.
+
+    This checks names, stores and addresses. All earlier changes must have been applied; the consensus core does not
+    accept a new change before that.
+    """
+    stores = {change.store_id for change in changes}
+    if not changes or len(stores) < len(changes):
+        return Refused(
+            "invalid_change", "a membership change must change at least one store, and each store only once"
+        )
+    refusals = (_refuse(state, change) for change in changes)
+    refusal = next((refusal for refusal in refusals if refusal is not None), None)
+    if refusal is not None:
+        return refusal
+    after = {member.store_id: member.voter for member in state.members}
+    for change in changes:
+        after[change.store_id] = change.kind is MembershipChangeKind.ADD_VOTER
+    if not any(after.values()):
+        return Refused(
+            "invalid_change", "no voter would be left", "to stop the whole cluster: raftctl cluster down"
+        )
+    return _refuse_shared(state, changes)
+
+
+def _refuse_shared(state: State, changes: Sequence[MembershipChange]) -> Refused | None:
+    """Return why these changes, which are valid one by one, cannot be made together; None if they can."""
+    added = [change for change in changes if state.member(change.store_id) is None]
+    for what, values in (
+        ("name", [change.name for change in added]),
+        ("address", [change.address for change in added]),
+    ):
+        if len(set(values)) < len(values):
+            return Refused("name_taken", f"two new members cannot have the same {what}: {', '.join(values)}")
+    replaced = [change.replaces for change in changes if change.replaces]
+    if len(set(replaced)) < len(replaced):
+        return Refused("invalid_change", "two new members cannot replace the same member")
+    return None
+
+
+def _refuse(state: State, change: MembershipChange) -> Refused | None:
+    own = state.member(change.store_id)
+    if change.kind is MembershipChangeKind.REMOVE:
+        if own is None:
+            return Refused("node_not_found", f"store {change.store_id:016x} is not a member")
+        return None
+    if change.store_id in state.removed_stores:
+        return Refused(
+            "store_removed",
+            f"store {change.store_id:016x} was removed from this cluster and cannot be added again",
+            "add the node with a new data directory: raftctl node add",
+        )
+    refusal = _refuse_new_member(state, change) if own is None else _refuse_member(state, change, own)
+    return refusal or _refuse_replacement(state, change)
+
+
+def _refuse_member(state: State, change: MembershipChange, own: MemberRecord) -> Refused | None:
+    """Return why an existing member cannot be added again, or None.
+
+    It can be added again to promote or demote it, but only with the same name and address.
+    """
+    if change.name in ("", own.name) and change.address in ("", *_addresses(state, own)):
+        return None
+    return Refused(
+        "name_taken",
+        f"store {own.store_id:016x} is already a member: {own.name} at {own.address}",
+        "every new node needs a data directory of its own",
+    )
+
+
+def _refuse_new_member(state: State, change: MembershipChange) -> Refused | None:
+    if not 0 < change.store_id <= MAX_U64:
+        return Refused("invalid_request", "a member needs a store id")
+    if not 0 < len(change.name) <= MAX_NAME_CHARS or not 0 < len(change.address) <= MAX_TEXT_CHARS:
+        return Refused(
+            "invalid_request",
+            f"a member needs a name of at most {MAX_NAME_CHARS} and an address of at most {MAX_TEXT_CHARS} characters",
+        )
+    for member in state.members:
+        if member.name == change.name:
+            return Refused("name_taken", f"there is already a member {change.name}", "choose another name")
+        if change.address in _addresses(state, member):
+            return Refused("name_taken", f"{member.name} already has the address {change.address}")
+    for node in state.nodes.values():
+        if node.health is Health.LOST or (node.name == change.name) == (node.store_id == change.store_id):
+            continue
+        if node.store_id == change.store_id:
+            return Refused(
+                "name_taken",
+                f"store {node.store_id:016x} runs as {node.name}, not as {change.name}",
+                f"add it as {node.name}",
+            )
+        return Refused(
+            "name_taken",
+            f"the name {change.name} is taken: the node with this name is still up (store {node.store_id:016x})",
+            "choose another name, or wait until its lease has expired",
+            retryable=True,
+        )
+    return None
+
+
+def _refuse_replacement(state: State, change: MembershipChange) -> Refused | None:
+    if not change.replaces:
+        return None
+    replaced = state.member(change.replaces)
+    if replaced is None:
+        return Refused(
+            "node_not_found",
+            f"store {change.store_id:016x} cannot replace store {change.replaces:016x}, which is not a member",
+        )
+    if replaced.store_id == change.store_id:
+        return Refused("invalid_change", f"{replaced.name} cannot replace itself")
+    for member in state.members:
+        if member.replaces == change.replaces and member.store_id != change.store_id:
+            return Refused(
+                "invalid_change",
+                f"{replaced.name} is already being replaced by {member.name}",
+                f"remove {member.name} first, or replace another node",
+            )
+    return None
+
+
+def _addresses(state: State, member: MemberRecord) -> tuple[str, ...]:
+    """Return the address with which the member was added and the one with which its node has registered."""
+    node = state.node_of(member.store_id)
+    return (member.address,) if node is None or not node.address else (member.address, node.address)

@@ -1,0 +1,78 @@
+"""Merged submissions: neighbours that differ only in their arguments or payload are one command in the log.
+
+Their common part is then stored and checked once. A merged command has the same result as its submissions one after the
+other: each has its own request id, its own reply and its own task. So the leader may merge in any way.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from itertools import groupby
+from typing import cast
+
+from msgspec.structs import replace
+
+from raftd.scheduler.state.commands import Command, Submit, Variant
+from raftd.scheduler.state.model import TaskSpec
+from raftd.scheduler.state.replies import Merged, Reply
+
+
+def can_merge(command: Submit) -> bool:
+    """Return whether a submission creates one task that does not change what the next one is checked against.
+
+    The files of earlier tasks count towards the limits of the queue only after the command.
+    """
+    return command.array is None and not command.spec.cron and not command.spec.inputs
+
+
+def merge(commands: Iterable[Command]) -> list[Command]:
+    """Return the commands in the same order, with similar submissions merged. None may be merged already."""
+    merged: list[Command] = []
+    for _, group in groupby(commands, _common_part):
+        first, *others = group
+        if others:
+            first = replace(first, variants=tuple(map(_variant_of, cast("list[Submit]", others))))
+        merged.append(first)
+    return merged
+
+
+def _common_part(command: Command) -> object:
+    if not isinstance(command, Submit) or not can_merge(command):
+        return object()  # differs from all others
+    spec = replace(command.spec, args=(), payload=b"", payload_ref=None)
+    return replace(command, request_id="", digest=b"", created_ms=0, spec=spec)
+
+
+def _variant_of(command: Submit) -> Variant:
+    spec = command.spec
+    return Variant(
+        command.request_id, command.digest, command.created_ms, spec.args, spec.payload, spec.payload_ref
+    )
+
+
+def specs_of(command: Submit) -> list[TaskSpec]:
+    """Return the spec of each submission in a command."""
+    spec = command.spec
+    return [spec] + [
+        replace(spec, args=one.args, payload=one.payload, payload_ref=one.payload_ref)
+        for one in command.variants
+    ]
+
+
+def split(command: Submit) -> list[Submit]:
+    """Return each submission in a command as a command of its own."""
+    first = replace(command, variants=())
+    return [
+        replace(first, request_id=one.request_id, digest=one.digest, created_ms=one.created_ms, spec=spec)
+        for one, spec in zip(command.requests, specs_of(command), strict=True)
+    ]
+
+
+def submission_count(command: Command) -> int:
+    """Return how many commands were merged into this one; 1 if it is not merged."""
+    return 1 + len(command.variants) if isinstance(command, Submit) else 1
+
+
+def split_replies(replies: Iterable[Reply]) -> list[Reply]:
+    """Return one reply for each command that was passed to ``merge``."""
+    return [one for reply in replies for one in (reply.replies if isinstance(reply, Merged) else (reply,))]

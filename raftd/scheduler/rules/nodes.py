@@ -1,0 +1,462 @@
+"""The commands for nodes: registration, loss, and what an operator sets.
+
+A node that restarts registers with a higher incarnation (start number). This ends the attempts that it ran before the
+restart. Eligibility and labels that an operator sets survive restarts. Setting them ends no attempt: if a node is
+drained, the planner later stops the attempts that still run there.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection
+
+from msgspec.structs import replace
+
+from raftd.scheduler.rules.attempts import end_attempt
+from raftd.scheduler.rules.blob_records import forget_holder
+from raftd.scheduler.rules.limits import refusal_of
+from raftd.scheduler.state.attach import MAX_WAITING
+from raftd.scheduler.state.commands import (
+    DeclareDead,
+    ForgetNode,
+    NodeLost,
+    RegisterNode,
+    SetEligibility,
+    SetLabels,
+    SetWaiting,
+)
+from raftd.scheduler.state.model import (
+    MAX_KIND_CHARS,
+    MAX_LABELS,
+    MAX_SLOTS,
+    MAX_TIME_MS,
+    AttemptOutcome,
+    Dismissal,
+    Eligibility,
+    Health,
+    Node,
+    TaskState,
+)
+from raftd.scheduler.state.node_slots import NodeSlots
+from raftd.scheduler.state.replicated import ApplyContext, State
+from raftd.scheduler.state.replies import (
+    Lost,
+    NodeChange,
+    NodeForgotten,
+    NodeSet,
+    Refused,
+    Registered,
+    Reply,
+    WaitingChanged,
+)
+from raftd.scheduler.state.resources import check_labels
+
+OUT_OF_MEMORY_WINDOW_MS = 60_000
+"""If a node is lost within this time after its machine ran out of memory, this is assumed to be the cause. The time
+covers the lease, and the period in which such a machine is busy reading its programs from disk again."""
+
+LOST_KEPT_MS = 3_600_000
+"""How long a temporary worker stays in the list after it was lost. It may only be cut off, and come back."""
+
+MAX_NAME_CHARS = 64
+MAX_KINDS = 256
+MAX_KNOWN_KINDS = 1_024
+"""With more kinds, the state forgets those that no node offers. A worker could offer new ones at each start."""
+MAX_TEXT_CHARS = 256
+MAX_U64 = (1 << 64) - 1
+
+
+def register_node(ctx: ApplyContext, command: RegisterNode) -> Reply:
+    """Register an executor. If the node has an earlier incarnation, that one ends with all of its attempts."""
+    state = ctx.state
+    refusal = refuse_values(command) or _refuse_identity(state, command) or _refuse_worker(ctx, command)
+    if refusal is not None:
+        return refusal
+    for other in _conflicting_nodes(state, command):
+        drop_node(ctx, other)
+    kinds = tuple(sorted(set(command.kinds)))
+    labels = tuple(sorted(dict(command.labels).items()))
+    if len(state.kinds) > MAX_KNOWN_KINDS:
+        state.kinds = dict.fromkeys(sorted({kind for node in state.nodes.values() for kind in node.kinds}))
+    for kind in kinds:
+        state.kinds.setdefault(kind)
+    if command.out_of_memory:
+        _record_out_of_memory(ctx, command.address)
+    old, member = state.nodes.get(command.name), state.member(command.store_id)
+    if old is not None and old.incarnation == command.incarnation:
+        updated = replace(old, labels=labels, kinds=kinds, address=command.address, health=Health.UP)
+        updated = replace(updated, ends_at_ms=command.ends_at_ms)
+        if updated != old:
+            ctx.change_node(NodeChange.UPDATED if old.health is Health.UP else NodeChange.UP, updated)
+        return Registered(command.name, command.incarnation, repeated=True)
+    node = Node(
+        name=command.name,
+        store_id=command.store_id,
+        incarnation=command.incarnation,
+        role=command.role if member is None else member.role,
+        labels=labels,
+        kinds=kinds,
+        address=command.address,
+        health=Health.UP,
+        # Only an operator changes the eligibility, so it survives a restart of the node.
+        eligibility=_first_eligibility(state) if old is None else old.eligibility,
+        executing=(None,) * command.slots,
+        changed_index=ctx.index,
+        operator_labels=() if old is None else old.operator_labels,
+        drain_deadline_ms=0 if old is None else old.drain_deadline_ms,
+        ended_at_ms=(ctx.now_ms,) * command.slots,
+        invitation=command.invitation,
+        temporary=command.temporary and member is None,
+        ends_at_ms=command.ends_at_ms,
+    )
+    ctx.change_node(NodeChange.UP, node)
+    if old is not None:
+        _end_attempts(ctx, old, f"node {old.name} was restarted", command.heard_ms)
+    return Registered(command.name, command.incarnation)
+
+
+def _first_eligibility(state: State) -> Eligibility:
+    return Eligibility.CORDONED if state.settings.cordon_new_nodes else Eligibility.READY
+
+
+def node_lost(ctx: ApplyContext, command: NodeLost) -> Reply:
+    """End attempts of a node, so that their tasks return to the queue. If none is left, the incarnation is lost."""
+    state = ctx.state
+    node = _running_node(state, command)
+    if isinstance(node, Refused):
+        return node
+    if command.stopped:
+        return _node_stopped(ctx, node)
+    kept = {task_id for task_id in node.occupants if state.tasks[task_id].attempts[-1].token in command.kept}
+    slots = NodeSlots(replace(node, health=Health.UNREACHABLE if kept else Health.LOST))
+    slots.end_others(kept, ctx.now_ms)
+    left = slots.to_record(ctx.index)
+    if node.temporary and not kept:
+        left = replace(left, forget_at_ms=ctx.now_ms + LOST_KEPT_MS)
+    ctx.change_node(NodeChange.UNREACHABLE if kept else NodeChange.LOST, left)
+    ended = _end_attempts(ctx, node, f"node {node.name} was lost", command.heard_ms, kept)
+    if not kept and (node.dismissal or node.store_id in state.removed_stores):
+        drop_node(ctx, left)
+        if node.dismissal is Dismissal.AFTER_TASKS:
+            ctx.node_changed(NodeChange.REMOVED, left)
+    return Lost(node.name, ended)
+
+
+def _node_stopped(ctx: ApplyContext, node: Node) -> Reply:
+    """End the incarnation of a worker that has ended in good order. Keep its record only if it can come back."""
+    slots = NodeSlots(replace(node, health=Health.LOST, stopped=True))
+    slots.end_others(set(), ctx.now_ms)
+    left = slots.to_record(ctx.index)
+    ctx.change_node(NodeChange.STOPPED, left)
+    reason = f"node {node.name} has stopped"
+    for task_id in node.task_ids:
+        end_attempt(ctx, ctx.state.tasks[task_id], AttemptOutcome.NOT_STARTED, reason)
+    if node.temporary or node.dismissal or node.store_id in ctx.state.removed_stores:
+        dismiss(ctx, left, Dismissal.AT_ONCE)
+    return Lost(node.name, len(node.task_ids))
+
+
+def declare_dead(ctx: ApplyContext, command: DeclareDead) -> Reply:
+    """End all attempts of an unreachable node. Idempotent."""
+    node = ctx.state.nodes.get(command.name)
+    if node is None:
+        return _unknown(ctx.state, command.name)
+    if node.health is Health.UP:
+        return Refused(
+            "rejected",
+            f"the lease of node {node.name} has not expired",
+            "if the node is down, wait a few seconds and repeat the command",
+            retryable=True,
+        )
+    if node.health is Health.UNREACHABLE:
+        node_lost(ctx, NodeLost(node.name, node.incarnation))
+    return NodeSet(node.name, 0)
+
+
+def drop_node(ctx: ApplyContext, node: Node) -> None:
+    """Delete the record of a lost node, so that its name can be used again."""
+    ctx.state.forget_node(node)
+    if not node.temporary:  # it is never a holder, and thousands of these may end
+        forget_holder(ctx.state, node.name)
+
+
+def dismiss(ctx: ApplyContext, node: Node, dismissal: Dismissal) -> None:
+    """Give a worker no more tasks, and let it leave. End none of its attempts: it may still run them."""
+    if node.health is Health.LOST:
+        drop_node(ctx, node)
+        ctx.node_changed(NodeChange.REMOVED, node)
+    elif dismissal > node.dismissal:
+        change = NodeChange.REMOVED if dismissal is Dismissal.AT_ONCE else NodeChange.UPDATED
+        ctx.change_node(change, replace(node, eligibility=Eligibility.DRAINING, dismissal=dismissal))
+
+
+def set_eligibility(ctx: ApplyContext, command: SetEligibility) -> Reply:
+    """Set whether a node accepts new attempts. Idempotent."""
+    node = ctx.state.nodes.get(command.name)
+    if node is None:
+        return _unknown(ctx.state, command.name)
+    if ctx.state.is_removed(node):
+        return Refused(
+            "store_removed",
+            f"node {node.name} was removed from the cluster; its record is deleted when its lease ends",
+        )
+    if node.dismissal and command.eligibility is not Eligibility.DRAINING:
+        return invitation_ended(node.name)
+    deadline_ms = 0
+    if command.eligibility is Eligibility.DRAINING:
+        deadline_ms = min(max(command.deadline_ms, 0), MAX_TIME_MS)
+    return _put(ctx, node, replace(node, eligibility=command.eligibility, drain_deadline_ms=deadline_ms))
+
+
+def set_labels(ctx: ApplyContext, command: SetLabels) -> Reply:
+    """Set and remove operator labels of a node. Tasks that are running there continue."""
+    node = ctx.state.nodes.get(command.name)
+    if node is None:
+        return _unknown(ctx.state, command.name)
+    names = [name for name, _ in command.set]
+    if len({*names, *command.remove}) < len(names) + len(command.remove):
+        return Refused("invalid_request", "a label is given twice", "set or remove each label only once")
+    texts = [text for label in command.set for text in label]
+    if not all(names) or any(len(text) > MAX_TEXT_CHARS for text in texts):
+        return Refused(
+            "invalid_request",
+            f"a label needs a name; name and value have at most {MAX_TEXT_CHARS} characters each",
+        )
+    if refusal := refusal_of(check_labels, command.set):
+        return refusal
+    labels = {**dict(node.operator_labels), **dict(command.set)}
+    for name in command.remove:
+        labels.pop(name, None)
+    if len(labels) > MAX_LABELS:
+        return Refused(
+            "invalid_request", f"node {node.name} would have {len(labels)} labels, the limit is {MAX_LABELS}"
+        )
+    return _put(ctx, node, replace(node, operator_labels=tuple(sorted(labels.items()))))
+
+
+def set_waiting(ctx: ApplyContext, command: SetWaiting) -> Reply:
+    """Set which attempts of a node wait for other tasks. Attempts that are not on the node any more are ignored."""
+    state = ctx.state
+    node = _running_node(state, command)
+    if isinstance(node, Refused):
+        return node
+    waiting = [
+        task_id for task_id in node.task_ids if state.tasks[task_id].attempts[-1].token in command.attempts
+    ]
+    ctx.slots_of(node).set_waiting(waiting[:MAX_WAITING])
+    ctx.effects.append(WaitingChanged(ctx.index, node.name))
+    return NodeSet(node.name, len(waiting))
+
+
+def forget_node(ctx: ApplyContext, command: ForgetNode) -> Reply:
+    """Delete the record of a lost worker. If it comes back, it registers as a new node, unless ``force`` is set."""
+    node = ctx.state.nodes.get(command.name)
+    if node is None:
+        return _unknown(ctx.state, command.name)
+    if ctx.state.member(node.store_id) is not None:
+        return Refused(
+            "rejected",
+            f"node {node.name} is a member of the cluster",
+            f"raftctl node remove {node.name}",
+        )
+    if command.force:
+        ctx.state.removed_stores |= {node.store_id}
+    elif node.health is not Health.LOST:
+        return Refused(
+            "rejected",
+            f"node {node.name} is {node.health.name.lower()}",
+            f"raftctl node declare-dead {node.name}"
+            if node.health is Health.UNREACHABLE
+            else "stop it, and wait until its lease has expired",
+            retryable=True,
+        )
+    dismiss(ctx, node, Dismissal.AT_ONCE)
+    return NodeForgotten(node.name)
+
+
+def _running_node(state: State, command: NodeLost | SetWaiting) -> Node | Refused:
+    """Return the node with the incarnation that a command names, or a refusal if this incarnation has ended."""
+    node = state.nodes.get(command.name)
+    if node is None:
+        return _unknown(state, command.name)
+    if node.incarnation != command.incarnation or node.health is Health.LOST:
+        return Refused(
+            "incarnation_lost", f"incarnation {command.incarnation} of node {command.name!r} is not up"
+        )
+    return node
+
+
+def _put(ctx: ApplyContext, old: Node, new: Node) -> NodeSet:
+    if new != old:
+        ctx.change_node(NodeChange.UPDATED, new)
+    return NodeSet(new.name, len(new.occupants))
+
+
+def _unknown(state: State, name: str) -> Refused:
+    known = ", ".join(sorted(state.nodes)) or "none yet"
+    return Refused(
+        "node_not_found",
+        f"no node {name[:MAX_TEXT_CHARS]!r} has registered",
+        f"the nodes are: {known[:1_000]}",
+    )
+
+
+def _record_out_of_memory(ctx: ApplyContext, address: str) -> None:
+    """Record that the machine with this address has run out of memory, for each node on it.
+
+    If the kernel has killed one of these nodes, that node cannot report it.
+    """
+    machine = _machine(address)
+    for node in list(ctx.state.nodes.values()):
+        if _machine(node.address) == machine and node.health is Health.UP:
+            ctx.state.put_node(replace(node, out_of_memory_at_ms=ctx.now_ms))
+
+
+def _machine(address: str) -> str:
+    return address.rpartition(":")[0]
+
+
+def _end_attempts(
+    ctx: ApplyContext, node: Node, reason: str, heard_ms: int, kept: Collection[int] = ()
+) -> int:
+    """End the attempts that were running or reserved on a node. Their slots must be free already.
+
+    If the machine ran out of memory shortly before, a running task may be the cause (see ``attempts.settle``).
+
+    Args:
+        heard_ms: when the node was last heard; 0 if that is not known. The attempts end at that time.
+        kept: tasks whose attempts go on.
+
+    Returns:
+        The number of attempts that have ended.
+    """
+    task_ids = [task_id for task_id in node.task_ids if task_id not in kept]
+    noted_ms = node.out_of_memory_at_ms
+    suspect = noted_ms > 0 and ctx.now_ms - noted_ms < OUT_OF_MEMORY_WINDOW_MS
+    for task_id in task_ids:
+        # Do not read all tasks before the loop: the end of one task can change other tasks of the same job.
+        task = ctx.state.tasks[task_id]
+        # The leader may have started the attempt after it had last heard the node.
+        ended_ms = (
+            min(max(heard_ms, task.attempts[-1].occupied_at_ms), ctx.now_ms) if heard_ms else ctx.now_ms
+        )
+        if suspect and task.state is TaskState.RUNNING:
+            why = f"{reason} after its machine had run out of memory"
+            end_attempt(ctx, task, AttemptOutcome.OUT_OF_MEMORY, why, times_ms=(0, ended_ms))
+        else:
+            end_attempt(ctx, task, AttemptOutcome.LOST, reason, times_ms=(0, ended_ms))
+    return len(task_ids)
+
+
+def refuse_values(command: RegisterNode) -> Refused | None:
+    """Return why the values of a registration are refused, or None."""
+    texts = (command.address, *(text for label in command.labels for text in label))
+    well_formed = (
+        0 < len(command.name) <= MAX_NAME_CHARS
+        and 0 <= command.slots <= MAX_SLOTS
+        and 0 < command.store_id <= MAX_U64
+        and 0 < command.incarnation <= MAX_U64
+        and len(command.kinds) <= MAX_KINDS
+        and all(0 < len(kind) <= MAX_KIND_CHARS for kind in command.kinds)
+        and len(command.labels) <= MAX_LABELS
+        and all(len(text) <= MAX_TEXT_CHARS for text in texts)
+    )
+    if well_formed:
+        return None
+    return Refused(
+        "invalid_request",
+        f"node {command.name[:MAX_NAME_CHARS]!r} has sent a registration with a value that is empty or over its limit",
+        f"at most {MAX_SLOTS} slots, {MAX_KINDS} kinds, {MAX_LABELS} labels",
+    )
+
+
+def _refuse_identity(state: State, command: RegisterNode) -> Refused | None:
+    if command.store_id in state.removed_stores:
+        return Refused(
+            "store_removed",
+            f"store {command.store_id:016x} was removed from this cluster and cannot be added again",
+            "add the node with a new data directory: raftctl node add",
+        )
+    for member in state.members:
+        if (member.name == command.name) != (member.store_id == command.store_id):
+            return _wrong_store(command, member.name, member.store_id)
+    for other in _conflicting_nodes(state, command):
+        refusal = _refuse_conflict(state, command, other)
+        if refusal is not None:
+            return refusal
+    old = state.nodes.get(command.name)
+    if (
+        old is not None
+        and old.store_id == command.store_id
+        and (
+            command.incarnation < old.incarnation
+            or (command.incarnation == old.incarnation and old.health is Health.LOST)
+        )
+    ):
+        return Refused(
+            "incarnation_lost",
+            f"incarnation {command.incarnation} of node {command.name!r} has ended "
+            f"(the latest is {old.incarnation}, {old.health.name.lower()})",
+            "register again with a higher incarnation",
+        )
+    return None
+
+
+def _refuse_worker(ctx: ApplyContext, command: RegisterNode) -> Refused | None:
+    """Return why a worker cannot register with its invitation, or None if it can."""
+    old = ctx.state.node_of(command.store_id)
+    if command.invitation and not ctx.state.admits(command.invitation, old, ctx.now_ms):
+        return invitation_ended(command.name)
+    # A new incarnation would end the attempts of the old one before their leases have ended.
+    if old is not None and old.dismissal and (old.is_locked_out or old.incarnation != command.incarnation):
+        return still_leaving(old)
+    return None
+
+
+def invitation_ended(name: str) -> Refused:
+    """Return the refusal for a worker that its invitation does not admit."""
+    return Refused(
+        "store_removed",
+        f"the worker {name} must leave the cluster: its invitation has ended or was withdrawn",
+        "start it with a new join file. An operator makes one with: raftctl cluster invite NAME --role worker",
+    )
+
+
+def still_leaving(node: Node) -> Refused:
+    """Return the refusal for a dismissed worker that has started again. It may have a new invitation."""
+    return Refused("unavailable", f"{node.name} must wait until its old leases have ended", retryable=True)
+
+
+def _conflicting_nodes(state: State, command: RegisterNode) -> tuple[Node, ...]:
+    """Return the nodes that have either the same name or the same store, but not both."""
+    return tuple(
+        node
+        for node in state.nodes.values()
+        if (node.name == command.name) != (node.store_id == command.store_id)
+    )
+
+
+def _refuse_conflict(state: State, command: RegisterNode, other: Node) -> Refused | None:
+    """Return why a node cannot take over the name or store of another node, or None if it can.
+
+    Only a member of the cluster can take them over, and only when the other node is lost.
+    """
+    is_member = state.member(command.store_id) is not None
+    if is_member and other.health is Health.LOST:
+        return None
+    if other.store_id == command.store_id:
+        return _wrong_store(command, other.name, other.store_id)
+    return Refused(
+        "name_taken",
+        f"node name {command.name!r} belongs to store {other.store_id:016x}, not {command.store_id:016x}",
+        "wait until its lease has expired" if is_member else "give the new node another name",
+        retryable=is_member,
+    )
+
+
+def _wrong_store(command: RegisterNode, name: str, store_id: int) -> Refused:
+    return Refused(
+        "wrong_identity",
+        f"node {name!r} has store {store_id:016x}; this does not match "
+        f"node {command.name!r} with store {command.store_id:016x}",
+        "start the node with the data directory that belongs to its name",
+    )

@@ -1,0 +1,196 @@
+"""How long records are kept: limits for ended tasks and request ids, and the Purge command.
+
+The record of an ended task is deleted for one of three reasons, and the oldest one goes first:
+
+- It is older than ``Settings.tasks_kept_ms``.
+- Its owner has more than ``Settings.tasks_kept`` ended tasks. So one person's tasks do not push out those of others.
+- All such records together exceed ``Settings.max_queue_memory_bytes``, and its owner has the most bytes of them.
+
+Each log entry that is applied deletes only a limited number of records, so that no entry takes long to apply. Which
+records are deleted depends only on the state and the entry.
+"""
+
+from __future__ import annotations
+
+from heapq import heapify, heapreplace
+from itertools import islice, takewhile
+
+from msgspec.structs import replace
+
+from raftd.scheduler.rules.returned_files import MAX_LISTED, MAX_TASKS, returned_by
+from raftd.scheduler.state.commands import Purge
+from raftd.scheduler.state.indexes import order_of, task_of
+from raftd.scheduler.state.model import Job, RequestRecord, Task, TaskState
+from raftd.scheduler.state.replicated import ApplyContext, State
+from raftd.scheduler.state.replies import Purged, Refused, Reply, no_job, no_task
+
+_SPARE = 16
+
+MAX_FREED = 10_000
+"""How many more records an entry may delete while the ended tasks have too many bytes. One large task can need the room
+of hundreds of small ones."""
+
+
+def forget_old(state: State, commands_count: int, created_count: int) -> None:
+    """Delete records that have exceeded their age or number.
+
+    Args:
+        commands_count: number of commands in the entry.
+        created_count: number of tasks that the entry has created.
+    """
+    budget = _SPARE + 2 * (commands_count + created_count)
+    _forget_tasks(state, budget)
+    if state.indexes.ended_sizes.size_bytes > state.settings.max_queue_memory_bytes:
+        _free_memory(state, budget + MAX_FREED)
+    _forget_requests(state, budget)
+
+
+def _forget_tasks(state: State, budget: int) -> None:
+    indexes, settings = state.indexes, state.settings
+    while budget and (key := indexes.first_ended) is not None:
+        if state.cluster_time_ms - order_of(key) <= settings.tasks_kept_ms:
+            break
+        forget_task(state, state.tasks[task_of(key)])
+        budget -= 1
+    if indexes.ended_count > settings.tasks_kept:
+        for _, keys in sorted(
+            indexes.ended_by_owner.items()
+        ):  # the order of the dict differs after a snapshot
+            for key in list(islice(keys, min(budget, max(0, len(keys) - settings.tasks_kept)))):
+                forget_task(state, state.tasks[task_of(key)])
+                budget -= 1
+
+
+def _free_memory(state: State, budget: int) -> None:
+    indexes, sizes = state.indexes, state.indexes.ended_sizes
+    largest = [(-size_bytes, owner) for owner, size_bytes in sizes.by_owner.items()]
+    heapify(largest)
+    while budget and sizes.size_bytes > state.settings.max_queue_memory_bytes:
+        _, owner = largest[0]
+        forget_task(state, state.tasks[task_of(next(iter(indexes.ended_by_owner[owner])))])
+        heapreplace(largest, (-sizes.by_owner.get(owner, 0), owner))
+        budget -= 1
+
+
+def forget_task(state: State, task: Task) -> None:
+    """Delete the record of an ended task. With the last task of a job, delete the job as well."""
+    state.forget_task(task)
+    if task.job_id is not None:
+        job = state.jobs[task.job_id]
+        if job.forgotten + 1 + job.uncreated < job.total:
+            job = replace(job, forgotten=job.forgotten + 1)
+            state.keep_returned(job, tuple(returned_by(task)) if _are_files_needed(state, job) else ())
+            return
+        state.forget_job(job)
+        state.arrays.pop(job.id, None)
+    state.requests.forget_held(task.request_id)
+
+
+def _are_files_needed(state: State, job: Job) -> bool:
+    """Return whether tasks that depend on the whole job may get the files of its tasks when it has ended.
+
+    They get none if the job is too large or has returned too many files.
+    """
+    is_usable = job.total <= MAX_TASKS and len(job.returned) <= MAX_LISTED
+    return is_usable and state.indexes.has_dependents(job)
+
+
+def _forget_requests(state: State, budget: int) -> None:
+    while budget and (oldest := state.requests.oldest) is not None:
+        if oldest.expires_at_ms >= state.cluster_time_ms:
+            return
+        if _must_be_held(state, oldest):
+            state.requests.hold_oldest()
+        else:
+            state.requests.forget_oldest()
+        budget -= 1
+
+
+def _must_be_held(state: State, record: RequestRecord) -> bool:
+    """Return whether the record is needed after it has expired.
+
+    Without the record, a repeated request could be accepted as new while the tasks of the first one are still listed.
+    """
+    if record.has_age:
+        # The client sends the age of the request id with each request. If it repeats this request after the record has
+        # expired, the request is refused because of its age. So the record is not needed.
+        return False
+    return record.job_id in state.jobs if record.job_id is not None else record.first_task_id in state.tasks
+
+
+MAX_PURGED = 2_000
+"""How many records one ``Purge`` command deletes at most. It may contain at most this many task and job ids."""
+
+
+def purge(ctx: ApplyContext, command: Purge) -> Reply:
+    """Delete records of ended tasks: either the given ones, or all that ended before a time.
+
+    Given tasks that have not ended are not deleted; the reply says why. One command deletes at most ``MAX_PURGED``
+    records, so that no entry takes long to apply. A client that gets this number back sends the command again.
+    """
+    state = ctx.state
+    names = len(command.task_ids) + len(command.job_ids)
+    if names > MAX_PURGED:
+        return Refused(
+            "invalid_request",
+            f"the request has {names} task and job ids, the limit is {MAX_PURGED}",
+            "split it into several requests",
+        )
+    if bool(names) == bool(command.ended_before_ms):
+        return Refused("invalid_request", "a Purge must have either task and job ids, or a time")
+    lasting = [one for one in command.states if not one.terminal]
+    if lasting:
+        return Refused("invalid_request", f"tasks that are {lasting[0].name.lower()} cannot be purged")
+    if not names:
+        return Purged(_purge_old(state, command.ended_before_ms, command.states))
+    return _purge_named(state, command)
+
+
+def _purge_named(state: State, command: Purge) -> Purged:
+    refused: list[tuple[str, Refused]] = []
+    count = 0
+    for task_id in command.task_ids:
+        task = state.tasks.get(task_id)
+        if task is None:
+            refused.append((f"t{task_id}", no_task(task_id)))
+        elif not task.state.terminal:
+            word = task.state.public_state.name.lower()
+            refused.append((f"t{task_id}", _not_yet(f"task t{task_id} is {word}")))
+        else:
+            forget_task(state, task)
+            count += 1
+    for job_id in command.job_ids:
+        job = state.jobs.get(job_id)
+        if job is None:
+            refused.append((f"j{job_id}", no_job(job_id)))
+        elif job.pending or job.running:
+            words = f"{job.pending + job.running} tasks of job j{job_id} have not ended"
+            refused.append((f"j{job_id}", _not_yet(words)))
+        else:
+            count += _purge_job(state, job_id, MAX_PURGED - count)
+    return Purged(count, tuple(refused))
+
+
+def _purge_job(state: State, job_id: int, limit: int) -> int:
+    ids = state.jobs[job_id].task_ids
+    of_job = takewhile(lambda task: task.id < ids.stop, state.tasks.from_key(ids.start))
+    tasks = list(islice(of_job, limit))
+    for task in tasks:
+        forget_task(state, task)
+    return len(tasks)
+
+
+def _purge_old(state: State, ended_before_ms: int, states: tuple[TaskState, ...]) -> int:
+    keys: list[int] = []
+    for ended_state, ended in state.indexes.ended.items():
+        if not states or ended_state in states:
+            keys += islice(ended, MAX_PURGED)
+    keys.sort()
+    keys = [key for key in keys[:MAX_PURGED] if order_of(key) < ended_before_ms]
+    for key in keys:
+        forget_task(state, state.tasks[task_of(key)])
+    return len(keys)
+
+
+def _not_yet(message: str) -> Refused:
+    return Refused("rejected", message, "cancel it first, or wait until it has ended", retryable=True)

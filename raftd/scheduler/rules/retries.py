@@ -1,0 +1,425 @@
+"""Retry: submit ended tasks again, and bring back the tasks that were cancelled because of them.
+
+A retry is a new task with the spec of the old one. The record of an ended task does not become pending again, so a
+client that has seen the end of a task has seen its final state.
+
+If the old task has not succeeded, the new one *replaces* it: in the dependencies and inputs of later retries, and for
+the tasks that depend on its job. As long as a replacement can succeed, a further retry replaces nothing. So a cancelled
+task comes back only once, however often its dependency is retried.
+"""
+
+from __future__ import annotations
+
+from bisect import insort
+from collections.abc import Sequence
+from heapq import heappop, heappush
+
+from msgspec.structs import replace
+
+from raftd.scheduler.rules.blob_records import refuse_files
+from raftd.scheduler.rules.creation import ResolvedTask, add_array, add_job, add_resolved
+from raftd.scheduler.rules.dependencies import (
+    MAX_EDGES,
+    Resolution,
+    merge_duplicates,
+    refuse_edges,
+    resolve_dependencies,
+    resolve_task,
+    turn_in_job,
+)
+from raftd.scheduler.rules.limits import array_bytes, refuse_inputs, refuse_named_limits, refuse_queue
+from raftd.scheduler.rules.partners import with_at_once
+from raftd.scheduler.rules.request_ids import answer_known, record_request
+from raftd.scheduler.rules.returned_files import ReturnedFiles, sources_of, with_sources
+from raftd.scheduler.rules.reuse import reuse, whole_of
+from raftd.scheduler.state.commands import Retry
+from raftd.scheduler.state.file_names import NOT_IN_BACKUP, SURROUNDINGS_VARIABLE
+from raftd.scheduler.state.model import (
+    INLINE_PAYLOAD_BYTES,
+    ArraySpec,
+    Dependency,
+    Job,
+    LargeArray,
+    Task,
+    TaskSpec,
+    TaskState,
+    encoded_bytes,
+)
+from raftd.scheduler.state.replicated import ApplyContext, State
+from raftd.scheduler.state.replies import Refused, Reply, no_job, no_task
+
+MAX_CREATED = 10_000
+"""An entry that has created this many tasks brings back no more, because a node does nothing else while it applies it.
+"""
+
+_UNSUCCESSFUL = (TaskState.FAILED, TaskState.CANCELLED)
+
+
+def retry(ctx: ApplyContext, command: Retry) -> Reply:
+    """Submit an ended task, or the ended tasks of an array, again.
+
+    Those of an array form a new job with the same indexes and limits. Unless the array is large, this job reuses the
+    other tasks.
+    """
+    answer = answer_known(ctx, command)
+    if answer is not None:
+        return answer
+    again = _Again(ctx)
+    tasks = _check_retry(again, command)
+    if isinstance(tasks, Refused):
+        return tasks
+    state, job_id = ctx.state, None
+    first_task_id, job = state.next_task_id, state.jobs.get(command.job_id or 0)
+    if isinstance(tasks, LargeArray):
+        job_id = add_array(ctx, command.request_id, tasks.spec, tasks.array, tasks.after)
+    else:
+        if job is not None:
+            job_id = add_job(
+                ctx,
+                job.owner,
+                job.name,
+                job.kind,
+                job.max_failures,
+                first_task_id,
+                len(tasks),
+                job.max_running,
+            )
+        add_resolved(ctx, command.request_id, tasks, job_id)
+    new_ids = range(first_task_id, state.next_task_id)
+    old_ids = range(command.task_id, command.task_id + 1) if job is None else job.task_ids
+    new = {one.array_index: one.id for one in state.tasks.summaries(new_ids)}
+    if job is not None and job_id is not None and job.id not in state.arrays:
+        reuse(state, job_id, [one for one in whole_of(state, job) if one.index not in new])
+    old = [one for one in state.tasks.summaries(old_ids) if one.state in _UNSUCCESSFUL]
+    indexes = {one.id: one.array_index for one in old}
+    indexes |= {one.task_id: one.index for one in (job.reused if job else ())}
+    dependents = [
+        task_id
+        for old_id, index in indexes.items()
+        if index in new
+        for task_id in _replace(state, old_id, new[index])
+    ]
+    _revive(again, command.request_id, dependents, state.tasks[first_task_id].spec.owner)
+    revived_count = state.next_task_id - new_ids.stop
+    accepted = record_request(ctx, command, first_task_id, len(new_ids), job_id, revived_count)
+    if job is not None and job.id in state.arrays and len(new_ids) < job.total:
+        note = f"j{job.id} is so large that its name now means only the new tasks; for all, use both job ids"
+        return replace(accepted, note=f"{note}; {again.note}".removesuffix("; "))
+    return replace(accepted, note=again.note)
+
+
+class _Again:
+    """Checks which ended tasks can run again in one command.
+
+    Attributes:
+        left_out: why some of them cannot, by id.
+    """
+
+    def __init__(self, ctx: ApplyContext) -> None:
+        self.ctx = ctx
+        self.left_out: dict[int, Refused] = {}
+        self._returned: dict[tuple[bool, int], ReturnedFiles] = {}
+        self._accepted: dict[tuple[tuple[Dependency, ...], tuple[str, ...]], Resolution] = {}
+
+    @property
+    def note(self) -> str:
+        """The text for the user about the tasks that were left out."""
+        if not self.left_out:
+            return ""
+        (task_id, refusal), *others = self.left_out.items()
+        more = f" and {len(others)} more" if others else ""
+        return f"left out t{task_id}{more}: {refusal.message}; try: {refusal.try_ or 'submit it again'}"
+
+    def resolve(self, old: Task) -> ResolvedTask | Refused:
+        """Return the new task for an ended one, with replacements as its dependencies and inputs, or a refusal."""
+        state = self.ctx.state
+        kept = [one for one in old.after if one != turn_in_job(old.job_id or 0)]
+        after, sources = _with_retries(state, kept), sources_of(old.spec.inputs)
+        pairs = zip(sources, _with_retries(state, sources), strict=True)
+        others = {one: newest.target for one, newest in pairs if not one.job}
+        if refusal := _refuse_left_out_of_backup(old.spec, f"t{old.id}"):
+            return refusal
+        spec = replace(old.spec, received=()) if old.spec.received else old.spec
+        task = self.ctx.shared(with_sources(spec, others)), old.array_index, old.values
+        # As in a submission, only the first of the tasks with the same dependencies and inputs is checked.
+        key = tuple(after), task[0].inputs
+        resolution = self._accepted.get(key) or resolve_task(state, after, *task, self._returned)
+        if isinstance(resolution, Refused):
+            return replace(resolution, try_="submit it again") if kept else resolution
+        if resolution.cancel_reason:
+            return _refuse_dependency(f"t{old.id}", resolution)
+        self._accepted[key] = resolution
+        return task, resolution
+
+
+def _with_retries(state: State, after: Sequence[Dependency]) -> list[Dependency]:
+    """Return dependencies on the retries that have replaced these tasks. Those on jobs and on other tasks stay."""
+    return [
+        replace(one, target=newest.id) if not one.job and (newest := state.in_place_of(one.target)) else one
+        for one in after
+    ]
+
+
+def _replace(state: State, old_id: int, new_id: int) -> list[int]:
+    """Let a new task count in place of an old one, unless another retry does. Return the tasks that may come back."""
+    old = state.in_place_of(old_id)
+    if old is None or old.state not in _UNSUCCESSFUL:
+        return []
+    state.amend_task(old, replace(old, replaced_by=new_id, revivable=False))
+    dependents = state.indexes.dependents_of(old.id, False, revivable=True)
+    jobs = list(filter(None, map(state.jobs.get, (*old.stands_in, old.job_id or 0))))
+    for job in jobs:
+        state.put_job(replace(job, retrying=job.retrying + 1))
+        if not state.jobs[job.id].lacking_count:
+            dependents += state.indexes.dependents_of(job.id, True, revivable=True)
+    new = state.tasks[new_id]
+    state.amend_task(new, replace(new, stands_in=tuple([job.id for job in jobs])))
+    return dependents
+
+
+def _revive(again: _Again, request_id: str, task_ids: Sequence[int], owner: str) -> None:
+    """Bring back those of these tasks whose dependencies can be met now, then the tasks that depend on them, and so on.
+
+    Lower ids come first. So a task usually finds the replacements of all its dependencies when it is first checked.
+    """
+    ctx, state = again.ctx, again.ctx.state
+    waiting, edges = sorted(task_ids), 0
+    while waiting:
+        task_id = heappop(waiting)
+        if waiting and waiting[0] == task_id:
+            continue
+        old = state.tasks[task_id]
+        if not old.revivable or old.spec.owner != owner:
+            continue
+        edges += len(old.after) + len(old.spec.inputs)
+        if edges > MAX_EDGES or ctx.created_count >= MAX_CREATED:
+            what = f"t{old.id}" if old.job_id is None else f"j{old.job_id} --failed"
+            refusal = Refused(
+                "rejected", "one retry cannot bring back this many tasks", f"raftctl retry {what}"
+            )
+            again.left_out = dict.fromkeys((task_id, *waiting), refusal) | again.left_out
+            return
+        new = _revived(again, old)
+        if isinstance(new, Refused):
+            again.left_out[task_id] = new
+            # If a retry of its dependency fails, too, the next retry must find this task.
+            state.amend_task(old, replace(old, after=merge_duplicates(_with_retries(state, old.after))))
+            continue
+        again.left_out.pop(task_id, None)
+        add_resolved(ctx, request_id, (new,), None)
+        for dependent in _replace(state, task_id, state.next_task_id - 1):
+            heappush(waiting, dependent)
+
+
+def _revived(again: _Again, old: Task) -> ResolvedTask | Refused:
+    """Return the new task for one that was cancelled because of a dependency, or why there is none."""
+    state = again.ctx.state
+    job = state.jobs.get(old.job_id or 0)
+    if job is not None and job.stopping:
+        return Refused("rejected", f"its job j{job.id} was stopped", f"raftctl retry j{job.id} --failed")
+    if (
+        job is not None
+    ):  # the new task gets no job, so that the name of the old job still means all of its tasks
+        old = replace(old, spec=with_at_once(old.spec, job.id, job.max_running))
+    refusal = refuse_queue(state, 1) or refuse_edges(state, len(old.after))
+    return refusal or _refuse_old_inputs(state, (old.spec,)) or again.resolve(old)
+
+
+def _check_retry(again: _Again, command: Retry) -> list[ResolvedTask] | LargeArray | Refused:
+    """Return the new tasks, or why the retry is refused. For a large array, return the new array."""
+    state = again.ctx.state
+    large = state.arrays.get(command.job_id or 0)
+    if large is not None:
+        return _large_again(state, large, failed_only=command.failed_only)
+    if command.job_id is None:
+        ended = _find_task(state, command.task_id)
+    else:
+        ended = _find_ended(again, command.job_id, failed_only=command.failed_only)
+    if isinstance(ended, Refused):
+        return ended
+    refusal = refuse_queue(state, len(ended)) or refuse_edges(state, sum([len(old.after) for old in ended]))
+    if refusal is not None:
+        return refusal
+    tasks = []
+    for old in ended:
+        new = _refuse_twice(state, old, failed_only=command.failed_only) or again.resolve(old)
+        if not isinstance(new, Refused):
+            tasks.append(new)
+        elif command.failed_only and (old.after or old.replaced_by):  # the others can still run again
+            again.left_out[old.id] = new
+        else:
+            return new
+    if not tasks:
+        return next(iter(again.left_out.values()))
+    # Reused tasks come from other submissions, which can have other limits and other files.
+    specs = list(dict.fromkeys([spec for (spec, _, _), _ in tasks]))
+    more_bytes = encoded_bytes(*[values for (_, _, values), _ in tasks])
+    return _refuse_old_inputs(state, specs, more_bytes) or tasks
+
+
+def _large_again(state: State, large: LargeArray, *, failed_only: bool) -> LargeArray | Refused:
+    """Return what a retry submits of a large array, with the dependencies that remain, or why it is refused."""
+    array = _ended_part(state, large, failed_only=failed_only)
+    if isinstance(array, Refused):
+        return array
+    after = () if large.released_at_ms else large.after
+    resolution = resolve_dependencies(state, _with_retries(state, after))
+    if isinstance(resolution, Refused):
+        return replace(resolution, try_="submit it again")
+    if resolution.cancel_reason:
+        return _refuse_dependency(f"j{large.job_id}", resolution)
+    more_bytes = array_bytes(array, large.spec, state.settings)
+    refusal = refuse_queue(state, array.size) or _refuse_old_inputs(state, (large.spec,), more_bytes)
+    refusal = refusal or _refuse_left_out_of_backup(large.spec, f"j{large.job_id}")
+    return refusal or replace(large, array=array, after=resolution.unmet)
+
+
+def _refuse_dependency(what: str, resolution: Resolution) -> Refused:
+    return Refused(
+        "rejected",
+        f"{what} cannot run again: {resolution.cancel_reason}",
+        "retry what has failed, or submit it again without this dependency",
+    )
+
+
+def _refuse_twice(state: State, old: Task, *, failed_only: bool) -> Refused | None:
+    """Refuse a cancelled task that has come back already. With ``failed_only``, refuse each task that was replaced."""
+    newest = state.in_place_of(old.id) if old.after or failed_only else None
+    if newest is None or newest.state in _UNSUCCESSFUL or (newest.state.terminal and not failed_only):
+        return None
+    return Refused(
+        "rejected", f"t{old.id} was already submitted again, as t{newest.id}", f"raftctl wait t{newest.id}"
+    )
+
+
+def _find_task(state: State, task_id: int) -> list[Task] | Refused:
+    """Return the one task that a retry submits again, or why it is refused."""
+    old = state.tasks.get(task_id)
+    if old is None:
+        return no_task(task_id)
+    if old.spec.cron:
+        return Refused(
+            "rejected",
+            f"t{old.id} is a schedule: only its runs can be retried",
+            f"submit it again, or retry its last run: raftctl task info t{old.id}",
+        )
+    if not old.state.terminal:
+        return Refused(
+            "rejected",
+            f"task t{old.id} is {old.state.public_state.name.lower()}: only an ended task can be retried",
+            f"raftctl wait t{old.id}, or raftctl cancel t{old.id}",
+            retryable=True,
+        )
+    return [old]
+
+
+def _refuse_old_inputs(state: State, specs: Sequence[TaskSpec], more_bytes: int = 0) -> Refused | None:
+    """Return why ended tasks cannot run again with the same inputs, or None. See ``refuse_inputs``."""
+    if any(spec.payload_ref is not None and state.blob(spec.payload_ref.digest) is None for spec in specs):
+        return Refused(
+            "blob_not_found",
+            f"the input of the task was deleted when it had succeeded, because it has more than "
+            f"{INLINE_PAYLOAD_BYTES} bytes",
+            "submit the task again",
+        )
+    for files in dict.fromkeys([spec.files for spec in specs]):
+        if (gone := refuse_files(state, files)) is not None:
+            return replace(gone, try_="submit the task again")
+    return refuse_inputs(state, specs, more_bytes) or refuse_named_limits(state, specs)
+
+
+def _ended_part(state: State, large: LargeArray, *, failed_only: bool) -> ArraySpec | Refused:
+    """Return the part of a large array that a retry submits again, or why it is refused."""
+    job = state.jobs[large.job_id]
+    if not failed_only and not job.finished_at_ms:
+        return _refuse_unfinished(job)
+    if not failed_only:
+        return large.array
+    indexes = [
+        one.array_index or 0
+        for one in state.tasks.summaries(job.task_ids)
+        if one.state.terminal and one.state is not TaskState.SUCCEEDED
+    ]
+    if job.stopping:
+        indexes += map(large.array.index_at, range(job.total - job.uncreated, job.total))
+    refusal = _refuse_incomplete(state, job, len(indexes), failed_only=True)
+    if refusal is not None or not indexes:
+        return refusal or _none_failed(job)
+    array = ArraySpec.of(indexes, max_failures=job.max_failures, max_running=job.max_running)
+    return replace(array, parameters=large.array.parameters, partial=bool(large.array.parameters))
+
+
+def _refuse_unfinished(job: Job) -> Refused:
+    return Refused(
+        "rejected",
+        f"j{job.id} has tasks that have not ended",
+        f"raftctl wait j{job.id}, or raftctl retry j{job.id} --failed",
+        retryable=True,
+    )
+
+
+def _refuse_incomplete(state: State, job: Job, count: int, *, failed_only: bool) -> Refused | None:
+    """Return why the tasks that were found for a retry are not all that it must submit again, or None."""
+    ended = job.failed + job.cancelled + (0 if failed_only else job.succeeded)
+    if count < ended:
+        # The record of a large array describes all of its tasks.
+        all_again = f"run all of its tasks again: raftctl retry j{job.id}"
+        others = f"submit the array again, or only tasks that still have records: raftctl task list --job j{job.id}"
+        return Refused(
+            "rejected",
+            f"the records of {ended - count} tasks that j{job.id} would run again were deleted",
+            all_again if job.id in state.arrays else others,
+        )
+    return None
+
+
+def _none_failed(job: Job) -> Refused:
+    return Refused("rejected", f"no task of j{job.id} has failed")
+
+
+def _find_ended(again: _Again, job_id: int, *, failed_only: bool) -> list[Task] | Refused:
+    """Return the tasks of an array that a retry submits again, also reused ones that have failed, or a refusal."""
+    state = again.ctx.state
+    job = state.jobs.get(job_id)
+    if job is None:
+        return no_job(job_id)
+    if not job.kind:
+        return Refused(
+            "invalid_request",
+            f"j{job_id} is a graph: its tasks depend on each other and cannot be retried together",
+            "raftctl retry t1 t2, or submit the graph again",
+        )
+    if not failed_only and not job.finished_at_ms:
+        return _refuse_unfinished(job)
+    found = filter(None, map(state.tasks.get, job.task_ids))
+    tasks = [
+        task
+        for task in found
+        if task.state.terminal and not (failed_only and task.state is TaskState.SUCCEEDED)
+    ]
+    refusal = _refuse_incomplete(state, job, len(tasks), failed_only=failed_only)
+    for one in job.reused:
+        if (task := state.in_place_of(one.task_id)) is None or task.state not in _UNSUCCESSFUL:
+            continue
+        if task.array_index == one.index:
+            insort(tasks, task, key=lambda task: task.array_index or 0)
+        else:  # its files are stored under its own index
+            message = f"j{job_id} reuses t{task.id} under another index, so it needs a retry of its own"
+            again.left_out[task.id] = Refused("rejected", message, f"raftctl retry t{task.id}")
+    return refusal or tasks or next(iter(again.left_out.values()), _none_failed(job))
+
+
+def refuse_retry_before_log(ctx: ApplyContext, command: Retry) -> Refused | None:
+    """Return why a retry would be refused."""
+    tasks = _check_retry(_Again(ctx), command)
+    return tasks if isinstance(tasks, Refused) else None
+
+
+def _refuse_left_out_of_backup(spec: TaskSpec, what: str) -> Refused | None:
+    if (SURROUNDINGS_VARIABLE, NOT_IN_BACKUP) not in spec.env:
+        return None
+    return Refused(
+        "rejected",
+        f"{what} cannot run again: its environment is not in the backup from which this cluster was made",
+        "submit it again",
+    )

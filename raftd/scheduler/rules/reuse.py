@@ -1,0 +1,65 @@
+"""Jobs that continue earlier work: ``--resume`` and ``retry --failed`` create only the missing tasks of an array.
+
+The new job *reuses* the other tasks. They are not counted in its progress. But for the tasks that depend on it, they
+are part of it, in the same way as retries are (``retries``). Otherwise, a film that is made from the frames of a
+resumed animation would have only the frames that were missing.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Sequence
+
+from msgspec.structs import replace
+
+from raftd.scheduler.state.model import MAX_REUSED, ArraySpec, Job, ReusedTask, TaskState, encoded_bytes
+from raftd.scheduler.state.replicated import State
+from raftd.scheduler.state.replies import Refused
+
+
+def refuse_reused(state: State, array: ArraySpec, owner: str) -> Refused | None:
+    """Return why a new array of this owner cannot reuse the tasks that it names, or None."""
+    if len(array.reused) > MAX_REUSED:
+        message = f"the array would reuse {len(array.reused)} earlier tasks, the limit is {MAX_REUSED}"
+        return Refused("rejected", message, "try again when these tasks have ended")
+    counts = Counter(one.task_id for one in array.reused)
+    for one in array.reused:
+        task = state.tasks.get(one.task_id)
+        # With the tasks of another owner, `--in` would give away their files.
+        if (
+            task is None
+            or task.spec.owner != owner
+            or task.replaced_by
+            or counts[task.id] > 1
+            or one.index is None
+            or one.index < 0
+        ):
+            message = (
+                f"t{one.task_id} cannot be reused: it was deleted or retried, is named twice, or is not yours"
+            )
+            return Refused("rejected", message, "run the command again")
+    return None
+
+
+def reuse(state: State, job_id: int, reused: Sequence[ReusedTask]) -> None:
+    """Let earlier tasks, or the retries in their place, stand in for the rest of a new job."""
+    retrying = repaired = 0
+    newest = []
+    for one in reused:
+        task = state.in_place_of(one.task_id)
+        newest.append(replace(one, task_id=task.id) if task else one)
+        if task is None:
+            repaired += one.index is None
+        elif task.state is TaskState.SUCCEEDED:
+            repaired += 1
+        else:
+            retrying += not task.state.terminal
+            state.amend_task(task, replace(task, stands_in=(*task.stands_in, job_id)))
+    job = replace(state.jobs[job_id], reused=tuple(newest), retrying=retrying, repaired=repaired)
+    state.put_job(replace(job, size_bytes=job.size_bytes + encoded_bytes(job.reused)))
+
+
+def whole_of(state: State, job: Job) -> list[ReusedTask]:
+    """Return the tasks of an array and those that it reuses. Do not call this for a large array."""
+    indexes = {one.id: one.array_index for one in state.tasks.summaries(job.task_ids)}
+    return [*(ReusedTask(task_id, indexes.get(task_id)) for task_id in job.task_ids), *job.reused]

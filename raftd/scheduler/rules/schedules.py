@@ -1,0 +1,130 @@
+"""Schedules: tasks that never start. The command Fire copies one into a task that does, which is called a run.
+
+Only the leader reads a clock and a calendar (``raftd.leader.calendar``). The rules here compare the dates in its
+commands with those in the state, so that no date gets two runs, whatever the clocks of the leaders show.
+"""
+
+from __future__ import annotations
+
+from msgspec.structs import replace
+
+from raftd.scheduler.rules.cancellation import end_pending
+from raftd.scheduler.rules.creation import add_task
+from raftd.scheduler.rules.limits import OWNER_SHARES, largest_share, with_owner
+from raftd.scheduler.state.commands import Fire, Submit
+from raftd.scheduler.state.dates import utc_text
+from raftd.scheduler.state.model import MAX_REASON_CHARS, Schedule, Task, TaskState
+from raftd.scheduler.state.replicated import ApplyContext, State
+from raftd.scheduler.state.replies import Affected, Refused, Reply, TaskChange
+
+MAX_SCHEDULES = 1_000
+"""The leader looks at each of them several times a second."""
+
+MAX_MERGED = 1_000
+"""The leader counts at most this many missed times, because each one takes time."""
+
+WRONG_CLOCK_MS = 3 * 3_600_000
+"""If the last date is further ahead of the leader's clock than this, a clock is or was wrong. The schedule then goes on
+from now. Otherwise, one leader whose clock is a year ahead would stop it for a year."""
+
+_USED_KEPT = 10
+
+
+def refuse_schedule(state: State, command: Submit) -> Refused | None:
+    """Return why the ``cron`` or the ``zone`` of a submission is refused, or None."""
+    spec = command.spec
+    if bool(spec.cron) != (command.schedule is not None) or (spec.zone and not spec.cron):
+        return Refused("invalid_request", "--zone is only for schedules", "add --cron '30 2 * * *'")
+    if (first := command.schedule) is None:
+        return None
+    if min(first.last_date_ms, first.next_date_ms, first.run_date_ms) < 0:
+        return Refused("invalid_request", "a date of the schedule is before 1970")
+    for is_given, what, instead in (
+        (command.array, "an array", "--cron '30 2 * * *' raftctl run --array 1-9 PROGRAM"),
+        (command.after or spec.inputs, "--after or --in TASK", "--cron '30 2 * * *' 'FIRST && SECOND'"),
+        (spec.delay_ms, "--delay", "--cron '30 2 * * *' 'sleep 10; PROGRAM'"),
+        (spec.client or spec.complete_output, "a client that waits", "--cron '30 2 * * *' PROGRAM"),
+    ):
+        if is_given:
+            return Refused(
+                "invalid_request", f"--cron cannot be combined with {what}", f"raftctl run -d {instead}"
+            )
+    schedules_of, share = state.indexes.schedules_of, MAX_SCHEDULES // OWNER_SHARES
+    if len(schedules_of.get(spec.owner, ())) >= share:
+        return Refused(
+            "rejected",
+            f"{spec.owner or 'this owner'} has {share} schedules, which is the limit for one owner",
+            "cancel some of them: raftctl task list --state scheduled --mine",
+        )
+    if len(state.indexes.schedules) >= MAX_SCHEDULES:
+        example = with_owner(state, min(largest_share(schedules_of)))
+        return Refused(
+            "rejected",
+            f"there are {MAX_SCHEDULES} schedules, such as {example}, which is the limit",
+            "ask their owners or an operator to cancel some: raftctl task list --state scheduled",
+        )
+    return None
+
+
+def has_open_run(state: State, schedule: Schedule) -> bool:
+    """Return whether the last run has not ended."""
+    run = state.tasks.get(schedule.last_run or 0)
+    return run is not None and not run.state.terminal
+
+
+def fire(ctx: ApplyContext, command: Fire) -> Reply:
+    """Move a schedule to another date, and create the run for this date.
+
+    The run is created even if the queue is full: the schedule was accepted, and has only one run at a time.
+    """
+    task = ctx.state.tasks.get(command.task_id)
+    if task is None or task.schedule is None or task.state is not TaskState.SCHEDULED:
+        return Refused("rejected", f"t{command.task_id} is not a schedule")
+    old = task.schedule
+    if why := _why_refused(ctx, old, command):
+        return Refused("rejected", f"t{task.id} does not fire: {why}")
+    if command.error:
+        end_pending(ctx, task, TaskState.FAILED, command.error[:MAX_REASON_CHARS])
+        return Affected(1, TaskState.FAILED)
+    new = replace(old, last_date_ms=command.date_ms, next_date_ms=command.next_date_ms)
+    date = utc_text(command.date_ms)
+    if command.is_reset:
+        used_ms = tuple(dict.fromkeys((*old.used_dates_ms, old.run_date_ms)))[-_USED_KEPT:]
+        message = f"its last date {utc_text(old.last_date_ms)} is ahead of the leader's clock; it goes on from {date}"
+        _change(ctx, task, replace(new, used_dates_ms=used_ms), TaskChange.RESET, message)
+    elif command.date_ms in old.used_dates_ms:
+        _change(ctx, task, new, TaskChange.SKIPPED, f"{date} has had its run before the schedule was reset")
+    else:
+        run_id = ctx.state.next_task_id
+        ctx.state.next_task_id += 1
+        message = f"t{run_id} runs for {date}"
+        if command.merged:
+            message += f"; missed times merged: {command.merged}{' or more' * (command.merged >= MAX_MERGED)}"
+        new = replace(new, last_run=run_id, run_date_ms=command.date_ms)
+        _change(ctx, task, new, TaskChange.FIRED, message)
+        spec = replace(task.spec, cron="", zone="", schedule_id=task.id, scheduled_date_ms=command.date_ms)
+        # With the request id of the schedule, deleting a run would let the cluster forget that id.
+        add_task(ctx, spec, f"{task.request_id}@{date}", run_id)
+    return Affected(1, TaskState.SCHEDULED)
+
+
+def _why_refused(ctx: ApplyContext, schedule: Schedule, command: Fire) -> str:
+    if command.seen_date_ms != schedule.last_date_ms:
+        return "its last date has changed"
+    if command.error:
+        return ""
+    if min(command.date_ms, command.next_date_ms) < 0:
+        return "the date is before 1970"
+    if command.is_reset:
+        return "" if schedule.last_date_ms > command.date_ms + WRONG_CLOCK_MS else "its last date is near"
+    if command.date_ms <= schedule.last_date_ms:
+        return "the date is not later than its last one"
+    if schedule.invitation and schedule.invitation not in ctx.state.valid_invitations(ctx.now_ms):
+        return "its invitation has ended"
+    return "its last run has not ended" if has_open_run(ctx.state, schedule) else ""
+
+
+def _change(ctx: ApplyContext, task: Task, schedule: Schedule, change: TaskChange, message: str) -> None:
+    changed = replace(task, schedule=schedule, changed_index=ctx.index)
+    ctx.state.replace_task(task, changed)
+    ctx.task_changed(change, changed, message=message)

@@ -1,0 +1,117 @@
+"""The commands for settings of the cluster, and for the format that it uses."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from dataclasses import dataclass
+from types import MappingProxyType
+from typing import Any
+
+from msgspec.structs import replace
+
+from raftd.scheduler.state.commands import SetSettings, UseFormat
+from raftd.scheduler.state.model import Placement, Settings
+from raftd.scheduler.state.replicated import ApplyContext
+from raftd.scheduler.state.replies import ClusterChange, Refused, Reply, SettingsSet
+
+_DAY_MS = 24 * 3_600_000
+
+
+@dataclass(frozen=True, slots=True)
+class Limits:
+    """The range of a setting, both ends included.
+
+    Attributes:
+        only_up: why the setting can be raised but not lowered; empty if it can be lowered.
+        only_down: why the setting can be lowered but not raised; empty if it can be raised.
+    """
+
+    least: int
+    most: int
+    only_up: str = ""
+    only_down: str = ""
+
+
+LIMITS: Mapping[str, Limits] = MappingProxyType(
+    {
+        # A larger payload must be stored as a blob before the submission.
+        "max_payload_bytes": Limits(0, 256 * 1024),
+        "max_args_bytes": Limits(1_024, 1024 * 1024),
+        "max_queue": Limits(1, 10_000_000),
+        "max_array": Limits(1, 20_000),
+        # The lowest value is the default: some kinds of tasks rely on it, because their results must be in the record.
+        "max_inline_result_bytes": Limits(4_096, 64 * 1024),
+        "request_retention_ms": Limits(
+            60_000,
+            30 * _DAY_MS,
+            only_down="the cluster has forgotten older request ids; if such a request is repeated, it would run twice",
+        ),
+        "tasks_kept": Limits(0, 10_000_000),
+        "tasks_kept_ms": Limits(1_000, 10 * 365 * _DAY_MS),
+        # At least two: the current attempt, and the last one that has ended.
+        "max_attempts_kept": Limits(2, 1_000),
+        "crash_limit": Limits(1, 1_000),
+        # A new value takes effect when the next leader begins to lead and its executors have connected to it.
+        "lease_ms": Limits(
+            300,
+            600_000,
+            only_up="nodes still hold leases of this length; with a lower value, their tasks could run twice",
+        ),
+        "ageing_ms": Limits(0, 365 * _DAY_MS),
+        "placement": Limits(min(Placement), max(Placement)),
+        "max_dependencies": Limits(0, 10_000),
+        "max_graph": Limits(1, 20_000),
+        "reserve_depth": Limits(0, 1_024),
+        # A client first stores an input, and then submits the task that reads it. The input must be kept in between.
+        "blob_retention_ms": Limits(60_000, 10 * 365 * _DAY_MS),
+        "client_timeout_ms": Limits(1_000, 365 * _DAY_MS),
+        "max_queue_bytes": Limits(1, 1 << 50),
+        "max_queue_memory_bytes": Limits(1, 1 << 40),
+        "cordon_new_nodes": Limits(0, 1),
+    }
+)
+
+
+def set_settings(ctx: ApplyContext, command: SetSettings) -> Reply:
+    """Change all of the given settings or none.
+
+    Tasks that were already accepted stay, even if they exceed the new limits.
+    """
+    state = ctx.state
+    old = state.settings
+    values: dict[str, Any] = {}
+    for name, value in command.changes:
+        refusal = _refuse(old, name, value)
+        if refusal is None and name in values:
+            refusal = Refused("invalid_request", f"the setting {name} is given twice")
+        if refusal is not None:
+            return refusal
+        values[name] = Placement(value) if name == "placement" else value
+    new = replace(old, **values)
+    if new != old:
+        state.change_settings(new)
+        words = (f"{name}={value}" for name, value in command.changes)
+        ctx.cluster_changed(ClusterChange.SETTINGS, ", ".join(words))
+    return SettingsSet()
+
+
+def use_format(ctx: ApplyContext, command: UseFormat) -> Reply:
+    """Use a newer format from now on. Idempotent."""
+    ctx.state.format = max(ctx.state.format, command.format)
+    return SettingsSet()
+
+
+def _refuse(settings: Settings, name: str, value: int) -> Refused | None:
+    limits = LIMITS.get(name)
+    if limits is None:
+        return Refused(
+            "invalid_request", f"there is no setting {name[:64]!r}", f"the settings are: {', '.join(LIMITS)}"
+        )
+    if not limits.least <= value <= limits.most:
+        return Refused("invalid_request", f"{name} {value} is not within {limits.least} to {limits.most}")
+    now: int = getattr(settings, name)
+    if limits.only_up and value < now:
+        return Refused("rejected", f"{name} is {now} and can only be raised: {limits.only_up}")
+    if limits.only_down and value > now:
+        return Refused("rejected", f"{name} is {now} and can only be lowered: {limits.only_down}")
+    return None

@@ -1,0 +1,672 @@
+"""Indexes over tasks and nodes, so that no query has to walk over all tasks: the queue, deadlines, free nodes.
+
+Snapshots do not contain indexes. They are rebuilt from the records, and the result is the same on every node because
+it depends on the records only, not on the order of the changes.
+
+The key of a task in an index is one integer: the sort value in the high bits, the task id in the low 64 bits. So tasks
+with equal sort values are in the order of submission. A task that returns to the queue has the same key as before.
+"""
+
+from __future__ import annotations
+
+from bisect import bisect_left, bisect_right, insort
+from collections.abc import Iterable, Iterator
+from dataclasses import dataclass, field
+from heapq import merge
+from typing import Any, Generic, Literal, Protocol, TypeVar, cast
+
+from raftd.scheduler.state.file_names import SURROUNDINGS
+from raftd.scheduler.state.model import (
+    MAX_TIME_MS,
+    BlobRef,
+    Eligibility,
+    Health,
+    Job,
+    Needs,
+    Node,
+    Record,
+    Task,
+    TaskSpec,
+    TaskState,
+)
+from raftd.scheduler.state.sizes import EndedSizes, InputSizes
+from raftd.scheduler.state.tables import TaskTable
+
+_ID_BITS = 64
+_ID_MASK = (1 << _ID_BITS) - 1
+_LOAD_UNIT = 1 << 16
+_MAX_ORDER = 1 << 62
+_TIME_STEPS_MS = (86_400_000, 3_600_000, 600_000, 60_000, 10_000)
+_ENDS = (TaskState.SUCCEEDED, TaskState.FAILED, TaskState.CANCELLED)
+
+
+class TaskClass(Record):
+    """Everything that decides where and when a task can start. Each class has a queue of its own.
+
+    Attributes:
+        time_ms: how long an attempt may take with its grace, rounded up; 0 if it has no run timeout.
+    """
+
+    kind: str
+    require: tuple[tuple[str, str], ...] = ()
+    slots: int = 1
+    needs: Needs | None = None
+    owner: str = ""
+    time_ms: int = 0
+
+
+def class_of(spec: TaskSpec) -> TaskClass:
+    """Return the class of the tasks with this spec."""
+    time_ms = spec.run_timeout_ms and _rounded_up(spec.run_timeout_ms + spec.grace_ms)
+    return TaskClass(spec.kind, spec.require, spec.slots, spec.needs, spec.owner, time_ms)
+
+
+def _rounded_up(time_ms: int) -> int:
+    """Round by at most a second or a tenth, so that tasks with many different timeouts have only few classes."""
+    step_ms = next((step_ms for step_ms in _TIME_STEPS_MS if 10 * step_ms <= time_ms), 1_000)
+    return -(-time_ms // step_ms) * step_ms
+
+
+def task_key(order: int, task_id: int) -> int:
+    """Return the key of a task in an index that is sorted by ``order``."""
+    return (order << _ID_BITS) | task_id
+
+
+def queue_key(task: Task, ageing_ms: int) -> int:
+    """Return the position of a task in the queue: higher priority first, then in the order of submission.
+
+    With ageing, one step of priority is worth ``ageing_ms`` of waiting. All tasks age at the same speed, so the order
+    of two tasks never changes, and the position is a fixed number.
+    """
+    if not ageing_ms:
+        return task_key(-task.spec.priority, task.id)
+    order = task.submitted_at_ms - task.spec.priority * ageing_ms
+    if abs(order) > _MAX_ORDER:
+        order = _MAX_ORDER if order > 0 else -_MAX_ORDER
+    return task_key(order, task.id)
+
+
+def dependency_key(target: int, job: bool, dependent: int) -> int:
+    """Return the key in ``Indexes.dependents`` for a task that depends on the task or job ``target``."""
+    return task_key(target << 1 | job, dependent)
+
+
+def task_of(key: int) -> int:
+    """Return the task id in a key."""
+    return key & _ID_MASK
+
+
+def order_of(key: int) -> int:
+    """Return the ``order`` that was passed to ``task_key`` for this key."""
+    return key >> _ID_BITS
+
+
+def load_of(executing: int, slots: int) -> int:
+    """Return the load of a node as an integer that can be compared between nodes with different numbers of slots."""
+    return executing * _LOAD_UNIT // slots
+
+
+@dataclass(slots=True)
+class Limit:
+    """The tasks that have not ended and have a limit with the same name (``Needs.limits``).
+
+    Attributes:
+        most: how many of them may run at the same time. It is the same in all of them.
+        task_ids: the ids of all of them.
+        running: the ids of those that run.
+    """
+
+    most: int
+    task_ids: OrderedKeys[int]
+    running: set[int] = field(default_factory=set)
+
+
+class Indexes:
+    """Sorted indexes and counts of tasks and nodes.
+
+    Attributes:
+        queue: pending tasks that may start now, for each task class. If no node can run a class, the planner does not
+            look at its tasks.
+        classes: the classes in ``queue``, for each owner who has any.
+        delayed: pending tasks whose ``not_before_ms`` is in the future, sorted by that time.
+        dependents: pending tasks with unmet dependencies: one key for each dependency (``dependency_key``). These tasks
+            are not in ``queue``, ``delayed`` or ``queue_deadlines``.
+        revivable: the same keys for cancelled tasks that a retry can bring back.
+        queue_deadlines: the tasks of ``queue`` and ``delayed`` that have a queue timeout, sorted by the end of the
+            timeout.
+        run_deadlines: running tasks with a run timeout that have not been asked to stop, sorted by the end of the
+            timeout.
+        ended: ended tasks for each terminal state, sorted by the time of their end.
+        ended_by_owner: the same keys for each owner who has any.
+        ended_sizes: the size of the records of these tasks.
+        schedules: the schedules that have not ended, sorted by their next date.
+        unfinished_jobs: ids of the jobs with tasks that have not ended, in ascending order.
+        free: nodes that can get another task, for each set of task kinds that they offer, sorted by (load, name).
+        labelled: names of the nodes that have a label, for each (name, value) of a label.
+        reserving: names of the nodes with reserved tasks.
+        unready: nodes that are up but cordoned or draining, and still have tasks, sorted by (drain deadline, name).
+        forgettable: temporary workers that were lost, sorted by (``Node.forget_at_ms``, name).
+        clients: for each client, its tasks that have not ended and must be cancelled when the client is gone.
+        blob_users: for each blob (``blob_key``), how many tasks, jobs and names refer to it, if there are any.
+        inputs: the total size of the inputs of all tasks that have not ended.
+        occupied: the slots and the thousandths of GPUs of the running tasks, for each owner who has any.
+        limits: the named limits of the tasks that have not ended.
+        limits_of: the names of these limits, each with its number of tasks, for each owner who has any.
+        schedules_of: the ids of the schedules that have not ended, for each owner who has any.
+    """
+
+    __slots__ = (
+        "_ageing_ms",
+        "_counts",
+        "blob_users",
+        "classes",
+        "clients",
+        "delayed",
+        "dependents",
+        "ended",
+        "ended_by_owner",
+        "ended_sizes",
+        "forgettable",
+        "free",
+        "inputs",
+        "labelled",
+        "limits",
+        "limits_of",
+        "now_ms",
+        "occupied",
+        "queue",
+        "queue_deadlines",
+        "reserving",
+        "revivable",
+        "run_deadlines",
+        "schedules",
+        "schedules_of",
+        "unfinished_jobs",
+        "unready",
+    )
+
+    def __init__(self, ageing_ms: int) -> None:
+        self.queue: dict[TaskClass, OrderedKeys[int]] = {}
+        self.classes: dict[str, dict[TaskClass, None]] = {}
+        self.delayed: OrderedKeys[int] = OrderedKeys()
+        self.dependents: OrderedKeys[int] = OrderedKeys()
+        self.revivable: OrderedKeys[int] = OrderedKeys()
+        self.queue_deadlines: OrderedKeys[int] = OrderedKeys()
+        self.run_deadlines: OrderedKeys[int] = OrderedKeys()
+        self.ended: dict[TaskState, OrderedKeys[int]] = {state: OrderedKeys() for state in _ENDS}
+        self.ended_by_owner: dict[str, OrderedKeys[int]] = {}
+        self.ended_sizes = EndedSizes()
+        self.schedules: OrderedKeys[int] = OrderedKeys()
+        self.unfinished_jobs: dict[int, None] = {}
+        self.free: dict[tuple[str, ...], OrderedKeys[tuple[int, str]]] = {}
+        self.labelled: dict[tuple[str, str], dict[str, None]] = {}
+        self.reserving: OrderedKeys[str] = OrderedKeys()
+        self.unready: OrderedKeys[tuple[int, str]] = OrderedKeys()
+        self.forgettable: OrderedKeys[tuple[int, str]] = OrderedKeys()
+        self.blob_users: dict[int, int] = {}
+        self.inputs = InputSizes()
+        self.clients: dict[str, set[int]] = {}
+        self.limits: dict[str, Limit] = {}
+        self.limits_of: dict[str, dict[str, int]] = {}
+        self.schedules_of: dict[str, set[int]] = {}
+        self.occupied: dict[str, tuple[int, int]] = {}
+        self.now_ms = 0
+        self._ageing_ms = ageing_ms
+        self._counts = [0] * (max(TaskState) + 1)
+
+    def count(self, state: TaskState) -> int:
+        """Return how many tasks are in this state."""
+        return self._counts[state]
+
+    @property
+    def pending_count(self) -> int:
+        """The number of tasks that users see as pending, which includes reserved ones."""
+        return self._counts[TaskState.PENDING] + self._counts[TaskState.RESERVED]
+
+    @property
+    def ended_count(self) -> int:
+        """The number of ended tasks that have records."""
+        return sum(map(len, self.ended.values()))
+
+    @property
+    def first_ended(self) -> int | None:
+        """The key of the task that ended first, or None."""
+        return min([keys.first for keys in self.ended.values() if keys.first is not None], default=None)
+
+    def latest_ended(self) -> Iterator[int]:
+        """Yield the keys of the ended tasks, the latest first."""
+        return merge(*map(reversed, self.ended.values()), reverse=True)
+
+    def queue_key(self, task: Task) -> int:
+        """Return the key that the task has in the queue, or would have if it were there."""
+        return queue_key(task, self._ageing_ms)
+
+    def rebuild_queue(self, ageing_ms: int, tasks: TaskTable) -> None:
+        """Sort the queue again after ``ageing_ms`` has changed."""
+        self._ageing_ms = ageing_ms
+        for wanted, keys in self.queue.items():
+            self.queue[wanted] = OrderedKeys([queue_key(tasks[task_of(key)], ageing_ms) for key in keys])
+
+    def add_task(self, task: Task, count: int = 1) -> None:
+        """Add the record of a task. ``State`` counts its inputs and its blobs.
+
+        Args:
+            count: for a pending task, the number of similar ones from its id on. Their keys are consecutive.
+        """
+        state = task.state
+        if task.spec.client and not state.terminal:
+            self.clients.setdefault(task.spec.client, set()).update(range(task.id, task.id + count))
+        if task.spec.needs is not None and not state.terminal:
+            self._count_limits(task, task.spec.needs, count)
+        self._counts[state] += count
+        if state is TaskState.PENDING:
+            if task.after:
+                for one in task.after:
+                    self.dependents.add(dependency_key(one.target, one.job, task.id), count)
+            else:
+                self._add_ready(task, count)
+        elif state is TaskState.RUNNING:
+            self._count_occupied(task.spec, +1)
+            deadline_ms = run_deadline_ms(task)
+            if deadline_ms is not None:
+                self.run_deadlines.add(task_key(deadline_ms, task.id))
+        elif state.terminal:
+            self._add_ended(task)
+        elif task.schedule is not None:
+            self.schedules.add(task_key(task.schedule.next_date_ms, task.id))
+            self.schedules_of.setdefault(task.spec.owner, set()).add(task.id)
+
+    def remove_task(self, task: Task) -> None:
+        """Remove the record of a task."""
+        state = task.state
+        if task.spec.client and not state.terminal:
+            _remove_from(self.clients, task.spec.client, task.id)
+        if task.spec.needs is not None and not state.terminal:
+            self._count_limits(task, task.spec.needs, -1)
+        self._counts[state] -= 1
+        if state is TaskState.PENDING:
+            if task.after:
+                for one in task.after:
+                    self.dependents.remove(dependency_key(one.target, one.job, task.id))
+            else:
+                self._remove_ready(task)
+        elif state is TaskState.RUNNING:
+            self._count_occupied(task.spec, -1)
+            deadline_ms = run_deadline_ms(task)
+            if deadline_ms is not None:
+                self.run_deadlines.remove(task_key(deadline_ms, task.id))
+        elif state.terminal:
+            self._remove_ended(task)
+        elif task.schedule is not None:
+            self.schedules.remove(task_key(task.schedule.next_date_ms, task.id))
+            _remove_from(self.schedules_of, task.spec.owner, task.id)
+
+    def _add_ended(self, task: Task) -> None:
+        key, own = task_key(task.finished_at_ms, task.id), self.ended_by_owner.get(task.spec.owner)
+        if own is None:
+            own = self.ended_by_owner[task.spec.owner] = OrderedKeys()
+        own.add(key)
+        self.ended[task.state].add(key)
+        self.ended_sizes.count(task, +1)
+        if task.revivable:
+            for one in task.after:
+                self.revivable.add(dependency_key(one.target, one.job, task.id))
+
+    def _remove_ended(self, task: Task) -> None:
+        key, own = task_key(task.finished_at_ms, task.id), self.ended_by_owner[task.spec.owner]
+        own.remove(key)
+        if not own:
+            del self.ended_by_owner[task.spec.owner]
+        self.ended[task.state].remove(key)
+        self.ended_sizes.count(task, -1)
+        if task.revivable:
+            for one in task.after:
+                self.revivable.remove(dependency_key(one.target, one.job, task.id))
+
+    def count_job(self, job: Job, by: Literal[1, -1]) -> None:
+        """Add the size of a job, or remove it."""
+        if job.finished_at_ms:
+            self.ended_sizes.add(job.owner, by * job.size_bytes)
+        else:
+            self.inputs.memory_bytes += by * job.size_bytes
+
+    def _count_occupied(self, spec: TaskSpec, by: Literal[1, -1]) -> None:
+        slots, milli_gpus = self.occupied.pop(spec.owner, (0, 0))
+        if slots := slots + by * spec.slots:
+            self.occupied[spec.owner] = slots, milli_gpus + (by * spec.needs.milli_gpus if spec.needs else 0)
+
+    def _count_limits(self, task: Task, needs: Needs, by: int) -> None:
+        own = self.limits_of.pop(task.spec.owner, {})
+        for name, most in needs.limits:
+            limit = self.limits.setdefault(name, Limit(most, OrderedKeys()))
+            if by > 0:
+                limit.task_ids.add(task.id, by)
+            else:
+                limit.task_ids.remove(task.id)
+            if task.state is TaskState.RUNNING:
+                limit.running ^= {task.id}
+            if not limit.task_ids:
+                del self.limits[name]
+            if count := own.pop(name, 0) + by:
+                own[name] = count
+        if own:
+            self.limits_of[task.spec.owner] = own
+
+    def use_blob(self, key: int, count: int = 1) -> None:
+        """Record that more tasks or names refer to a blob."""
+        self.blob_users[key] = self.blob_users.get(key, 0) + count
+
+    def release_blob(self, key: int) -> None:
+        """Record that a task or a name does not refer to a blob any more."""
+        left = self.blob_users[key] - 1
+        if left:
+            self.blob_users[key] = left
+        else:
+            del self.blob_users[key]
+
+    def dependents_of(self, target: int, job: bool, *, revivable: bool = False) -> list[int]:
+        """Return the ids of the pending or the revivable tasks that depend on a task or a job, in ascending order."""
+        low, high = dependency_key(target, job, 0), dependency_key(target, job, _ID_MASK)
+        return [task_of(key) for key in (self.revivable if revivable else self.dependents).between(low, high)]
+
+    def has_dependents(self, job: Job) -> bool:
+        """Return whether tasks outside of a job depend on it.
+
+        With ``max_running``, its own tasks depend on it, too. All others were submitted later, so their ids are higher.
+        """
+        first = dependency_key(job.id, True, job.task_ids.stop)
+        return bool(self.dependents.between(first, dependency_key(job.id, True, _ID_MASK), 1))
+
+    def remove_dependency(self, task: Task, target: int, job: bool) -> None:
+        """Remove the dependency of a task on this target.
+
+        ``task`` is the new record, which does not contain the dependency any more.
+        """
+        self.dependents.remove(dependency_key(target, job, task.id))
+        if not task.after:
+            self._add_ready(task)
+
+    def due(self, now_ms: int) -> int | None:
+        """Return the id of a delayed task that may start at this time, or None."""
+        key = self.delayed.first
+        return None if key is None or order_of(key) > now_ms else task_of(key)
+
+    def release(self, task: Task) -> None:
+        """Put a delayed task into the queue, because it may start now."""
+        self.delayed.remove(task_key(task.not_before_ms, task.id))
+        self._enqueue(task)
+
+    def add_node(self, node: Node) -> None:
+        """Add the record of a node."""
+        if node.reserved:
+            self.reserving.add(node.name)
+        if node.takes_work:
+            ranked = self.free.get(node.kinds)
+            if ranked is None:
+                ranked = self.free[node.kinds] = OrderedKeys()
+            ranked.add(_rank(node))
+        elif _is_unready(node):
+            self.unready.add(_unready_key(node))
+        elif node.forget_at_ms:
+            self.forgettable.add((node.forget_at_ms, node.name))
+
+    def remove_node(self, node: Node) -> None:
+        """Remove the record of a node."""
+        if node.reserved:
+            self.reserving.remove(node.name)
+        if node.takes_work:
+            ranked = self.free[node.kinds]
+            ranked.remove(_rank(node))
+            if not ranked:
+                del self.free[node.kinds]
+        elif _is_unready(node):
+            self.unready.remove(_unready_key(node))
+        elif node.forget_at_ms:
+            self.forgettable.remove((node.forget_at_ms, node.name))
+
+    def relabel(self, old: Node | None, new: Node | None) -> None:
+        """Update the index of labels. Labels rarely change, so ``add_node`` does not do this."""
+        if old is not None:
+            for label in old.all_labels:
+                names = self.labelled[label]
+                del names[old.name]
+                if not names:
+                    del self.labelled[label]
+        if new is not None:
+            for label in new.all_labels:
+                self.labelled.setdefault(label, {})[new.name] = None
+
+    def _add_ready(self, task: Task, count: int = 1) -> None:
+        if task.not_before_ms > self.now_ms:
+            self.delayed.add(task_key(task.not_before_ms, task.id), count)
+        else:
+            self._enqueue(task, count)
+        deadline_ms = queue_deadline_ms(task)
+        if deadline_ms is not None:
+            self.queue_deadlines.add(task_key(deadline_ms, task.id), count)
+
+    def _remove_ready(self, task: Task) -> None:
+        if task.not_before_ms > self.now_ms:
+            self.delayed.remove(task_key(task.not_before_ms, task.id))
+        else:
+            wanted = class_of(task.spec)
+            keys = self.queue[wanted]
+            keys.remove(self.queue_key(task))
+            if not keys:
+                del self.queue[wanted], self.classes[wanted.owner][wanted]
+                if not self.classes[wanted.owner]:
+                    del self.classes[wanted.owner]
+        deadline_ms = queue_deadline_ms(task)
+        if deadline_ms is not None:
+            self.queue_deadlines.remove(task_key(deadline_ms, task.id))
+
+    def _enqueue(self, task: Task, count: int = 1) -> None:
+        wanted = class_of(task.spec)
+        keys = self.queue.get(wanted)
+        if keys is None:
+            keys = self.queue[wanted] = OrderedKeys()
+            self.classes.setdefault(wanted.owner, {})[wanted] = None
+        keys.add(self.queue_key(task), count)
+
+
+def _remove_from(groups: dict[str, set[int]], name: str, task_id: int) -> None:
+    """Remove a task from a group, and the group if it is empty then."""
+    groups[name].remove(task_id)
+    if not groups[name]:
+        del groups[name]
+
+
+def blob_key(digest: str) -> int:
+    """Return the key of a blob in ``State.blobs`` and in ``Indexes.blob_users``."""
+    return int(digest, 16)
+
+
+def results_of(task: Task) -> list[int]:
+    """Return the keys of the blobs that a task has returned: its result, if that is a blob, and its output files."""
+    keys = [blob_key(ref.digest) for _, ref in task.output_files]
+    if isinstance(task.result, BlobRef):
+        keys.append(blob_key(task.result.digest))
+    return keys
+
+
+def blobs_of(task: Task) -> list[int]:
+    """Return the keys of the blobs that a task needs: result, output files and, until it has ended, input files.
+
+    A failed task can be submitted again, so it still needs its payload and its input files. A running task also needs
+    the blobs that its attempt has stored.
+    """
+    spec, has_ended = task.spec, task.state.terminal
+    keys = results_of(task) if has_ended else [blob_key(one.digest) for one in spec.received]
+    keys += map(blob_key, task.stored)
+    for name, digest in spec.files:
+        if name == SURROUNDINGS or not has_ended or task.keeps_files:
+            keys.append(blob_key(digest))
+    if spec.payload_ref is not None and task.state is not TaskState.SUCCEEDED:
+        keys.append(blob_key(spec.payload_ref.digest))
+    return keys
+
+
+def queue_deadline_ms(task: Task) -> int | None:
+    """Return the cluster time at which the queue timeout of a pending task passes.
+
+    None if the task has no queue timeout or has already started once. A reserved attempt that ended before its slot
+    became free does not count as a start.
+    """
+    if not task.spec.queue_timeout_ms:
+        return None
+    if any(attempt.occupied_at_ms or attempt.started_at_ms for attempt in task.attempts):
+        return None
+    if task.attempts and task.attempts[0].number > 1:
+        # The task's record contains only its last attempts. An earlier one may have started, so the queue timeout does
+        # not apply.
+        return None
+    may_start_at_ms = max(task.submitted_at_ms, task.not_before_ms)
+    return min(may_start_at_ms + task.spec.queue_timeout_ms, MAX_TIME_MS)
+
+
+def run_deadline_ms(task: Task) -> int | None:
+    """Return the cluster time at which the run timeout of a running task passes.
+
+    None if the task has no run timeout or has already been asked to stop.
+    """
+    attempt = task.attempts[-1]
+    if not task.spec.run_timeout_ms or attempt.stopping is not None:
+        return None
+    return attempt.occupied_at_ms + task.spec.run_timeout_ms
+
+
+def _rank(node: Node) -> tuple[int, str]:
+    slots = node.slots
+    return load_of(slots - node.slots_free, slots), node.name
+
+
+def _is_unready(node: Node) -> bool:
+    return (
+        node.health is Health.UP
+        and node.eligibility is not Eligibility.READY
+        and (node.slots_free < node.slots or any(node.reserved))
+    )
+
+
+def _unready_key(node: Node) -> tuple[int, str]:
+    return node.drain_deadline_ms or MAX_TIME_MS, node.name
+
+
+class Comparable(Protocol):
+    """A type whose values can be compared with ``<``."""
+
+    def __lt__(self, other: Any, /) -> bool: ...
+
+
+K = TypeVar("K", bound=Comparable)
+
+_BLOCK = 512
+
+
+class OrderedKeys(Generic[K]):  # noqa:PLW1641  # it changes, so it has no hash
+    """A set of keys in ascending order, stored as a list of short sorted lists.
+
+    The cost of an operation hardly grows with the number of keys. A removed key leaves no trace, so an index that is
+    rebuilt from a snapshot is equal to the original.
+
+    Invariants: no block is empty or longer than ``2 * _BLOCK``; ``_lasts[i]`` is the last key of block i.
+    """
+
+    __slots__ = ("_blocks", "_count", "_lasts")
+
+    def __init__(self, keys: Iterable[K] = ()) -> None:
+        self._blocks: list[list[K]] = []
+        self._lasts: list[K] = []
+        ordered = sorted(keys)
+        self._count = len(ordered)
+        for start in range(0, len(ordered), _BLOCK):
+            block = ordered[start : start + _BLOCK]
+            self._blocks.append(block)
+            self._lasts.append(block[-1])
+
+    def __len__(self) -> int:
+        return self._count
+
+    def __eq__(self, other: object) -> bool:
+        return isinstance(other, OrderedKeys) and list(self) == list(other)
+
+    def __iter__(self) -> Iterator[K]:
+        for block in self._blocks:
+            yield from block
+
+    def __reversed__(self) -> Iterator[K]:
+        for block in reversed(self._blocks):
+            yield from reversed(block)
+
+    def between(self, low: K, high: K, limit: int | None = None) -> list[K]:
+        """Return the keys from ``low`` to ``high``, both included, in ascending order; at most the first ``limit``."""
+        found: list[K] = []
+        for at in range(bisect_left(self._lasts, low), len(self._blocks)):
+            block = self._blocks[at]
+            start, end = bisect_left(block, low), bisect_right(block, high)
+            found += block[start:end]
+            if end < len(block) or (limit is not None and len(found) >= limit):
+                break
+        return found[:limit]
+
+    def count_below(self, key: K) -> int:
+        """Return how many keys are smaller than this one."""
+        at = bisect_left(self._lasts, key)
+        below = sum(map(len, self._blocks[:at]))
+        return below if at == len(self._blocks) else below + bisect_left(self._blocks[at], key)
+
+    @property
+    def first(self) -> K | None:
+        """The smallest key, or None."""
+        return self._blocks[0][0] if self._blocks else None
+
+    def add(self, key: K, count: int = 1) -> None:
+        """Add a key, or this many consecutive integers from ``key`` on. None of them may be in the set."""
+        self._count += count
+        if count == 1 and self._blocks and self._lasts[-1] < key and len(self._blocks[-1]) < 2 * _BLOCK:
+            self._blocks[-1].append(key)  # most keys are times or ids, and so the highest so far
+            self._lasts[-1] = key
+            return
+        if not self._blocks:
+            self._blocks.append([])
+            self._lasts.append(key)
+        at = bisect_left(self._lasts, key, 0, len(self._lasts) - 1)  # the last block takes all higher keys
+        block = self._blocks[at]
+        if count == 1:
+            insort(block, key)
+        else:
+            place, first = bisect_left(block, key), cast("int", key)
+            block[place:place] = cast("Iterable[K]", range(first, first + count))
+        self._lasts[at] = block[-1]
+        while len(self._blocks[at]) > 2 * _BLOCK:
+            self._split(at)
+            at += 1
+
+    def remove(self, key: K) -> None:
+        """Remove a key.
+
+        Raises:
+            KeyError: the key is not in the set.
+        """
+        at = bisect_left(self._lasts, key)
+        if at == len(self._blocks):
+            raise KeyError(key)
+        block = self._blocks[at]
+        place = bisect_left(block, key)
+        if block[place] != key:
+            raise KeyError(key)
+        del block[place]
+        self._count -= 1
+        if not block:
+            del self._blocks[at]
+            del self._lasts[at]
+        elif place == len(block):
+            self._lasts[at] = block[-1]
+
+    def _split(self, at: int) -> None:
+        block = self._blocks[at]
+        tail = block[_BLOCK:]
+        del block[_BLOCK:]
+        self._blocks.insert(at + 1, tail)
+        self._lasts[at] = block[-1]
+        self._lasts.insert(at + 1, tail[-1])

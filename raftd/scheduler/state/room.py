@@ -1,0 +1,165 @@
+"""Which tasks a node could ever run, and how much of its memory and GPUs is free.
+
+A node offers memory and GPUs through its labels (``resources``). What is free is not stored: it is what the labels say,
+less what the running attempts have. The state machine, the planner and the explanations all compute it here.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator
+from contextlib import suppress
+from functools import lru_cache
+
+from raftd.base.durations import format_duration
+from raftd.errors import InvalidRequest
+from raftd.scheduler.state.indexes import TaskClass
+from raftd.scheduler.state.model import WHOLE_GPU, Eligibility, Health, Needs, Node
+from raftd.scheduler.state.replicated import State
+from raftd.scheduler.state.resources import (
+    GPUS_LABEL,
+    MEMORY_LABEL,
+    format_memory,
+    parse_gpus,
+    parse_memory_mib,
+)
+
+
+class Room:
+    """The memory and the GPUs of a node that are free. In a new object, nothing is taken.
+
+    The free amounts can be negative, for example if an operator lowers a label while tasks run.
+
+    Attributes:
+        memory_mib: the free memory.
+        gpus: the free thousandths of each GPU, by name, in the order of the label.
+    """
+
+    __slots__ = ("gpus", "memory_mib")
+
+    def __init__(self, node: Node) -> None:
+        self.memory_mib, names = offered(node)
+        self.gpus = dict.fromkeys(names, WHOLE_GPU)
+
+    @property
+    def milli_gpus(self) -> int:
+        """The free thousandths of all GPUs together."""
+        return sum([max(free, 0) for free in self.gpus.values()])
+
+    def pick(self, needs: Needs, position: int = 0) -> tuple[str, ...] | None:
+        """Return the GPUs for a task, as ``best_gpus`` does; None if its memory or its GPUs are not free."""
+        if needs.memory_mib > max(self.memory_mib, 0):
+            return None
+        if not needs.milli_gpus:
+            return ()
+        gpus = self.best_gpus(needs, position)
+        return gpus if self.free_of(gpus, needs) == needs.milli_gpus else None
+
+    def best_gpus(self, needs: Needs, position: int = 0) -> tuple[str, ...]:
+        """Return as many GPUs as a task needs, whether or not they are free.
+
+        The fullest GPUs that have room come first, so that whole ones stay free. Then come those that lack the least.
+
+        Args:
+            position: how many such tasks fit into the slots before its own. This decides among equally full GPUs. So a
+                slot usually gets the same GPUs again, and the interpreter that it keeps for them can stay.
+        """
+        part, names = _part(needs), list(self.gpus)
+        first = position * needs.milli_gpus // WHOLE_GPU % max(len(names), 1)
+        order = sorted(
+            names[first:] + names[:first],
+            key=lambda name: (self.gpus[name] < part, abs(self.gpus[name] - part)),
+        )
+        return tuple(order[: _gpu_count(needs)])
+
+    def free_of(self, gpus: Iterable[str], needs: Needs) -> int:
+        """Return how many of the thousandths that a task needs are free on these GPUs."""
+        return sum([min(max(self.gpus[name], 0), _part(needs)) for name in gpus])
+
+    def take(self, needs: Needs, gpus: Iterable[str] | None = None) -> None:
+        """Subtract the needs of a task that has these GPUs; None means ``best_gpus``."""
+        self.memory_mib -= needs.memory_mib
+        for name in self.best_gpus(needs) if gpus is None else gpus:
+            if name in self.gpus:  # it may have been removed from the label
+                self.gpus[name] -= _part(needs)
+
+
+def _part(needs: Needs) -> int:
+    """Return the thousandths that a task needs of each of its GPUs."""
+    return min(needs.milli_gpus, WHOLE_GPU)
+
+
+def _gpu_count(needs: Needs) -> int:
+    return -(-needs.milli_gpus // WHOLE_GPU)
+
+
+def room_of(state: State, node: Node, task_ids: Iterable[int | None] | None = None) -> Room:
+    """Return what is free on a node while these tasks have attempts there; None means the tasks that run there."""
+    room = Room(node)
+    for task_id in dict.fromkeys(node.executing if task_ids is None else task_ids):
+        if task_id is not None and (task := state.tasks[task_id]).spec.needs is not None:
+            room.take(task.spec.needs, task.attempts[-1].gpus)
+    return room
+
+
+def waiting_among(state: State, task_ids: Iterable[int]) -> list[int]:
+    """Return those of these running tasks that wait for other tasks. They keep their memory, GPUs and limits."""
+    return [one for one in task_ids if one in state.nodes[state.tasks[one].attempts[-1].node].waiting]
+
+
+def offered(node: Node) -> tuple[int, tuple[str, ...]]:
+    """Return the memory of a node in MiB, and the names of its GPUs."""
+    return _read_labels(node.labels + node.operator_labels)
+
+
+@lru_cache(maxsize=4_096)
+def _read_labels(labels: tuple[tuple[str, str], ...]) -> tuple[int, tuple[str, ...]]:
+    # A worker can register with any value for these labels. One that cannot be read offers nothing.
+    values, memory_mib = dict(labels), 0
+    gpus: tuple[str, ...] = ()
+    with suppress(InvalidRequest):
+        memory_mib = parse_memory_mib(values.get(MEMORY_LABEL, "0M"))
+    with suppress(InvalidRequest):
+        gpus = parse_gpus(values.get(GPUS_LABEL, ""))
+    return memory_mib, gpus
+
+
+def can_run(node: Node, wanted: TaskClass, now_ms: int) -> bool:
+    """Return whether a node could start a task of this class at this cluster time if it ran nothing else."""
+    return not any(why_unfit(node, wanted, now_ms))
+
+
+def why_unfit(node: Node, wanted: TaskClass, now_ms: int) -> Iterator[str]:
+    """Yield the reasons why a node could not run a task of this class even if it ran nothing else."""
+    if node.health is not Health.UP:
+        yield f"it is {node.health_word}"
+    elif wanted.time_ms and 0 < node.ends_at_ms < now_ms + wanted.time_ms:
+        left, needed = format_duration(node.ends_at_ms - now_ms), format_duration(wanted.time_ms)
+        yield f"its time limit ends in {left}, and --run-timeout and --grace need {needed}"
+    if node.eligibility is not Eligibility.READY:
+        yield f"it is {node.eligibility.name.lower()}"
+    if wanted.kind not in node.kinds:
+        yield f"it does not offer tasks of kind {wanted.kind}"
+    if wanted.require:
+        labels = dict(node.all_labels)
+        for name, value in wanted.require:
+            if name not in labels:
+                yield f"label {name}={value} is missing"
+            elif labels[name] != value:
+                yield f"label {name} is {labels[name]}, not {value}"
+    if node.slots < wanted.slots:
+        yield _too_few("slot", node.slots, wanted.slots)
+    if wanted.needs is not None:
+        (memory_mib, gpus), needs = offered(node), wanted.needs
+        if memory_mib < needs.memory_mib:
+            some = (
+                f"it has {format_memory(memory_mib)} of memory, {format_memory(needs.memory_mib)} are needed"
+            )
+            yield some if memory_mib else "it offers no memory"
+        if len(gpus) < _gpu_count(needs):
+            yield _too_few("GPU", len(gpus), _gpu_count(needs))
+
+
+def _too_few(noun: str, count: int, needed: int) -> str:
+    return (
+        f"it has {count} {noun}{'s' * (count != 1)}, {needed} are needed" if count else f"it has no {noun}s"
+    )

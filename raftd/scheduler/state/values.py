@@ -1,0 +1,129 @@
+"""The texts of a task that contain its array index or its values: arguments, names of files, and its title."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Callable, Mapping, Sequence
+from functools import lru_cache
+
+from raftd.scheduler.state.file_names import from_utf8
+from raftd.scheduler.state.model import ArraySpec, Task, TaskSpec, Value
+
+MAX_TITLE_CHARS = 256
+
+
+def _without_extension(path: str) -> str:
+    return re.sub(r"\.[^/.]*\Z", "", path)
+
+
+def _directory(path: str) -> str:
+    return path.rstrip("/").rpartition("/")[0].rstrip("/") or ("/" if path.startswith("/") else ".")
+
+
+PARTS: dict[str, Callable[[str], str]] = {
+    "": str,
+    ".": _without_extension,
+    "/": lambda path: path.rpartition("/")[2],
+    "//": _directory,
+    "/.": lambda path: _without_extension(path.rpartition("/")[2]),
+}
+"""What can follow the name in a placeholder, and the part of the value that it stands for, as in GNU parallel.
+
+For ``in/a.txt``, ``{.}`` is ``in/a``, ``{/}`` is ``a.txt``, ``{//}`` is ``in``, and ``{/.}`` is ``a``.
+"""
+
+
+@lru_cache(64)
+def placeholders(names: tuple[str, ...]) -> Mapping[str, tuple[str, str]]:
+    """Return the placeholders for values with these names, each with its name and its key in ``PARTS``.
+
+    Args:
+        names: the names of the parameters of an array. Without a parameter that has no name, ``{}`` is the index.
+    """
+    return {f"{{{name}{part}}}": (name, part) for name in names or ("",) for part in PARTS} | {"{}": ("", "")}
+
+
+def fill(text: str, index: int | None, values: Sequence[Value] = ()) -> str:
+    """Replace ``{lr}`` by the value with the name ``lr``, and ``{}`` by the value without a name.
+
+    If there is no value without a name, ``{}`` is replaced by the array index. ``{.}``, ``{lr.}`` and the other
+    ``PARTS`` are replaced, too. All other text stays as it is, also ``${lr}`` and braces in the values.
+
+    Args:
+        index: the array index; None if the task is not part of an array. Then nothing is replaced.
+    """
+    if index is None or "{" not in text:
+        return text
+    texts = {"": str(index)} | {value.name: value.text for value in values}
+    known = placeholders(tuple([value.name for value in values]))
+
+    def value_of(found: re.Match[str]) -> str:
+        name, part = known[found[0]]
+        return PARTS[part](texts[name])
+
+    return any_of(tuple(known)).sub(value_of, text)
+
+
+def has_placeholder(text: str, array: ArraySpec) -> bool:
+    """Return whether a text differs between the tasks of an array."""
+    return any(one in text for one in placeholders(array.names))
+
+
+@lru_cache(64)
+def any_of(texts: tuple[str, ...]) -> re.Pattern[str]:
+    """Return the pattern that finds these placeholders. It leaves ``${lr}`` to the shell."""
+    return re.compile(r"(?!(?<=\$)\{\w)(?:" + "|".join(map(re.escape, texts)) + ")")
+
+
+def fill_all(texts: tuple[str, ...], task: Task) -> tuple[str, ...]:
+    """Return texts of the task's spec with its array index or its values."""
+    if task.array_index is None:
+        return texts
+    return tuple([fill(text, task.array_index, task.values) for text in texts])
+
+
+def fill_one(text: str, task: Task) -> str:
+    """Do the same as ``fill_all`` for one text."""
+    return fill(text, task.array_index, task.values)
+
+
+def task_args(task: Task) -> tuple[str, ...]:
+    """Return the arguments of a task, with its array index or its values."""
+    return fill_all(task.spec.args, task)
+
+
+def task_title(task: Task) -> str:
+    """Return how a task is shown to people: its name, or its program and arguments, in at most ``MAX_TITLE_CHARS``.
+
+    If this text would be the same for all tasks of an array, the index or the values follow: ``encode[7]``,
+    ``convert a.png``, ``train lr=0.1 depth=3``.
+    """
+    spec = task.spec
+    words = _words(spec)
+    filled = fill_all(words, task)
+    title = " ".join(filled)
+    if task.array_index is not None and filled == words:
+        if task.values:
+            shown = [f"{value.name}={value.text}" if value.name else value.text for value in task.values]
+            title = " ".join((title, *shown))
+        else:
+            title += f"[{task.array_index}]" if spec.name else f" [{task.array_index}]"
+    return _shorten(title)
+
+
+def array_title(spec: TaskSpec) -> str:
+    """Return the title of an array: the name of its tasks, or their program and arguments with ``{}``."""
+    return _shorten(" ".join(_words(spec)))
+
+
+def _words(spec: TaskSpec) -> tuple[str, ...]:
+    if spec.name:
+        return (spec.name,)
+    return spec.args if spec.kind == "shell" and spec.args else (spec.kind, *spec.args)
+
+
+def _shorten(title: str) -> str:
+    title = (
+        from_utf8(title).encode(errors="backslashreplace").decode()
+    )  # shows a byte that is not UTF-8 as \udce9
+    return title if len(title) <= MAX_TITLE_CHARS else title[: MAX_TITLE_CHARS - 3] + "..."
