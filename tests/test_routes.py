@@ -72,7 +72,7 @@ ROUTES: dict[type[model.Record], dict[str, str]] = {
         "changed_index output_files values": f"{STORED} packed {SEEN}",
         "spec schedule": f"{STORED} packed {SEEN}",
         "not_before_ms after": f"{STORED} {SEEN}",
-        "returns revivable stands_in keeps_files": f"{STORED} packed",
+        "returns revivable counts_in keeps_files": f"{STORED} packed",
         "replaced_by": f"{STORED} packed {SEEN}",
         "stored": STORED,
     },

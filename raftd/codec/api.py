@@ -115,7 +115,7 @@ _TASK = Mirror(
     Task,
     pb.Task,
     names={"id": "task_id"},
-    only_record=["spec", "attempts", "after", "returns", "stored", "revivable", "stands_in", "keeps_files"],
+    only_record=["spec", "attempts", "after", "returns", "stored", "revivable", "counts_in", "keeps_files"],
     only_message=[*_SPEC.paths, "env_names", "attempts", "waiting_for", "title", "hidden"],
 )
 

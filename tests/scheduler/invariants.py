@@ -399,7 +399,7 @@ def dependencies_unmet(state: State, tasks: Tasks) -> None:
                 job = state.jobs.get(one.target)
                 lasts = job is not None and bool(job.pending or job.running)
                 lasts |= any(
-                    one.target in other.stands_in and not other.state.terminal for other in tasks.values()
+                    one.target in other.counts_in and not other.state.terminal for other in tasks.values()
                 )
             else:
                 target = tasks.get(one.target)
@@ -412,7 +412,7 @@ def dependencies_unmet(state: State, tasks: Tasks) -> None:
 
 
 def retries_counted(state: State, tasks: Tasks) -> None:
-    """RetriesCounted: a retry replaces one task without success, and jobs count the retries that stand in."""
+    """RetriesCounted: a retry replaces one task without success, and jobs count these retries."""
     replaced = [task for task in tasks.values() if task.replaced_by is not None]
     for task in replaced:
         is_right = task.state in (TaskState.FAILED, TaskState.CANCELLED) and not task.revivable
@@ -420,7 +420,7 @@ def retries_counted(state: State, tasks: Tasks) -> None:
     is_once = len({task.replaced_by for task in replaced}) == len(replaced)
     _require(is_once, "RetriesCounted", "a retry has replaced two of {}", replaced)
     retrying = Counter(
-        job_id for task in tasks.values() if not task.state.terminal for job_id in task.stands_in
+        job_id for task in tasks.values() if not task.state.terminal for job_id in task.counts_in
     )
     for job in state.jobs.values():
         is_right = job.retrying == retrying[job.id] and job.lacking_count >= 0

@@ -107,7 +107,7 @@ class _Job:
     limited: bool
     ended_ms: int = 0
     retries: list[_Task] = field(default_factory=list)
-    """The tasks that stand in for its failed ones. If there are any, its dependents may or may not be cancelled."""
+    """The retries that replace its failed tasks. If there are any, its dependents may or may not be cancelled."""
 
 
 @dataclass(slots=True)
@@ -356,7 +356,7 @@ class Books:
             task = self._tasks[task_id]
             if task_id not in reply.task_ids:
                 self._made(task_id, task.spec, task.after, None)
-            for job_id in record.stands_in if (record := state.tasks.get(task_id)) else ():
+            for job_id in record.counts_in if (record := state.tasks.get(task_id)) else ():
                 self._jobs[job_id].retries.append(task)
 
     def _made(self, task_id: int, spec: TaskSpec, after: tuple[Dependency, ...], job_id: int | None) -> None:

@@ -21,7 +21,7 @@ from itertools import islice, takewhile
 
 from raftd.scheduler.planning.placement import Held, Ranking
 from raftd.scheduler.planning.reservations import ReservableSlots
-from raftd.scheduler.planning.turns import MAX_LOOKS, LastPlan, Passed, Turns, queues_to_plan
+from raftd.scheduler.planning.turns import MAX_LOOKS, Blocked, LastPlan, Turns, queues_to_plan
 from raftd.scheduler.state.attach import NodeKey
 from raftd.scheduler.state.commands import (
     Cancel,
@@ -375,7 +375,7 @@ def _placements(
     turns = Turns(state, queues, skipped, _pending(state, in_flight.nodes), last)
     reserving: set[TaskClass] = set()
     without_room: list[TaskClass] = []
-    passed = Passed(state, ranking)
+    blocked = Blocked(state, ranking)
     wasted, looks = dict.fromkeys(turns.slots.used, 0), 0
     for task, wanted in turns:
         if wasted[wanted.owner] > MAX_LOOKS:
@@ -387,7 +387,7 @@ def _placements(
                 command = Occupy(task.id, *reservation, reserve=True)
         elif command is None:
             if turns.largest_owners:
-                passed.add(task, wanted)
+                blocked.add(task, wanted)
             _make_way(ranking, reservable, task, wanted, has_most=wanted.owner in turns.largest_owners)
         before, looks = looks, ranking.looks + (0 if reservable is None else reservable.looks)
         wasted[wanted.owner] += looks - before - (0 if command is None else _LOOKS_FOR_A_PLACEMENT)
@@ -399,14 +399,14 @@ def _placements(
             if len(commands) == limit:
                 break
     last.slot_turns, last.gpu_turns = turns.slots.last_turns, turns.gpus.last_turns
-    last.passed = frozenset(
-        [one for one in (*last.passed, *without_room) if wasted.get(one.owner, 0) > MAX_LOOKS]
+    last.left_out = frozenset(
+        [one for one in (*last.left_out, *without_room) if wasted.get(one.owner, 0) > MAX_LOOKS]
     )
-    last.number += not last.passed
+    last.number += not last.left_out
     last.wasted_looks = _LOOKS_FOR_A_CLASS * len(queues) + sum(wasted.values())
     if turns.largest_owners:
         started = _pending(state, [*in_flight.nodes, *[command.task_id for command in commands]])
-        last.holders = passed.holders(_pending(state, last.holders), {task.id: task for task in started})
+        last.holders = blocked.holders(_pending(state, last.holders), {task.id: task for task in started})
     else:
         last.holders = [one.task_id for one in ranking.held.values() if one.is_partial]
     return commands

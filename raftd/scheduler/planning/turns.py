@@ -1,8 +1,22 @@
 """Fair turns: the order in which one plan looks at the tasks of the queue.
 
-A slot goes to the owner who occupies the fewest slots. If the next task of this owner needs GPUs, the turn goes to the
-owner with the fewest GPUs among those who wait for some. Owners with equal numbers alternate. The tasks of one owner
-come in the order of the queue.
+A *turn* is one chance to start a task. It goes to the owner who occupies the fewest slots. If the next task of this
+owner needs GPUs, the turn goes to the owner with the fewest GPUs among those who wait for some. Owners with equal
+numbers alternate. The tasks of one owner come in the order of the queue. A *class* is a group of tasks of one owner
+that need the same from a node (``TaskClass``): if its first task finds no room, the plan skips the others.
+
+Example: the cluster has six slots. Anna runs two tasks, Ben runs none, and both have many more in the queue::
+
+    turn   slots of Anna   slots of Ben   goes to
+    1      2               0              Ben
+    2      2               1              Ben
+    3      2               2              Anna, because Ben has had the last turn
+    4      3               2              Ben
+
+This alone could keep a large task waiting for ever. Say that Anna's next task needs four slots of one node, and that
+only one becomes free at a time. It is her turn, but her task has no room, so Ben would get each slot. Therefore the
+plan keeps the free slot for her task (``Ranking.hold``), and the task *keeps its turn*: it comes first in all later
+plans until it starts, even if Ben has fewer slots than Anna by then. ``Blocked`` decides which tasks keep their turns.
 """
 
 from __future__ import annotations
@@ -30,11 +44,12 @@ class LastPlan:
     """What a leader remembers from one plan to the next. A new leader begins without it.
 
     Attributes:
-        holders: ids of the tasks that keep their turns (``Passed``). They come before all others, in this order.
+        holders: ids of the tasks that keep their turns (``Blocked``). They come before all others, in this order.
         slot_turns, gpu_turns: for the owners who wait, the number of their last turn. Without this, the owner with
             the oldest tasks would always get the only GPU of a cluster.
         number: how many plans have looked at all of their classes.
-        passed: the classes without room that the next plan leaves out, so that it gets further (``MAX_LOOKS``).
+        left_out: the classes that had no room, of owners who have used up ``MAX_LOOKS``. The next plan leaves them out,
+            so that it reaches the other classes of these owners.
         wasted_looks: about how many classes and nodes the last plan has looked at without placing a task.
     """
 
@@ -42,7 +57,7 @@ class LastPlan:
     slot_turns: dict[str, int] = field(default_factory=dict)
     gpu_turns: dict[str, int] = field(default_factory=dict)
     number: int = 0
-    passed: frozenset[TaskClass] = frozenset()
+    left_out: frozenset[TaskClass] = frozenset()
     wasted_looks: int = 0
 
 
@@ -53,13 +68,13 @@ def queues_to_plan(state: State, last: LastPlan) -> dict[TaskClass, Iterable[int
     start in another order, but those of the other owners are in every plan.
     """
     queue = state.indexes.queue
-    if len(queue) <= MAX_CLASSES and not last.passed:
+    if len(queue) <= MAX_CLASSES and not last.left_out:
         return {**queue}
     chosen = [class_of(task.spec) for task in map(state.tasks.get, last.holders) if task]
     for classes in state.indexes.classes.values():
         start = last.number % -(-len(classes) // MAX_CLASSES) * MAX_CLASSES
         chosen += [
-            wanted for wanted in islice(classes, start, start + MAX_CLASSES) if wanted not in last.passed
+            wanted for wanted in islice(classes, start, start + MAX_CLASSES) if wanted not in last.left_out
         ]
     return {wanted: queue[wanted] for wanted in chosen if wanted in queue}
 
@@ -203,15 +218,20 @@ class Turns:
                 self.gpus.used[owner] += milli_gpus
 
 
-class Passed:
-    """The tasks that have no room in their turn. Some of them keep this turn until they start.
+class Blocked:
+    """The tasks that had a turn in this plan, but no room. Some of them keep their turns until they start.
 
-    A task keeps it if a part of what it needs is kept free. Otherwise each task that ends there would make its owner
-    the next one, who would take that part.
+    A blocked task keeps its turn in two cases:
 
-    It also keeps it if its owner could have had a slot, or has got one for a later task. Otherwise the owner's other
-    tasks could for ever be the reason why other owners come first. So that shares stay fair, this holds for one task
-    of an owner for each ``Ranking.lack``, and not while an older task of this owner has that.
+    1. A part of what it needs is kept free for it. Example: Anna's task needs four slots, and two are kept free. If Ben
+       had the next turn, he would take these two, and her task would begin to wait again.
+    2. Its owner could have had a slot, or has got one for a later task. Example: Anna's first task waits for the limit
+       ``db=1``, and her later ones start. So she has more slots than Ben whenever ``db`` is free, and Ben's tasks with
+       this limit would always come first.
+
+    Case 2 has two restrictions, so that the shares stay fair. Of the tasks of one owner that lack the same
+    (``Ranking.lack``), only the first keeps its turn. And none does while an older task of this owner has what they
+    lack: if an older task of Anna holds ``db``, Ben is next.
     """
 
     def __init__(self, state: State, ranking: Ranking) -> None:
@@ -225,6 +245,7 @@ class Passed:
     def holders(self, before: Iterable[Task], started: Mapping[int, Task]) -> list[int]:
         """Return the next ``LastPlan.holders``, from the present ones and the tasks that are being placed, by id."""
         order, ranking = self._state.indexes.queue_key, self._ranking
+        # The classes that have kept their turns before, and those of case 1.
         keeping = {class_of(task.spec) for task in before if task.id not in started}
         keeping |= {held.wanted for held in ranking.held.values() if held.is_partial}
         latest = {task.spec.owner: task for task in started.values()}
@@ -232,7 +253,7 @@ class Passed:
         first: dict[tuple[str, str], Task] = {}
         for task, wanted, lack, had_slot in self._tasks:
             key = wanted.owner, lack
-            if wanted not in keeping and key not in first:
+            if wanted not in keeping and key not in first:  # case 2
                 if not had_slot and order(latest.get(wanted.owner, task)) <= order(task):
                     continue
                 oldest = self._oldest(started) if oldest is None else oldest

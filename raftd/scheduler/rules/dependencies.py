@@ -199,12 +199,12 @@ def update_dependents(ctx: ApplyContext) -> None:
 
 
 def _count_retries(ctx: ApplyContext) -> None:
-    """Count the retries that have just ended in the jobs in which they stand in."""
+    """Update the jobs for which retries and reused tasks count (``Task.counts_in``), after these have ended."""
     state, retries, ctx.ended_retries = ctx.state, ctx.ended_retries, []
     for task in retries:
-        for job in filter(None, map(state.jobs.get, task.stands_in)):
+        for job in filter(None, map(state.jobs.get, task.counts_in)):
             state.put_job(replace(job, retrying=job.retrying - 1, repaired=job.repaired + _succeeded(task)))
-    for job_id in dict.fromkeys([job_id for task in retries for job_id in task.stands_in]):
+    for job_id in dict.fromkeys([job_id for task in retries for job_id in task.counts_in]):
         if job_id in state.jobs:
             ctx.ended.append(state.jobs[job_id])
             continue

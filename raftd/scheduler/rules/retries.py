@@ -6,6 +6,19 @@ client that has seen the end of a task has seen its final state.
 If the old task has not succeeded, the new one *replaces* it: in the dependencies and inputs of later retries, and for
 the tasks that depend on its job. As long as a replacement can succeed, a further retry replaces nothing. So a cancelled
 task comes back only once, however often its dependency is retried.
+
+Example: the job j1 has the tasks t1 and t2. The task t3 depends on j1, and t4 depends on t3. When t2 fails, t3 and t4
+are cancelled. Their records keep their dependencies, and are marked as ``revivable``. Then ``retry t2`` does all of
+this in one log entry:
+
+1. It creates t5 with the spec of t2 (``retry``).
+2. It notes that t5 replaces t2: ``t2.replaced_by`` is t5, ``t5.counts_in`` is j1, and ``j1.retrying`` is 1
+   (``_replace``). Now each task of j1 has succeeded or still can, so the tasks that depend on j1 may come back.
+3. It creates t6 with the spec of t3. It depends on j1, and so waits for t5. It replaces t3 (``_revive``).
+4. Because t3 is replaced, it creates t7 with the spec of t4. It depends on t6 instead of t3.
+
+When t5 succeeds, ``j1.retrying`` is 0 and ``j1.repaired`` is 1, so t6 starts. If t5 fails, t6 and t7 are cancelled, and
+the next ``retry`` of t2 or t5 does the same again. The records of t2, t3 and t4 keep their states all the time.
 """
 
 from __future__ import annotations
@@ -64,8 +77,8 @@ def retry(ctx: ApplyContext, command: Retry) -> Reply:
     answer = answer_known(ctx, command)
     if answer is not None:
         return answer
-    again = _Again(ctx)
-    tasks = _check_retry(again, command)
+    retrying = _Retrying(ctx)
+    tasks = _check_retry(retrying, command)
     if isinstance(tasks, Refused):
         return tasks
     state, job_id = ctx.state, None
@@ -99,17 +112,17 @@ def retry(ctx: ApplyContext, command: Retry) -> Reply:
         if index in new
         for task_id in _replace(state, old_id, new[index])
     ]
-    _revive(again, command.request_id, dependents, state.tasks[first_task_id].spec.owner)
+    _revive(retrying, command.request_id, dependents, state.tasks[first_task_id].spec.owner)
     revived_count = state.next_task_id - new_ids.stop
     accepted = record_request(ctx, command, first_task_id, len(new_ids), job_id, revived_count)
     if job is not None and job.id in state.arrays and len(new_ids) < job.total:
         note = f"j{job.id} is so large that its name now means only the new tasks; for all, use both job ids"
-        return replace(accepted, note=f"{note}; {again.note}".removesuffix("; "))
-    return replace(accepted, note=again.note)
+        return replace(accepted, note=f"{note}; {retrying.note}".removesuffix("; "))
+    return replace(accepted, note=retrying.note)
 
 
-class _Again:
-    """Checks which ended tasks can run again in one command.
+class _Retrying:
+    """Checks which ended tasks can run again, during one Retry command.
 
     Attributes:
         left_out: why some of them cannot, by id.
@@ -167,22 +180,22 @@ def _replace(state: State, old_id: int, new_id: int) -> list[int]:
         return []
     state.amend_task(old, replace(old, replaced_by=new_id, revivable=False))
     dependents = state.indexes.dependents_of(old.id, False, revivable=True)
-    jobs = list(filter(None, map(state.jobs.get, (*old.stands_in, old.job_id or 0))))
+    jobs = list(filter(None, map(state.jobs.get, (*old.counts_in, old.job_id or 0))))
     for job in jobs:
         state.put_job(replace(job, retrying=job.retrying + 1))
         if not state.jobs[job.id].lacking_count:
             dependents += state.indexes.dependents_of(job.id, True, revivable=True)
     new = state.tasks[new_id]
-    state.amend_task(new, replace(new, stands_in=tuple([job.id for job in jobs])))
+    state.amend_task(new, replace(new, counts_in=tuple([job.id for job in jobs])))
     return dependents
 
 
-def _revive(again: _Again, request_id: str, task_ids: Sequence[int], owner: str) -> None:
+def _revive(retrying: _Retrying, request_id: str, task_ids: Sequence[int], owner: str) -> None:
     """Bring back those of these tasks whose dependencies can be met now, then the tasks that depend on them, and so on.
 
     Lower ids come first. So a task usually finds the replacements of all its dependencies when it is first checked.
     """
-    ctx, state = again.ctx, again.ctx.state
+    ctx, state = retrying.ctx, retrying.ctx.state
     waiting, edges = sorted(task_ids), 0
     while waiting:
         task_id = heappop(waiting)
@@ -197,23 +210,23 @@ def _revive(again: _Again, request_id: str, task_ids: Sequence[int], owner: str)
             refusal = Refused(
                 "rejected", "one retry cannot bring back this many tasks", f"raftctl retry {what}"
             )
-            again.left_out = dict.fromkeys((task_id, *waiting), refusal) | again.left_out
+            retrying.left_out = dict.fromkeys((task_id, *waiting), refusal) | retrying.left_out
             return
-        new = _revived(again, old)
+        new = _revived(retrying, old)
         if isinstance(new, Refused):
-            again.left_out[task_id] = new
+            retrying.left_out[task_id] = new
             # If a retry of its dependency fails, too, the next retry must find this task.
             state.amend_task(old, replace(old, after=merge_duplicates(_with_retries(state, old.after))))
             continue
-        again.left_out.pop(task_id, None)
+        retrying.left_out.pop(task_id, None)
         add_resolved(ctx, request_id, (new,), None)
         for dependent in _replace(state, task_id, state.next_task_id - 1):
             heappush(waiting, dependent)
 
 
-def _revived(again: _Again, old: Task) -> ResolvedTask | Refused:
+def _revived(retrying: _Retrying, old: Task) -> ResolvedTask | Refused:
     """Return the new task for one that was cancelled because of a dependency, or why there is none."""
-    state = again.ctx.state
+    state = retrying.ctx.state
     job = state.jobs.get(old.job_id or 0)
     if job is not None and job.stopping:
         return Refused("rejected", f"its job j{job.id} was stopped", f"raftctl retry j{job.id} --failed")
@@ -222,19 +235,19 @@ def _revived(again: _Again, old: Task) -> ResolvedTask | Refused:
     ):  # the new task gets no job, so that the name of the old job still means all of its tasks
         old = replace(old, spec=with_at_once(old.spec, job.id, job.max_running))
     refusal = refuse_queue(state, 1) or refuse_edges(state, len(old.after))
-    return refusal or _refuse_old_inputs(state, (old.spec,)) or again.resolve(old)
+    return refusal or _refuse_old_inputs(state, (old.spec,)) or retrying.resolve(old)
 
 
-def _check_retry(again: _Again, command: Retry) -> list[ResolvedTask] | LargeArray | Refused:
+def _check_retry(retrying: _Retrying, command: Retry) -> list[ResolvedTask] | LargeArray | Refused:
     """Return the new tasks, or why the retry is refused. For a large array, return the new array."""
-    state = again.ctx.state
+    state = retrying.ctx.state
     large = state.arrays.get(command.job_id or 0)
     if large is not None:
         return _large_again(state, large, failed_only=command.failed_only)
     if command.job_id is None:
         ended = _find_task(state, command.task_id)
     else:
-        ended = _find_ended(again, command.job_id, failed_only=command.failed_only)
+        ended = _find_ended(retrying, command.job_id, failed_only=command.failed_only)
     if isinstance(ended, Refused):
         return ended
     refusal = refuse_queue(state, len(ended)) or refuse_edges(state, sum([len(old.after) for old in ended]))
@@ -242,15 +255,15 @@ def _check_retry(again: _Again, command: Retry) -> list[ResolvedTask] | LargeArr
         return refusal
     tasks = []
     for old in ended:
-        new = _refuse_twice(state, old, failed_only=command.failed_only) or again.resolve(old)
+        new = _refuse_twice(state, old, failed_only=command.failed_only) or retrying.resolve(old)
         if not isinstance(new, Refused):
             tasks.append(new)
         elif command.failed_only and (old.after or old.replaced_by):  # the others can still run again
-            again.left_out[old.id] = new
+            retrying.left_out[old.id] = new
         else:
             return new
     if not tasks:
-        return next(iter(again.left_out.values()))
+        return next(iter(retrying.left_out.values()))
     # Reused tasks come from other submissions, which can have other limits and other files.
     specs = list(dict.fromkeys([spec for (spec, _, _), _ in tasks]))
     more_bytes = encoded_bytes(*[values for (_, _, values), _ in tasks])
@@ -377,9 +390,9 @@ def _none_failed(job: Job) -> Refused:
     return Refused("rejected", f"no task of j{job.id} has failed")
 
 
-def _find_ended(again: _Again, job_id: int, *, failed_only: bool) -> list[Task] | Refused:
+def _find_ended(retrying: _Retrying, job_id: int, *, failed_only: bool) -> list[Task] | Refused:
     """Return the tasks of an array that a retry submits again, also reused ones that have failed, or a refusal."""
-    state = again.ctx.state
+    state = retrying.ctx.state
     job = state.jobs.get(job_id)
     if job is None:
         return no_job(job_id)
@@ -405,13 +418,13 @@ def _find_ended(again: _Again, job_id: int, *, failed_only: bool) -> list[Task] 
             insort(tasks, task, key=lambda task: task.array_index or 0)
         else:  # its files are stored under its own index
             message = f"j{job_id} reuses t{task.id} under another index, so it needs a retry of its own"
-            again.left_out[task.id] = Refused("rejected", message, f"raftctl retry t{task.id}")
-    return refusal or tasks or next(iter(again.left_out.values()), _none_failed(job))
+            retrying.left_out[task.id] = Refused("rejected", message, f"raftctl retry t{task.id}")
+    return refusal or tasks or next(iter(retrying.left_out.values()), _none_failed(job))
 
 
 def refuse_retry_before_log(ctx: ApplyContext, command: Retry) -> Refused | None:
     """Return why a retry would be refused."""
-    tasks = _check_retry(_Again(ctx), command)
+    tasks = _check_retry(_Retrying(ctx), command)
     return tasks if isinstance(tasks, Refused) else None
 
 

@@ -42,7 +42,7 @@ def refuse_reused(state: State, array: ArraySpec, owner: str) -> Refused | None:
 
 
 def reuse(state: State, job_id: int, reused: Sequence[ReusedTask]) -> None:
-    """Let earlier tasks, or the retries in their place, stand in for the rest of a new job."""
+    """Let earlier tasks, or the retries that have replaced them, count as the rest of a new job."""
     retrying = repaired = 0
     newest = []
     for one in reused:
@@ -54,7 +54,7 @@ def reuse(state: State, job_id: int, reused: Sequence[ReusedTask]) -> None:
             repaired += 1
         else:
             retrying += not task.state.terminal
-            state.amend_task(task, replace(task, stands_in=(*task.stands_in, job_id)))
+            state.amend_task(task, replace(task, counts_in=(*task.counts_in, job_id)))
     job = replace(state.jobs[job_id], reused=tuple(newest), retrying=retrying, repaired=repaired)
     state.put_job(replace(job, size_bytes=job.size_bytes + encoded_bytes(job.reused)))
 

@@ -597,7 +597,7 @@ class Task(Record):
         schedule: None unless the task is or was a schedule.
         revivable: it was cancelled because of a dependency, and a retry of this one brings it back (``retries``).
         replaced_by: the retry that counts in its place, because it has not succeeded.
-        stands_in: the jobs that reuse it, and those of the earlier tasks that it has replaced.
+        counts_in: the other jobs that count its result: those that reuse it, and those of the tasks that it replaces.
         keeps_files: it has failed, or is or was revivable. So it keeps its input files for a retry.
     """
 
@@ -624,7 +624,7 @@ class Task(Record):
     schedule: Schedule | None = None
     revivable: bool = False
     replaced_by: TaskId | None = None
-    stands_in: tuple[int, ...] = ()
+    counts_in: tuple[int, ...] = ()
     keeps_files: bool = False
 
     @property

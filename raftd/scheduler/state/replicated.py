@@ -490,7 +490,7 @@ class ApplyContext:
         effects: what the commands have changed so far. The module ``raftd.scheduler.state.replies`` defines the types.
         ended: tasks and jobs that have just ended. Their dependents are updated later
             (``dependencies.update_dependents``).
-        ended_retries: those of these tasks that stand in for tasks of jobs.
+        ended_retries: those of these tasks that count in other jobs (``Task.counts_in``).
         slots: the slots of the nodes that commands have read or changed (``attempts.write_slots``).
         replies: the replies to the previous commands of the entry.
         by: who has sent the current command, for its effects; empty if the cluster itself did.
@@ -550,7 +550,7 @@ class ApplyContext:
         if task.state.terminal:
             if self.state.indexes.dependents:
                 self.ended.append(task)
-            if task.stands_in:
+            if task.counts_in:
                 self.ended_retries.append(task)
 
     def change_node(self, change: NodeChange, node: Node) -> None:
