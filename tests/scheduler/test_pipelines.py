@@ -319,6 +319,13 @@ def test_the_retry_of_a_resumed_job_names_failed_tasks_that_had_another_index(wo
     assert world.retry_failed(2).note.endswith("raftctl retry t1")
 
 
+@pytest.mark.parametrize("indexes", [(0, 0), (0, 2), (0, 4)])
+def test_a_resumed_job_has_only_one_task_for_each_index(world: Pipeline, indexes: tuple[int, int]) -> None:
+    world.add(array=SAMPLES)
+    reused = tuple(map(ReusedTask, (1, 2), indexes))
+    assert "index" in world.why(world.command(array=replace(ArraySpec.of([1, 2, 4]), reused=reused)))
+
+
 def test_a_retry_checks_the_input_files_of_the_tasks_that_a_job_reuses(world: Pipeline) -> None:
     world.do(RecordBlob(ref := BlobRef("a" * 64, 1), ("n1",)))
     world.add(array=SAMPLES, files=(("data", ref.digest),))

@@ -23,6 +23,7 @@ def refuse_reused(state: State, array: ArraySpec, owner: str) -> Refused | None:
         message = f"the array would reuse {len(array.reused)} earlier tasks, the limit is {MAX_REUSED}"
         return Refused("rejected", message, "try again when these tasks have ended")
     counts = Counter(one.task_id for one in array.reused)
+    taken = set(array.further_indexes) if array.reused else set()
     for one in array.reused:
         task = state.tasks.get(one.task_id)
         # With the tasks of another owner, `--in` would give away their files.
@@ -38,6 +39,9 @@ def refuse_reused(state: State, array: ArraySpec, owner: str) -> Refused | None:
                 f"t{one.task_id} cannot be reused: it was deleted or retried, is named twice, or is not yours"
             )
             return Refused("rejected", message, "run the command again")
+        if one.index in taken or array.first_index <= one.index <= array.last_index:
+            return Refused("invalid_request", f"the array would have two tasks with the index {one.index}")
+        taken.add(one.index)
     return None
 
 
