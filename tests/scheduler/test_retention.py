@@ -3,7 +3,7 @@
 from typing import Any
 
 from raftd.scheduler.state.commands import Cancel
-from raftd.scheduler.state.model import ArraySpec, Settings, TaskSpec
+from raftd.scheduler.state.model import ArraySpec, BlobRef, Dependency, Settings, TaskSpec
 from tests.scheduler.world import World, submission
 
 
@@ -138,3 +138,26 @@ def test_what_a_job_keeps_besides_its_tasks_counts_too() -> None:
         world.accept(submission(world.new_request_id(), TaskSpec("noop"), array))
         world.cancel_job(job_id)
     assert list(world.state.arrays) == [2]
+
+
+def test_the_files_that_a_job_keeps_of_deleted_tasks_count_too() -> None:
+    world = World(["n1"], settings=Settings(tasks_kept=0))
+    job = world.submit_array(2)
+    world.submit_after(Dependency(job.job_id or 0, True))
+    first, last = job.task_ids
+    world.occupy(first)
+    world.end(first, output_files=tuple([(f"{number:0200}", BlobRef("a" * 64, 1)) for number in range(100)]))
+    assert first not in kept(world)
+    assert world.state.indexes.inputs.memory_bytes > 20_000
+    world.occupy(last)
+    world.end(last)
+    assert world.state.indexes.inputs.memory_bytes + world.state.indexes.ended_sizes.size_bytes < 1_000
+
+
+def test_very_many_short_arguments_count_with_their_size_in_memory() -> None:
+    world = World(["n1"], settings=Settings(max_queue_memory_bytes=100_000))
+    args = ("ab",) * 1_000
+    first = world.submit(args=args)
+    assert world.refused(submission("second", TaskSpec("noop", args=args))) == "queue_full"
+    world.cancel(first)
+    assert cancelled(world, "", args=args) == kept(world)

@@ -653,7 +653,7 @@ class Job(Record):
             that has succeeded. The tasks in ``reused`` count like such retries.
         reused: see ``ArraySpec``.
         owner: the owner of its tasks.
-        size_bytes: the encoded size of what it keeps besides its tasks: its name, ``reused`` and its ``LargeArray``.
+        size_bytes: the encoded size of its name, ``returned``, ``reused`` and its ``LargeArray``.
     """
 
     id: JobId

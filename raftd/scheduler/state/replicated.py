@@ -32,6 +32,7 @@ from raftd.scheduler.state.model import (
     Settings,
     Task,
     TaskState,
+    encoded_bytes,
 )
 from raftd.scheduler.state.node_slots import NodeSlots
 from raftd.scheduler.state.replies import (
@@ -321,11 +322,12 @@ class State:
         """Keep files that a task of an unfinished job has returned, although the record of the task is deleted."""
         for one in files:
             self.indexes.use_blob(blob_key(one.digest))
-        self.put_job(replace(job, returned=(*job.returned, *files)))
+        size_bytes = job.size_bytes + encoded_bytes(*files)
+        self.put_job(replace(job, returned=(*job.returned, *files), size_bytes=size_bytes))
 
     def release_returned(self, job: Job) -> None:
         """Do not keep the files in ``Job.returned`` any more."""
-        self.put_job(replace(job, returned=()))
+        self.put_job(replace(job, returned=(), size_bytes=job.size_bytes - encoded_bytes(*job.returned)))
         self._release_blobs([blob_key(one.digest) for one in job.returned])
 
     def put_node(self, node: Node) -> None:

@@ -19,6 +19,15 @@ from raftd.scheduler.state.model import INLINE_PAYLOAD_BYTES, ArraySpec, Task, T
 _spec_of = attrgetter("spec")
 _without_spec = partial(replace, spec=TaskSpec(""))
 
+_FEW_TEXTS = 100
+_TEXT_BYTES = 64
+
+
+def _objects_bytes(spec: TaskSpec) -> int:
+    """Return what very many texts need besides their encoding: ``"ab"`` has 3 bytes there, and 60 in memory."""
+    count = len(spec.args) + 3 * len(spec.env)
+    return _TEXT_BYTES * (count - _FEW_TEXTS) if count > _FEW_TEXTS else 0
+
 
 class _SharedSpecs(dict[tuple[int | None, TaskSpec], int]):
     """How many tasks of each array have each spec. Such a spec counts once, as long as any of these tasks counts.
@@ -86,6 +95,7 @@ def input_sizes(specs: Sequence[TaskSpec]) -> tuple[int, int]:
     """Return how many bytes of specs are in memory, and how many are or will be in blobs."""
     memory_bytes, blob_bytes = encoded_bytes(*specs), 0
     for spec in specs:
+        memory_bytes += _objects_bytes(spec)
         if spec.payload_ref is not None:
             blob_bytes += spec.payload_ref.size_bytes
         elif len(spec.payload) > INLINE_PAYLOAD_BYTES:  # the leader has not stored it yet
@@ -123,11 +133,11 @@ class EndedSizes:
     def count(self, task: Task, by: Literal[1, -1]) -> None:
         """Add the record of an ended task, or remove it."""
         if task.job_id is None or task.array_index is None:
-            size_bytes = encoded_bytes(task)
+            size_bytes = encoded_bytes(task) + _objects_bytes(task.spec)
         else:
             size_bytes = encoded_bytes(_without_spec(task))
             if self._shared.count(task.job_id, task.spec, by):
-                size_bytes += encoded_bytes(task.spec)
+                size_bytes += encoded_bytes(task.spec) + _objects_bytes(task.spec)
         self.add(task.spec.owner, by * size_bytes)
 
     def add(self, owner: str, size_bytes: int) -> None:
@@ -139,4 +149,5 @@ class EndedSizes:
 
 def records_bytes(tasks: Sequence[Task]) -> int:
     """Return the size of the records of tasks. Equal specs count once."""
-    return encoded_bytes(*set(map(_spec_of, tasks)), *map(_without_spec, tasks))
+    specs = set(map(_spec_of, tasks))
+    return encoded_bytes(*specs, *map(_without_spec, tasks)) + sum(map(_objects_bytes, specs))
