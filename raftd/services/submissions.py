@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import secrets
 from collections import Counter
-from collections.abc import Collection, Iterable, Mapping, Sequence, Sized
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence, Sized
 from contextlib import nullcontext
 from functools import lru_cache
 from itertools import chain
@@ -28,6 +28,7 @@ from raftd.codec.api import (
 from raftd.errors import DiskFull, InvalidRequest, Overloaded, QueueFull, RaftdError, UnknownKind
 from raftd.node.proposals import MAX_CLIENT_COMMANDS
 from raftd.pb import scheduler_pb2 as pb
+from raftd.scheduler.reads.job_progress import spec_of
 from raftd.scheduler.rules.limits import filled_bytes, refuse_array, refuse_spec
 from raftd.scheduler.rules.merging import merge, split_replies, submission_count
 from raftd.scheduler.rules.request_ids import created_ms
@@ -321,8 +322,8 @@ class Submissions(MemberService):
         """Return why the applied state refuses some of the requests at these positions, by position."""
         refused = {}
         for position in positions:
-            await self._pause()
             request = wanted[position]
+            await self._pause(1 + _read_count(self._member.state, request))
             refusal = _refuse_others(self._member.state, request) if owners.is_limited() else None
             if refusal is None:
                 refusal = refuse_new(self._member.state, request)
@@ -342,17 +343,20 @@ class Submissions(MemberService):
         self._open_ids.update(request_ids)
         try:
             wanted, stored_bytes = await self._store_payloads(wanted)
-            check_still_allowed()  # a caller can make a call wait for minutes, behind its own large ones
             size = max(0, size - stored_bytes)
-            parts = _parts_of(wanted)
-            proposing = [
-                self._member.node.propose(
-                    merge(part), timeout=timeout, size_bytes=size * len(part) // len(wanted)
-                )
-                for part in parts
-            ]
-            # A task for a single part would only cost time.
-            done = [await proposing[0]] if len(parts) == 1 else await asyncio.gather(*proposing)
+            done: list[Sequence[Reply]] = []
+            for turn, read_count in _turns_of(self._member.state, wanted):
+                check_still_allowed()  # a caller can make a call wait for minutes, behind its own large ones
+                # Reads count like new tasks, so that many calls with many reads do not share one entry.
+                each_bytes = size / len(wanted) + 64 * min(read_count, MAX_TASKS) / len(turn)
+                proposing = [
+                    self._member.node.propose(
+                        merge(part), timeout=timeout, size_bytes=int(each_bytes * len(part))
+                    )
+                    for part in _parts_of(turn)
+                ]
+                # A task for a single part would only cost time.
+                done += [await proposing[0]] if len(proposing) == 1 else await asyncio.gather(*proposing)
         finally:
             for request_id in request_ids:
                 if count := self._open_ids.pop(request_id) - 1:
@@ -423,7 +427,7 @@ class Submissions(MemberService):
         env = dict(spec.env)
         created = range(min(array.size, self._member.state.settings.max_array))
         for index in map(array.index_at, {*created, array.size - 1}):
-            await self._pause()
+            await self._pause(1 + len(spec.args) // CHECKS_AT_ONCE)
             values = array.values_at(index)
             args = tuple([fill(arg, index, values) for arg in spec.args])
             self._check(spec.kind, args, env)
@@ -460,6 +464,39 @@ def _parts_of(wanted: Sequence[Request]) -> list[Sequence[Request]]:
     """Return the requests in parts, each of which fits into one entry."""
     starts = range(0, len(wanted), MAX_CLIENT_COMMANDS)
     return [wanted[start : start + MAX_CLIENT_COMMANDS] for start in starts]
+
+
+def _turns_of(state: State, wanted: Sequence[Request]) -> Iterator[tuple[Sequence[Request], int]]:
+    """Yield the requests in groups that read about ``MAX_TASKS`` records at most, each with this number.
+
+    The caller proposes a group when the one before it was applied, so the requests of others come between them.
+    """
+    start = total = 0
+    for position, request in enumerate(wanted):
+        count = _read_count(state, request)
+        if total and total + count > MAX_TASKS:
+            yield wanted[start:position], total
+            start, total = position, 0
+        total += count
+    yield wanted[start:], total
+
+
+def _read_count(state: State, request: Request) -> int:
+    """Return about how many records of earlier tasks the rule for a request reads. A few bytes can name thousands."""
+    count, specs = 0, _specs_of(request)
+    if isinstance(request, commands.Submit):
+        if request.array is not None:
+            count = len(request.array.reused)
+        elif not request.spec.inputs:
+            return 0
+    elif isinstance(request, commands.Retry):
+        if (job := state.jobs.get(request.job_id or 0)) is not None:
+            count, specs = job.total + len(job.reused), [spec_of(state, job)]
+        elif (task := state.tasks.get(request.task_id)) is not None:
+            specs = [task.spec]
+    inputs = [text for spec in specs for text in spec.inputs]
+    jobs = filter(None, [state.jobs.get(one.target) for one in sources_of(inputs) if one.job])
+    return count + len(inputs) + sum([job.total + len(job.reused) for job in jobs if job.finished_at_ms])
 
 
 def _refuse_others(state: State, request: Request) -> Refused | None:

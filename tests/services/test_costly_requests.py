@@ -67,6 +67,8 @@ def with_values(*values: str, **fields: Any) -> pb.Submission:
             pb.Submission(kind="noop", inputs=["t1:{}" + "*" * 999], array=pb.Array(last_index=9999)),
             "too long",
         ),
+        (pb.Submission(kind="noop", inputs=["t1:a"] * 500, array=pb.Array(last_index=9999)), "2000 tasks"),
+        (pb.Submission(kind="noop", args=[""] * 20_000, array=pb.Array(last_index=9999)), "500 tasks"),
     ],
     ids=[
         "name",
@@ -80,6 +82,8 @@ def with_values(*values: str, **fields: Any) -> pb.Submission:
         "many parameters",
         "long parameter",
         "patterns",
+        "many inputs",
+        "many arguments",
     ],
 )
 def test_values_cannot_make_a_task_large(cluster: Cluster, submission: pb.Submission, reason: str) -> None:
@@ -95,6 +99,29 @@ def test_retries_create_no_more_tasks_than_submissions(
     assert call(cluster, "Retry", pb.RetryRequest(items=[item])).replies[0].accepted.task_count == 3
     with pytest.raises(grpc.aio.AioRpcError, match="6 tasks in one call"):
         call(cluster, "Retry", pb.RetryRequest(items=[item, item]))
+
+
+def test_requests_that_read_many_records_do_not_share_an_entry(
+    cluster: Cluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def entries_of(method: str, request: object) -> list[int]:
+        ids = [
+            reply.accepted.task_id or f"t{reply.accepted.first_task_id}"
+            for reply in call(cluster, method, request).replies
+        ]
+        return [call(cluster, "Get", pb.GetRequest(task_id=one)).task.changed_index for one in ids]
+
+    monkeypatch.setattr(submissions, "MAX_TASKS", 5)
+    array = pb.Submission(kind="noop", delay_ms=10**9, array=pb.Array(last_index=2))
+    job = call(cluster, "Submit", pb.SubmitRequest(submissions=[array])).replies[0].accepted
+    call(cluster, "Cancel", pb.CancelRequest(ids=[job.job_id]))
+    reader = pb.Submission(kind="noop", inputs=[f"{job.job_id}:a"])
+    first, second = entries_of("Submit", pb.SubmitRequest(submissions=[reader, reader]))
+    assert first < second
+    reused = [pb.ReusedTask(task_id=f"t{job.first_task_id + one}", index=one + 1) for one in range(3)]
+    resumed = pb.Submission(kind="noop", delay_ms=10**9, array=pb.Array(reused=reused))
+    first, second = entries_of("Submit", pb.SubmitRequest(submissions=[resumed, resumed]))
+    assert first < second
 
 
 def test_a_purge_that_the_rule_refuses_has_a_typed_error(cluster: Cluster) -> None:

@@ -31,6 +31,9 @@ MAX_PRIORITY = (1 << 31) - 1
 MAX_RETRIES = 1_000_000
 MAX_ARRAY_INDEX = 1 << 53
 MAX_PARAMETERS = 32
+MAX_ITEMS = 10_000_000
+"""The maximum number of arguments, variables and outputs in all tasks of an array that have records at one time. A file
+or an input counts as ten. One entry can read the spec once for each task, for example to cancel or retry the array."""
 MAX_LISTED_BYTES = 1_024
 """The maximum size of the name, the owner and the required labels of a task together. One answer lists these for
 thousands of tasks or jobs of all owners, and must fit into a message."""
@@ -295,7 +298,21 @@ def refuse_array(array: ArraySpec, spec: TaskSpec, settings: Settings) -> Refuse
             "invalid_request", f"max_running must be 0 to {MAX_ARRAY_INDEX}, not {array.max_running}"
         )
     refusal = refuse_max_failures(array.max_failures) or _refuse_parameters(array)
-    return refusal or _refuse_filled(array, spec, settings)
+    refusal = refusal or _refuse_filled(array, spec, settings)
+    return refusal or _refuse_items(min(array.size, settings.max_array), spec)
+
+
+def _refuse_items(count: int, spec: TaskSpec) -> Refused | None:
+    files_count = len(spec.files) + len(spec.inputs)
+    items = len(spec.args) + len(spec.env) + len(spec.outputs) + 10 * files_count
+    if count * items <= MAX_ITEMS:
+        return None
+    return Refused(
+        "invalid_request",
+        f"with {len(spec.args)} arguments, {len(spec.env)} variables and {files_count} input files, "
+        f"an array can have {MAX_ITEMS // items} tasks",
+        "submit it in parts, or name a directory or a pattern instead of many files",
+    )
 
 
 def _refuse_parameters(array: ArraySpec) -> Refused | None:
