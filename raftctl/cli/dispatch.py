@@ -103,12 +103,28 @@ _GUESSED_COMMAND = r"\. Did you mean .*"
 """Commands that typer finds similar, such as ``config`` for ``cron``. `suggestions` is more careful."""
 
 
+def _with_value(message: str, cause: Any) -> str:
+    """Add the refused value to a message of typer 0.29, which leaves the checks of numbers to pydantic."""
+    if not hasattr(cause, "errors"):
+        return message
+    found = cause.errors()[0]
+    limit = next(iter(found.get("ctx", {}).values()), None)
+    problem = {
+        "int_parsing": f"{found['input']!r} is not a whole number",
+        "float_parsing": f"{found['input']!r} is not a number",
+        "greater_than_equal": f"{found['input']} is less than {limit}",
+        "less_than_equal": f"{found['input']} is more than {limit}",
+    }
+    return message.replace(found["msg"], problem.get(found["type"], found["msg"]))
+
+
 def _usage(error: Any, message: str, asked: Invocation) -> tuple[str, str, int]:
     context = getattr(error, "ctx", None)
     path = context.command_path if context is not None else "raftctl"
     if "\n" in message:  # a group without a command: the message is the group's help
         message = f"{path} needs a command"
     message = re.sub(_NOT_INTEGER, "is not a whole number", message[:1].lower() + message[1:].rstrip("."))
+    message = _with_value(message, error.__cause__)
     instead = "" if context is None else suggestions.correction(message, context, asked.words)
     if instead:
         message = re.sub(_GUESSES, "", message)

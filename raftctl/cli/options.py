@@ -12,13 +12,13 @@ from typing import Any
 import typer
 from msgspec import Struct
 from msgspec.structs import replace
-from typer.core import TyperOption
 
 from raftctl.base.durations import parse_duration_ms
 from raftctl.discovery import defaults
 from raftctl.discovery.choice import JOIN_FILE, address_variable, chosen_address, resolve_cluster
 from raftctl.discovery.endpoints import DEFAULT_TIMEOUT_S
 from raftctl.errors import UsageError
+from raftd.base.options import build_options
 from raftd.errors import ExitCode
 
 _COMMAND = r"\braftctl (?=[a-z])(?!cluster (up|down|list)\b)"
@@ -225,29 +225,26 @@ def _keep(ctx: typer.Context, param: typer.CallbackParam, value: Any) -> Any:
     return value
 
 
-def _option(*names: str, help: str, metavar: str | None = None, multiple: bool = False) -> TyperOption:
-    """Return a global option. Without `metavar`, it takes no value."""
-    return TyperOption(
-        param_decls=list(names),
-        help=help,
-        metavar=metavar,
-        is_flag=metavar is None,
-        multiple=multiple,
-        callback=_keep,
-        expose_value=False,
-    )
+def _option(*names: str, help: str, metavar: str | None = None, multiple: bool = False) -> tuple[Any, Any]:
+    """Return the type and the declaration of a global option. Without `metavar`, it takes no value."""
+    kind = bool if metavar is None else list[str] if multiple else str
+    default = False if metavar is None else None
+    return kind, typer.Option(default, *names, help=help, metavar=metavar, callback=_keep, expose_value=False)
 
 
-def global_parameters() -> list[TyperOption]:
+def global_parameters() -> list[Any]:
     """Return new parameters to add to a command. Their values go to `Invocation`, not to the command's function."""
     formats = "table, wide, json or name; for task list also csv."
-    return [
-        _option("--cluster", "-c", metavar="NAME", help="Use this local cluster."),
-        _option("--join-file", metavar="FILE", help="Use the cluster that this file belongs to."),
-        _option("--address", metavar="HOST:PORT,...", help="Ask these nodes of the cluster."),
-        _option("--output", "-o", metavar="FORMAT", help=formats, multiple=True),
-        _option("--quiet", "-q", help="Print only ids or names, and no messages."),
-        _option("--verbose", "-v", help="Print progress, and the traceback of an error."),
-        _option("--timeout", metavar="10s", help="How long to wait for the answer."),
-        _option("--no-color", help="Print no colours, as with NO_COLOR=1."),
-    ]
+    declared = {
+        "cluster": _option("--cluster", "-c", metavar="NAME", help="Use this local cluster."),
+        "join_file": _option(
+            "--join-file", metavar="FILE", help="Use the cluster that this file belongs to."
+        ),
+        "address": _option("--address", metavar="HOST:PORT,...", help="Ask these nodes of the cluster."),
+        "output": _option("--output", "-o", metavar="FORMAT", help=formats, multiple=True),
+        "quiet": _option("--quiet", "-q", help="Print only ids or names, and no messages."),
+        "verbose": _option("--verbose", "-v", help="Print progress, and the traceback of an error."),
+        "timeout": _option("--timeout", metavar="10s", help="How long to wait for the answer."),
+        "no_color": _option("--no-color", help="Print no colours, as with NO_COLOR=1."),
+    }
+    return build_options(declared)

@@ -27,6 +27,7 @@ from typer.core import TyperCommand, TyperOption
 
 from raftd import __version__
 from raftd.base.config import HOW_TO_JOIN, SETTINGS, load
+from raftd.base.options import build_options
 from raftd.errors import (
     ConfigError,
     NameTaken,
@@ -91,17 +92,15 @@ class _RunCommand(TyperCommand):
 
     def __init__(self, *args: Any, **kwargs: Any) -> None:
         super().__init__(*args, **kwargs)
-        self.params += [
-            TyperOption(
-                param_decls=[setting.name, setting.option],
-                is_flag=setting.type is bool,
-                multiple=setting.repeatable,
-                metavar=setting.forms[0],
-                help=setting.help,
-                hidden=position >= COMMON_SETTINGS,
+        declared = {}
+        for position, setting in enumerate(SETTINGS.values()):
+            kind = bool if setting.type is bool else list[str] if setting.repeatable else str
+            is_hidden = position >= COMMON_SETTINGS
+            option = typer.Option(
+                None, setting.option, metavar=setting.forms[0], help=setting.help, hidden=is_hidden
             )
-            for position, setting in enumerate(SETTINGS.values())
-        ]
+            declared[setting.name] = kind | None, option
+        self.params += build_options(declared)
 
     def invoke(self, ctx: Any) -> Any:
         ctx.obj = {name: ctx.params.pop(name) for name in SETTINGS}
@@ -153,7 +152,7 @@ def run(
 @app.command()
 def recover(
     directories: Annotated[
-        list[Path], typer.Argument(metavar="DIR...", help="The data directories that are left.")
+        list[Path], typer.Argument(metavar="DIR", help="The data directories that are left.")
     ],
     into: Annotated[Path, typer.Option(metavar="FILE", help="The backup to write.")],
     dry_run: Annotated[

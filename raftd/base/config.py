@@ -383,7 +383,7 @@ def load(
     """Combine and check all settings of a node.
 
     Args:
-        flags: values from the command line; None or () means that an option was not given.
+        flags: values from the command line; None or an empty list means that an option was not given.
         environment: environment variables; ``RAFTD_SLOTS`` sets ``slots``, and so on.
         file: a TOML file, or None.
         joined: settings from a join file. Each of the others overrides them.
@@ -411,7 +411,7 @@ def load(
         if variable in environment:
             take(key, environment[variable], variable)
     for key, value in flags.items():
-        if value not in (None, ()):
+        if value not in (None, (), []):
             take(key, value, SETTINGS[key].option)
     if "data_dir" in values:
         values["temporary"] = False

@@ -37,9 +37,7 @@ Invited = Annotated[str, typer.Argument(metavar="NAME", help="The name of the in
 async def prepare(
     asked: Invocation,
     name: Annotated[str, typer.Argument(metavar="NAME", help="A name for the new cluster.")],
-    addresses: Annotated[
-        list[str], typer.Argument(metavar="HOST:PORT...", help="The address of each member.")
-    ],
+    addresses: Annotated[list[str], typer.Argument(metavar="HOST:PORT", help="The address of each member.")],
     allow: AllowOnly = None,
     from_: Annotated[
         Path | None,

@@ -91,7 +91,7 @@ def _store(asked: Invocation, client: AsyncClient, certificates: str) -> str:
 async def update_file(
     asked: Invocation,
     client: AsyncClient,
-    files: Annotated[list[Path], typer.Argument(metavar="FILE...", help="Join files of persons or workers.")],
+    files: Annotated[list[Path], typer.Argument(metavar="FILE", help="Join files of persons or workers.")],
 ) -> None:
     """Write the present keys and members into join files.
 

@@ -43,7 +43,7 @@ async def pool(
     system: Annotated[str, typer.Argument(metavar="slurm|kubernetes", help="What starts the workers.")],
     name: Annotated[str, typer.Argument(metavar="NAME", help="In Slurm, its jobs are called raft-NAME.")],
     options: Annotated[
-        list[str] | None, typer.Argument(metavar="[-- OPTION...]", help="For sbatch, or for each kubectl.")
+        list[str] | None, typer.Argument(metavar="-- OPTION", help="For sbatch, or for each kubectl.")
     ] = None,
     *,
     most: Annotated[int, _option("--max", "N", "Have at most N allocations, each with one worker.", min=1)],

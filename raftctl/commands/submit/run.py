@@ -42,7 +42,7 @@ Program = Annotated[
 ]
 Args = Annotated[
     list[str] | None,
-    typer.Argument(metavar="ARGS...", help="They all belong to the program, also -d, -o and --help."),
+    typer.Argument(metavar="ARGS", help="They all belong to the program, also -d, -o and --help."),
 ]
 Detach = Annotated[bool, typer.Option("--detach", "-d", help="Print the id of the task and return at once.")]
 Into = Annotated[str, path_option("--into", "DIR", "Write the files of --out to DIR, not to your directory.")]
