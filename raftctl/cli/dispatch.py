@@ -79,7 +79,7 @@ def _report(error: Exception, asked: Invocation) -> int:
     output.print_error(" ".join(message.split()), title="error:")
     for line in error.details if isinstance(error, CliError) else ():
         output.print_error(f"  {line}")
-    if try_ and (checked := _checked(asked.for_same_cluster(try_))):
+    if try_ and (checked := _checked(asked.with_cluster_option(try_))):
         output.print_error(f"try: {checked}")
     return code
 

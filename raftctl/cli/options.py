@@ -23,16 +23,6 @@ from raftd.errors import ExitCode
 
 _COMMAND = r"\braftctl (?=[a-z])(?!cluster (up|down|list)\b)"
 """Finds commands that accept ``-c NAME``. `cluster up` and `cluster down` have the name as an argument."""
-_ELSEWHERE = (
-    (r"\braftctl node (?:re)?start ([^,;:()]+)", r"start \1 on its machine"),
-    (r"\braftctl cluster start\b", "start the nodes on their machines"),
-    (
-        r"\braftctl cluster restart( --(?:allow \S+|fault-injection))",
-        r"start `raftd run` again with\1",
-    ),
-    (r"\braftctl cluster restart( --rolling)?", "start the nodes again"),
-)
-"""What to do instead of commands that only work on a local cluster."""
 _ANY_FILE = frozenset({"render", "result"})  # commands whose -o may also be a file to write
 
 
@@ -143,16 +133,11 @@ class Invocation(Struct):
         """Return the same options for another local cluster."""
         return replace(self, cluster=name)
 
-    def for_same_cluster(self, text: str) -> str:
-        """Adapt the raftctl commands that a text suggests, so that they work for the cluster of this command line.
+    def with_cluster_option(self, text: str) -> str:
+        """Add ``-c NAME`` to the raftctl commands in a text, if this command line has named its cluster.
 
-        Add ``-c NAME`` if the command line has named its cluster: otherwise they would use the default cluster. For
-        nodes on other machines, replace commands that only work on a local cluster. Nodes suggest such commands, too,
-        because they do not know how they were started.
+        Otherwise they would use the default cluster. This depends only on the syntax of commands, not on any wording.
         """
-        if self.address is not None:
-            for local, instead in _ELSEWHERE:
-                text = re.sub(local, instead, text)
         if self.cluster is None or f"-c {self.cluster}" in text:
             return text
         return re.sub(_COMMAND, f"raftctl -c {self.cluster} ", text)

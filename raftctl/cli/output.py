@@ -132,7 +132,7 @@ def write_output(data: bytes, *, stderr: bool = False) -> None:
 def say(asked: Invocation, text: str) -> None:
     """Print a message to stderr, unless ``-q`` was given. Adds ``-c NAME`` to suggested commands if necessary."""
     if not asked.quiet:
-        print_error(asked.for_same_cluster(text))
+        print_error(asked.with_cluster_option(text))
 
 
 def print_error(text: str, *, title: str = "") -> None:

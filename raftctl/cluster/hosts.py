@@ -19,6 +19,7 @@ from raftctl.cluster.membership import LEADER
 from raftctl.cluster.start_errors import HostFailed, HostsFailed, StartFailed
 from raftctl.discovery.cluster_files import (
     DATA,
+    ERROR,
     LOG,
     STDERR,
     ClusterDirectory,
@@ -35,7 +36,7 @@ from raftd import __version__
 from raftd.base.addresses import DEFAULT_PORT
 from raftd.base.config import check_name, is_loopback
 from raftd.base.reading import decode, read_small
-from raftd.errors import ConfigError
+from raftd.errors import ConfigError, Remedy
 from raftd.security import join_file
 
 LOOK_S = 1.0
@@ -61,7 +62,7 @@ kill_now() { kill -KILL "$@" 2>/dev/null; wait_gone 100 "$@" || { echo "SIGKILL 
 # A zero byte separates the files. After a power failure, a log may contain such bytes, too.
 _LOOK = rf"""
 look; echo "$own"
-for file in {DATA}/identity.json {STDERR} {LOG} node.join; do
+for file in {DATA}/identity.json {STDERR} {LOG} {ERROR} node.join; do
     printf '\0'; tail -c 8000 "$dir/$file" 2>/dev/null | LC_ALL=C tr -d '\000'
 done
 """
@@ -141,7 +142,7 @@ class Hosts:
 
     async def _look(self, name: str) -> None:
         directory = self._directory
-        processes, identity, stderr, log, keys = (await self._run(name, _LOOK)).split("\0", 4)
+        processes, identity, stderr, log, error, keys = (await self._run(name, _LOOK)).split("\0", 5)
         if words := processes.split():
             state = ProcessState.PAUSED if words[1].startswith("T") else ProcessState.RUNNING
             directory.seen[name] = NodeStatus(state, str(state), int(words[0]))
@@ -150,6 +151,7 @@ class Hosts:
             directory.seen[name] = NodeStatus(ProcessState.GONE, NO_FILES if is_lost else "down")
         directory.stderr(name).write_text(stderr)
         directory.log(name).write_text(log)
+        directory.error_file(name).write_text(error)
         if identity and not directory.has_store(name):
             directory.data(name).mkdir(exist_ok=True)
             replace_file(directory.identity_file(name), identity)
@@ -193,9 +195,8 @@ class Hosts:
         directory, name, options = self._directory, node.name, record.options
         if directory.status(name).word == NO_FILES and not node.worker:  # see ThisMachine._spawn
             problem = f"{name} cannot be started: its data directory on {node.ssh} is missing or empty"
-            raise StartFailed(
-                name, problem, (), f"mount its disk; if it is lost: raftctl node replace {name} {name}"
-            )
+            try_ = f"mount its disk; if it is lost: raftctl node replace {name} {name}"
+            raise StartFailed(name, problem, (), try_, Remedy.REPLACE)
         directory.node(name).mkdir(mode=0o700, exist_ok=True)
         # Write this first: from now on, only the host knows whether the node runs.
         write_json(directory.host_file(name), HostFile(node.ssh, f"{record.name}-{record.cluster_id}/{name}"))
@@ -215,8 +216,10 @@ class Hosts:
             look; [ -z "$pids" ] || exit 0
             (umask 077 && mkdir -p "$dir") && cd "$dir" || exit
             {script}
+            rm -f {ERROR}
             RAFTCTL_STARTED=$node $(command -v setsid) {_program(options.raftd)} run --join-file="$dir/node.join" \\
-                --data-dir="$dir/{DATA}" --log-file="$dir/{LOG}" {join(words)} >{STDERR} 2>&1 &
+                --data-dir="$dir/{DATA}" --log-file="$dir/{LOG}" --error-file="$dir/{ERROR}" \\
+                {join(words)} >{STDERR} 2>&1 &
             until look; [ -n "$pids" ] || ! alive $!; do sleep 0.1; done
             """,
         )

@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING
 
 from raftctl.cluster.ports import metrics_address
 from raftctl.discovery import slow_elections
-from raftctl.discovery.cluster_files import DATA, LOG, MARK_VARIABLE, STDERR, ClusterDirectory
+from raftctl.discovery.cluster_files import DATA, ERROR, LOG, MARK_VARIABLE, STDERR, ClusterDirectory
 from raftctl.discovery.cluster_record import ClusterOptions, ClusterRecord, NodeRecord
 
 if TYPE_CHECKING:
@@ -44,9 +44,13 @@ def spawn(
         directory: where the node runs, and where it keeps its data and its logs.
     """
     command = run[
-        f"--join-file={join_file}", f"--data-dir={directory / DATA}", f"--log-file={directory / LOG}"
+        f"--join-file={join_file}",
+        f"--data-dir={directory / DATA}",
+        f"--log-file={directory / LOG}",
+        f"--error-file={directory / ERROR}",
     ]
     directory.mkdir(mode=0o700, exist_ok=True)
+    (directory / ERROR).unlink(missing_ok=True)
     with open(directory / STDERR, "wb") as output:
         return subprocess.Popen(
             command.formulate(),

@@ -9,26 +9,28 @@ from collections.abc import Collection, Mapping, Sequence
 from pathlib import Path
 
 from raftctl.cluster.readiness import NOT_STARTED, SILENT, sentence
-from raftctl.discovery.cluster_files import MOVED, REPLACE, ClusterDirectory
+from raftctl.discovery.cluster_files import ClusterDirectory
 from raftctl.discovery.cluster_record import ClusterRecord
 from raftctl.discovery.endpoints import NO_FILES, after_failed_entry, after_lost_majority
 from raftctl.errors import CliError, is_full, system_error
-from raftd.errors import UNABLE_TO_APPLY, ExitCode
+from raftd.base import last_error
+from raftd.errors import ExitCode, Remedy
 
 AGAIN = "fix the cause, then run the same command again"
 
 _TAIL_LIMIT_BYTES = 64 * 1024
 _MIN_FREE_BYTES = 4096
-_REMOVED = "was removed from"  # raftd says this about itself before it ends
 _STORAGE_EXIT_CODE = 3  # raftd ends with this code if it cannot use its data directory
 
 
 class StartFailed(CliError):
     """A node did not start. `log_lines` are its last log lines."""
 
-    def __init__(self, node: str, message: str, log_lines: Sequence[str], try_: str = "") -> None:
+    def __init__(
+        self, node: str, message: str, log_lines: Sequence[str], try_: str = "", remedy: Remedy = Remedy.NONE
+    ) -> None:
         super().__init__(message, try_ or f"raftctl node logs {node}, then raftctl node start {node}")
-        self.node = node
+        self.node, self.remedy = node, remedy
         self.log_lines = tuple(log_lines)
 
     @property
@@ -91,11 +93,11 @@ class Degraded(NotStarted):
         count = sum(node.name not in lost for node in record.members)
         self.message = f"no quorum: {count} of {len(record.members)} members run; {self.message}"
         self.exit_code = ExitCode.UNAVAILABLE
-        # `node replace` needs a quorum, so advise a recovery instead. Keep advice that also names --moved: that option
-        # works without a quorum, unless another member is lost.
-        if UNABLE_TO_APPLY in self.message:
+        # `node replace` needs a quorum, so advise a recovery instead. --moved works without a quorum.
+        remedies = {one.remedy for one in failures}
+        if Remedy.RECOVER in remedies:
             self.try_ = after_failed_entry(record.name)
-        elif any("node replace" in one.try_ and "--moved" not in one.try_ for one in failures):
+        elif Remedy.REPLACE in remedies:
             self.try_ = after_lost_majority(record.name)
 
 
@@ -130,16 +132,22 @@ def ended_early(directory: ClusterDirectory, node_name: str, exit_code: int | No
     if exit_code is not None:
         how = f" (exit code {exit_code})" if exit_code >= 0 else f" (signal {-exit_code})"
     log_lines = last_lines(directory, node_name)
-    reason = text_after("error: ", log_lines)
-    message = f"{node_name} exited during its start{how}" + (f": {reason}" if reason else "")
-    if not reason and shutil.disk_usage(directory.path).free < _MIN_FREE_BYTES:
+    error = last_error.read(directory.error_file(node_name))
+    message = f"{node_name} exited during its start{how}" + (f": {error.message}" if error else "")
+    if error is None and shutil.disk_usage(directory.path).free < _MIN_FREE_BYTES:
         # The disk is full, so raftd could not write to its log file why it has ended. The lines in this file are from
         # an earlier start.
         message += f": {directory.path}: {os.strerror(errno.ENOSPC)}"
         return StartFailed(node_name, message, (), _try_with_space(node_name))
+    if error is None:
+        return StartFailed(node_name, message, log_lines)
     # Leave out raftd's suggestion: the error contains a better one, which names the node.
-    shown = [line for line in log_lines if not line.startswith("try: ")]
-    return StartFailed(node_name, message, shown, _suggested_fix(directory, node_name, exit_code, log_lines))
+    shown = [line for line in log_lines if line != f"try: {error.try_}"]
+    if error.remedy is not Remedy.NONE:
+        return StartFailed(node_name, message, shown, *_advice(directory, node_name, error.remedy))
+    is_about_files = error.try_ and exit_code in (None, _STORAGE_EXIT_CODE)
+    try_ = f"{error.try_}: raftctl node start {node_name}" if is_about_files else ""
+    return StartFailed(node_name, message, shown, try_)
 
 
 def late(directory: ClusterDirectory, node_name: str, lack: str) -> StartFailed:
@@ -162,7 +170,7 @@ def lost_store(directory: ClusterDirectory, record: ClusterRecord, node_name: st
     message = (
         f"{node_name} cannot be started: its data directory {directory.data(node_name)} is missing or empty"
     )
-    return StartFailed(node_name, message, (), _replace_or_recover(record, node_name, lost))
+    return StartFailed(node_name, message, (), _replace_or_recover(record, node_name, lost), Remedy.REPLACE)
 
 
 def _replace_or_recover(record: ClusterRecord, node_name: str, lost: Collection[str]) -> str:
@@ -177,38 +185,25 @@ def _try_with_space(node_name: str) -> str:
     return f"free some disk space, then raftctl node start {node_name}"
 
 
-def _suggested_fix(
-    directory: ClusterDirectory, node_name: str, exit_code: int | None, log_lines: Sequence[str]
-) -> str:
-    """Return what raftd suggests to repair the node, as a raftctl command with the node's name; empty if nothing."""
-    reason = text_after("error: ", log_lines)
-    if UNABLE_TO_APPLY in reason:
-        return directory.wake_command(node_name)
-    if _REMOVED in reason:  # `node remove` or `node replace` was interrupted
-        return f"raftctl node remove {node_name}"
-    advice = text_after("try: ", log_lines)
-    if exit_code not in (None, _STORAGE_EXIT_CODE) or not advice:
-        return ""
+def _advice(directory: ClusterDirectory, node_name: str, remedy: Remedy) -> tuple[str, Remedy]:
+    """Return the commands for the remedy that a node has asked for, and the remedy that they really are."""
+    if remedy is Remedy.RECOVER:
+        return directory.wake_command(node_name), remedy
+    if remedy is Remedy.REMOVE:  # `node remove` or `node replace` was interrupted
+        return f"raftctl node remove {node_name}", remedy
     absent = directory.absent()
     lost = {name for name, why in absent.items() if why == NO_FILES}
-    if MOVED in advice and not lost:  # --moved needs the answers of all members
+    if remedy is Remedy.MOVE and not lost:  # --moved needs the answers of all members
         return (
             "raftctl cluster start --moved, if the original files are gone for good; otherwise "
             f"raftctl node replace {node_name}"
-        )
-    if REPLACE not in advice:
-        return f"{advice}: raftctl node start {node_name}"
+        ), remedy
     record = directory.require()
     if record.node(node_name).worker:  # `node replace` works only for members
-        return f"raftctl node remove {node_name}, then raftctl node add --worker"
-    if MOVED in advice:
+        return f"raftctl node remove {node_name}, then raftctl node add --worker", Remedy.REMOVE
+    if remedy is Remedy.MOVE:
         lost |= absent.keys()  # the other nodes that are down may be copies, too
-    return _replace_or_recover(record, node_name, lost)
-
-
-def text_after(word: str, lines: Sequence[str]) -> str:
-    """Return the rest of the last line that begins with this word; empty if none does."""
-    return next((line.removeprefix(word) for line in reversed(lines) if line.startswith(word)), "")
+    return _replace_or_recover(record, node_name, lost), Remedy.REPLACE
 
 
 def _tail(path: Path, count: int) -> list[str]:

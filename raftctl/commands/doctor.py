@@ -50,10 +50,11 @@ from raftctl.discovery.cluster_files import (
     cluster_names,
 )
 from raftctl.discovery.cluster_record import ClusterRecord
-from raftctl.discovery.endpoints import NO_FILES
+from raftctl.discovery.endpoints import NO_FILES, Endpoints, start_elsewhere
+from raftctl.discovery.find import find_endpoints
 from raftctl.discovery.process import ProcessState, started_with
 from raftctl.views.status import all_cordoned
-from raftd.errors import UNABLE_TO_APPLY, ExitCode, RaftdError
+from raftd.errors import ExitCode, RaftdError, Remedy
 from raftd.tasks.render import INSTALL, PACKAGE
 
 app = Commands()
@@ -72,7 +73,7 @@ async def doctor(asked: Invocation, client: AsyncClient) -> None:
     with output.progress(asked) as say_progress:
         say_progress("checking")
         found = await _findings(asked, client)
-    findings = [replace(one, try_=asked.for_same_cluster(one.try_)) for one in found]
+    findings = [replace(one, try_=asked.with_cluster_option(one.try_)) for one in found]
     output.emit(
         asked,
         [
@@ -109,7 +110,7 @@ async def _findings(asked: Invocation, client: AsyncClient) -> list[Finding]:
             found.append(Finding(WARNING, unfinished, "raftctl cluster renew-key"))
     except RaftdError as error:
         return [*found, _finding_of(error)]
-    return [*found, *check_nodes(view)]
+    return [*found, *check_nodes(view, find_endpoints(asked.cluster, asked.address))]
 
 
 def _lines(findings: list[Finding]) -> Any:
@@ -317,7 +318,7 @@ def check_files(directory: ClusterDirectory, record: ClusterRecord) -> Iterator[
 # --- the nodes --------------------------------------------------------------------------------------------------------
 
 
-def check_nodes(view: ClusterView) -> Iterator[Finding]:
+def check_nodes(view: ClusterView, endpoints: Endpoints) -> Iterator[Finding]:
     """Check a running cluster: its leader, nodes that do not work, versions, disks and clocks."""
     yield _check_leader(view)
     different = view.different_states
@@ -336,7 +337,7 @@ def check_nodes(view: ClusterView) -> Iterator[Finding]:
         if node.is_removed or (name in different and name not in view.infos):
             continue
         if name not in view.infos:
-            yield _check_silent(view, node)
+            yield _check_silent(view, node, endpoints)
         elif node.eligibility not in ("ready", "") and not held:
             yield Finding(
                 WARNING, f"{name} is {node.eligibility}: no new tasks", f"raftctl node uncordon {name}"
@@ -350,7 +351,7 @@ def check_nodes(view: ClusterView) -> Iterator[Finding]:
         )
     if view.cuts:
         yield Finding(WARNING, "nodes are cut off from each other by fault injection", "raftctl heal")
-    yield from _check_versions(view)
+    yield from _check_versions(view, endpoints)
     for info in sorted(view.infos.values(), key=lambda info: info.name):
         yield from _check_info(info)
     yield from _check_clocks(view)
@@ -372,14 +373,14 @@ def _finding_of(error: RaftdError) -> Finding:
         errors.NoQuorum: Situation.NODE_DOWN,
         errors.NodeUnreachable: Situation.NODE_DOWN,
     }
-    situation = Situation.FAILED_ENTRY if UNABLE_TO_APPLY in error.message else situations.get(type(error))
+    situation = Situation.FAILED_ENTRY if error.remedy is Remedy.RECOVER else situations.get(type(error))
     return Finding(ERROR, error.message, error.try_, situation)
 
 
-def _check_silent(view: ClusterView, node: NodeRow) -> Finding:
+def _check_silent(view: ClusterView, node: NodeRow, endpoints: Endpoints) -> Finding:
     """Return the finding for a node that does not answer."""
     name, why = node.name, view.absent.get(node.name, "")
-    if why == NO_FILES or why.startswith(UNABLE_TO_APPLY):
+    if why == NO_FILES or name in endpoints.failed_entries():
         if view.status.quorum.ok:
             return Finding(ERROR, f"{name} is {why}", f"raftctl node replace {name}", Situation.DISK_LOST)
         # Without a quorum, no node can be replaced. The finding about the leader says what to do first.
@@ -387,22 +388,24 @@ def _check_silent(view: ClusterView, node: NodeRow) -> Finding:
     if why:
         repair = f"raftctl node {'resume' if why == 'paused' else 'start'} {name}"
         return Finding(ERROR, f"{name} is {why}", repair, Situation.NODE_DOWN)
+    restart = f"raftctl node restart {name}" if endpoints.cluster else start_elsewhere(name)
     return Finding(
         ERROR,
         f"{name} does not answer",
-        f"raftctl node restart {name}, or raftctl node {'replace' if node.is_member else 'remove'} {name}",
+        f"{restart}, or raftctl node {'replace' if node.is_member else 'remove'} {name}",
         Situation.NODE_DOWN,
     )
 
 
-def _check_versions(view: ClusterView) -> Iterator[Finding]:
+def _check_versions(view: ClusterView, endpoints: Endpoints) -> Iterator[Finding]:
     infos = sorted(view.infos.values(), key=lambda info: info.name)
     other = [f"{info.name} has {info.version}" for info in infos if info.version != raftctl.__version__]
     if other:
+        restart = "raftctl cluster restart --rolling" if endpoints.cluster else "start the nodes again"
         yield Finding(
             WARNING,
             f"raftctl has version {raftctl.__version__}, but {', '.join(other)}",
-            "install the newest version everywhere, then raftctl cluster restart --rolling",
+            f"install the newest version everywhere, then {restart}",
             Situation.UPGRADE,
         )
     else:

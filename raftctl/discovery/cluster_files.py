@@ -1,9 +1,9 @@
 """The files of local clusters: where they are, and what they contain.
 
 ``$XDG_STATE_HOME/raftctl/<cluster>/`` contains ``cluster.json`` (`cluster_record`), the join files of the nodes
-(`raftctl.cluster.join_files`) and, for each node, ``<node>/`` with ``data/``, ``raftd.log`` and ``pid.json``. A file is
-replaced as a whole, so that a reader never sees half of one. This module does not start or signal processes, and does
-not connect to nodes.
+(`raftctl.cluster.join_files`) and, for each node, ``<node>/`` with ``data/``, ``raftd.log`` and ``pid.json``, and
+``error.json`` if an error has ended its last process (``raftd.base.last_error``). This module replaces a file as a
+whole, so that a reader never sees half of one. It does not start or signal processes, and does not connect to nodes.
 
 If a node is started over ssh (`raftctl.cluster.hosts`), its directory here has ``host.json``, and copies of its
 identity and of the ends of its logs.
@@ -50,22 +50,20 @@ from raftctl.discovery.process import (
     state_of,
 )
 from raftctl.errors import CliError
+from raftd.base import last_error
 from raftd.base.reading import decode, read_small
 from raftd.base.replacing import replacing
-from raftd.errors import UNABLE_TO_APPLY, ExitCode
+from raftd.errors import ExitCode, Remedy
 from raftd.security import join_file
 
 DATA: Final = "data"
 LOG: Final = "raftd.log"
 STDERR: Final = "stderr.log"
+ERROR: Final = "error.json"
 """The files in the directory of a node."""
 
 MARK_VARIABLE: Final = "RAFTCTL_NODE"
 """A variable in the environment of a node and of the processes that it starts (`ClusterDirectory.mark`)."""
-
-REPLACE = "node replace"
-MOVED = "start it with --moved"
-"""Parts of the advice that raftd gives if it refuses a data directory. In the second case, the node is not lost."""
 
 _CLUSTER_DIRECTORY = r"[a-z0-9][a-z0-9-]*"
 
@@ -202,6 +200,10 @@ class ClusterDirectory:
     def log(self, name: str) -> Path:
         """Return a node's log file."""
         return self.node(name) / LOG
+
+    def error_file(self, name: str) -> Path:
+        """Return the file in which a node says which error has ended its last process."""
+        return self.node(name) / ERROR
 
     def stderr(self, name: str) -> Path:
         """Return the file with the stdout and stderr of a node's last start. It is empty unless the start failed."""
@@ -385,7 +387,7 @@ class ClusterDirectory:
         """Return the command for a node that does not answer: resume it, start it, or replace it if it is lost."""
         absent = self.absent()
         word = absent.get(name, "")
-        if word.startswith(UNABLE_TO_APPLY):
+        if name in self.failed_entries():
             has_quorum = self.require().has_quorum_without(absent)
             return f"raftctl node replace {name}" if has_quorum else after_failed_entry(self.name)
         if word == "paused":
@@ -472,13 +474,16 @@ class ClusterDirectory:
             return ""
         if not self.has_store(node.name):
             return NO_FILES
-        try:
-            said = self.stderr(node.name).read_text(encoding="utf-8", errors="replace")
-        except FileNotFoundError:
+        if (error := last_error.read(self.error_file(node.name))) is None:
             return ""
-        if failed := re.search(rf"^error: .*?({UNABLE_TO_APPLY} .*)", said, re.MULTILINE):
-            return failed[1]
-        return NO_FILES if REPLACE in said and MOVED not in said else ""
+        return {Remedy.RECOVER: error.message, Remedy.REPLACE: NO_FILES}.get(error.remedy, "")
+
+    def failed_entries(self) -> dict[str, str]:
+        """Return those of the `absent` nodes that were unable to apply an entry of the log, with their errors."""
+        errors = {
+            name: last_error.read(self.error_file(name)) for name in self.absent() if self.has_store(name)
+        }
+        return {name: one.message for name, one in errors.items() if one and one.remedy is Remedy.RECOVER}
 
     def forget_process(self, name: str) -> None:
         """Delete ``pid.json`` of a node, because the node's process has ended."""
@@ -500,6 +505,7 @@ class ClusterDirectory:
             self.wake_command,
             self.absent,
             None if record.on_hosts else self.path,
+            failed_entries=self.failed_entries,
             least_timeout_s=slow_elections.TIMEOUT_S if record.options.slow else 0.0,
             find_again=lambda: self.endpoints(self.require()),
         )

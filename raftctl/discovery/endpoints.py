@@ -58,6 +58,7 @@ class Endpoints(Record):
         absent: returns the nodes whose processes cannot answer now, by name, and why: ``down``, ``paused``,
             `NO_FILES`, `RUNNING_ON`, or which entry they are unable to apply. Empty if this machine does not run the
             nodes.
+        failed_entries: returns those of them that were unable to apply an entry, by name, with their errors.
         state: the directory of the cluster's files; None if this machine does not run the nodes.
         name_in_file: the cluster's name according to `join_file`.
         own_node: the address and the store id of the node that runs this program as a task. A task may send its token
@@ -78,6 +79,7 @@ class Endpoints(Record):
     wake: Callable[[str], str] = start_command
     absent: Callable[[], Mapping[str, str]] = dict
     state: Path | None = None
+    failed_entries: Callable[[], Mapping[str, str]] = dict
     join_file: str = ""
     name_in_file: str = ""
     own_node: tuple[str, int] = ("", 0)

@@ -23,9 +23,11 @@ from pathlib import Path
 from typing import Annotated, Any, NoReturn
 
 import typer
+from msgspec.structs import replace
 from typer.core import TyperCommand, TyperOption
 
 from raftd import __version__
+from raftd.base import last_error
 from raftd.base.config import HOW_TO_JOIN, SETTINGS, load
 from raftd.base.options import build_options
 from raftd.errors import (
@@ -123,6 +125,10 @@ def run(
     ] = None,
     config: Annotated[Path | None, typer.Option(help="A TOML file with settings.")] = None,
     moved: Annotated[bool, typer.Option("--moved", help=MOVED_HELP, hidden=True)] = False,
+    error_file: Annotated[
+        Path | None,
+        typer.Option(help="If an error ends the node, write it to this file as JSON.", hidden=True),
+    ] = None,
     help_all: Annotated[bool, typer.Option("--help-all", help="Show all options and exit.")] = False,
 ) -> None:
     """Run a node until SIGTERM or Ctrl-C.
@@ -140,13 +146,18 @@ def run(
     if help_all:
         _show_all_options(context)
         return
-    if join_file is None:
-        raise ConfigError("a node needs its join file", try_=HOW_TO_JOIN)
-    joined = read(join_file, verify=True)
-    settings = load(context.obj, os.environ, config, joined.node_settings(join_file), joined.nodes_dir)
-    from raftd.app.process import serve
+    try:
+        if join_file is None:
+            raise ConfigError("a node needs its join file", try_=HOW_TO_JOIN)
+        joined = read(join_file, verify=True)
+        settings = load(context.obj, os.environ, config, joined.node_settings(join_file), joined.nodes_dir)
+        from raftd.app.process import serve
 
-    raise typer.Exit(serve(settings, joined, moved=moved))
+        code = serve(replace(settings, error_file=error_file), joined, moved=moved)
+    except Exception as error:
+        last_error.write(error_file, error)
+        raise
+    raise typer.Exit(code)
 
 
 @app.command()
@@ -183,7 +194,12 @@ def recover(
         raise ConfigError(f"--output must be plain or json, not {output}")
     from raftd.backup.recover import recover as read_remains
 
-    found = read_remains(directories, None if dry_run else into, accept_loss=accept_loss, force=force)
+    try:
+        found = read_remains(directories, None if dry_run else into, accept_loss=accept_loss, force=force)
+    except RaftdError as error:
+        if output == "json":
+            typer.echo(last_error.encode(error))
+        raise
     typer.echo(json.dumps(found.to_json()) if output == "json" else found.text())
 
 

@@ -13,6 +13,7 @@ from collections.abc import Mapping
 from raftd.app.credentials import member_node
 from raftd.app.earlier_starts import ask_members
 from raftd.base.config import Config
+from raftd.errors import Remedy
 from raftd.node.snapshotting import committed_state, load_initial_state, registered_incarnations
 from raftd.storage.directory import DataDirectory
 from raftd.storage.refusals import START_MOVED, UnconfirmedCopy
@@ -70,6 +71,7 @@ async def confirm_copy(config: Config, directory: DataDirectory) -> None:
             f"complete: {silent}",
             try_=f"start all other members, then {START_MOVED} again. If one of them is lost for good, replace that "
             "one first: raftctl node replace NODE. If too few members can start for that: raftd recover",
+            remedy=Remedy.MOVE,
         ) from None
 
 
@@ -82,4 +84,5 @@ def _check(directory: DataDirectory, remote: RemoteNode, known: Start) -> None:
             "and entries may be missing in it",
             try_="start the node in the original directory. If that is gone, replace the node: "
             "raftctl node replace NODE",
+            remedy=Remedy.REPLACE,
         )

@@ -198,7 +198,7 @@ class Parts:
         """End this node. If its data directory is a copy, or its log or state is wrong, refuse later starts."""
         if isinstance(error, OldCopy | StoreTwice | LostEntries | WrongState):
             try:
-                self.directory.condemn(error.message)
+                self.directory.condemn(error.message, error.code)
             except StorageError as failure:
                 log.error("%s", failure.message)
         self.fatal(error)

@@ -14,6 +14,8 @@ import os
 import signal
 import sys
 import threading
+from functools import partial
+from pathlib import Path
 from typing import TYPE_CHECKING
 
 from msgspec.structs import replace
@@ -21,7 +23,7 @@ from msgspec.structs import replace
 from raftd.app import worker_settings
 from raftd.app.founding import open_member, open_worker
 from raftd.app.parts import Fatal
-from raftd.base import capacity
+from raftd.base import capacity, last_error
 from raftd.base.config import Config
 from raftd.base.descriptors import raise_limit
 from raftd.errors import (
@@ -165,7 +167,7 @@ async def _serve(
             handler.formatter.node = directory.identity.name
     gc.freeze()
     try:
-        server = build(config, directory, end_process)
+        server = build(config, directory, partial(end_process, config.error_file))
     except BaseException:
         directory.close()
         raise
@@ -187,13 +189,14 @@ async def _serve(
 _ending = threading.Lock()
 
 
-def end_process(error: BaseException) -> None:
+def end_process(error_file: Path | None, error: BaseException) -> None:
     """Report ``error`` and end this process at once.
 
     During a normal exit, other threads could still acknowledge something that is not on the disk.
     """
     if not _ending.acquire(blocking=False):
         return  # another thread is already ending the process
+    last_error.write(error_file, error)
     is_bug = isinstance(error, EntryFailed) or not isinstance(error, RaftdError)
     log.critical("the node cannot continue: %s", error, exc_info=error if is_bug else None)
     message = error.message if isinstance(error, RaftdError) else f"{type(error).__name__}: {error}"

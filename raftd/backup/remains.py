@@ -74,5 +74,5 @@ def read_store(fs: FileSystem, path: str, identity: Identity) -> StoreRemains:
             must_install(path, log.intact, newest, received=received)
     except (StorageError, OSError) as error:
         damage = damage or (error.message if isinstance(error, StorageError) else str(error))
-        has_wrong_state = isinstance(error, Condemned) and WrongState.what in error.message
+        has_wrong_state = isinstance(error, Condemned) and error.reason_code == WrongState.code
     return StoreRemains(path, identity, log, snapshots, damage, has_wrong_state, is_moved, starts)

@@ -69,6 +69,7 @@ class Config(msgspec.Struct, frozen=True):
         temporary: this is a worker without ``--data-dir``. Its directory is deleted at its end.
         any_port: this is a worker without ``--listen`` and ``--advertise``. It takes other ports if its own are in use.
         ends_ms: when this worker ends by itself (``raftd.slot.kernel.boottime_ms``); 0 means never.
+        error_file: where the node writes the error that ends it (``raftd.base.last_error``).
     """
 
     data_dir: Annotated[Path, Meta(description="The directory for the node's log, blobs and output.")]
@@ -108,6 +109,7 @@ class Config(msgspec.Struct, frozen=True):
     temporary: bool = False
     any_port: bool = False
     ends_ms: int = 0
+    error_file: Path | None = None
     peers: Annotated[
         tuple[str, ...],
         Meta(

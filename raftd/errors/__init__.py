@@ -54,13 +54,9 @@ imports no other module of the project.
 from __future__ import annotations
 
 from collections.abc import Iterator
-from enum import IntEnum
+from enum import IntEnum, StrEnum
 from typing import ClassVar
 
-# raftctl looks for these words in the last error of a node that ended (``raftd.storage.refusals.EntryFailed``).
-UNABLE_TO_APPLY = "unable to apply entry"
-
-# raftctl looks for "node replace" in the last error of a node that ended, and then suggests this command.
 REPLACE_STORE = (
     "do not start a node on this directory again: its state may be wrong, or a vote may be missing. Keep a copy of it, "
     "remove this store from the cluster, and bring the node back with a new, empty data directory: "
@@ -87,6 +83,18 @@ class ExitCode(IntEnum):
     INTERRUPTED = 130
 
 
+class Remedy(StrEnum):
+    """What helps a node that an error has ended. ``raftctl`` chooses its advice by this, not by the error's text."""
+
+    NONE = "none"  # only the error's own advice
+    REPLACE = "replace"  # the data directory must never be used again
+    MOVE = "move"  # the data directory is a copy, which --moved may accept; otherwise as REPLACE
+    REMOVE = "remove"  # the cluster has removed the node
+    RECOVER = (
+        "recover"  # an entry cannot be applied: recover the cluster, or replace the node if there is a quorum
+    )
+
+
 class RaftdError(Exception):
     """Base class of all expected errors, in nodes, the SDK and ``raftctl``.
 
@@ -99,12 +107,14 @@ class RaftdError(Exception):
         usual_try: the ``try_`` of errors that are created without one.
         retryable: whether the same call may work a little later.
         exit_code: the exit code of ``raftctl`` if this error ends a command.
+        remedy: what helps a node that this error has ended.
     """
 
     code: ClassVar[str] = "error"
     usual_try: ClassVar[str] = ""
     retryable: ClassVar[bool] = False
     exit_code: ExitCode = ExitCode.ERROR
+    remedy: Remedy = Remedy.NONE
 
     def __init__(self, message: str, try_: str = "") -> None:
         super().__init__(message)
@@ -351,6 +361,7 @@ class StoreRemoved(Rejected):
     """This store was removed from the cluster. It can never return, because its log may lack votes and entries."""
 
     code = "store_removed"
+    remedy = Remedy.REMOVE
 
 
 class InvalidChange(Rejected):
@@ -402,6 +413,7 @@ class OldCopy(IncarnationLost):
     """
 
     code = "old_copy"
+    remedy = Remedy.REPLACE
 
 
 class StoreTwice(Refused):
@@ -411,6 +423,7 @@ class StoreTwice(Refused):
     """
 
     code = "store_twice"
+    remedy = Remedy.REPLACE
 
 
 class StorageError(RaftdError):

@@ -13,7 +13,7 @@ from typing import dataclass_transform
 
 from msgspec import Struct
 
-from raftd.errors import REPLACE_STORE, RaftdError, StorageError
+from raftd.errors import REPLACE_STORE, RaftdError, Remedy, StorageError
 
 NodeId = int
 """A store id: a positive 64-bit integer. 0 means "no node" where a NodeId may be absent."""
@@ -290,6 +290,7 @@ class LostEntries(StorageError, InvariantViolation):
     """
 
     code = "lost_entries"
+    remedy = Remedy.REPLACE
 
     def __init__(self, message: str) -> None:
         super().__init__(message, try_=REPLACE_STORE)

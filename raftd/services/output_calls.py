@@ -279,7 +279,7 @@ def _not_found(task_id: int, attempt: Attempt, silent: Sequence[str]) -> RaftdEr
     if silent:
         return PeerUnreachable(
             f"{output} can only be on {' or '.join(silent)}, which cannot be reached",
-            try_=f"raftctl node start {' '.join(silent)}",
+            try_=f"raftctl node start {' '.join(silent)}; without raftctl: start raftd there",
         )
     if attempt.outcome is None:
         return LogsGone(f"attempt {attempt.number} of {task} has not begun yet")

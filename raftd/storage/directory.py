@@ -213,10 +213,10 @@ class OpenDirectory:
         incarnation = Incarnation(number, find_inodes(self._fs, self.path), stopped)
         write_incarnation(self._fs, self.path, self.identity.store_id, incarnation)
 
-    def condemn(self, reason: str) -> None:
+    def condemn(self, reason: str, code: str = "") -> None:
         """Record that the cluster has refused this store for good, so that it cannot be started again.
 
-        Raises ``StorageFailed``.
+        ``reason`` and ``code`` are those of the error. Raises ``StorageFailed``.
         """
         # If the disk is full, write_condemned cannot store the reason. It then deletes the incarnation file, because a
         # store without that file does not start. Remember the reason, so that next_incarnation does not write the file
@@ -224,7 +224,7 @@ class OpenDirectory:
         with self._changing:
             self._condemned = self._condemned or reason
             try:
-                write_condemned(self._fs, self.path, reason)
+                write_condemned(self._fs, self.path, reason, code)
             except OSError as error:
                 raise StorageFailed(f"condemning {self.path}", error) from error
 

@@ -183,14 +183,14 @@ def _is_same(one: Inode, other: Inode) -> bool:
     return one.number == other.number and (one.version == other.version or 0 in (one.version, other.version))
 
 
-def write_condemned(fs: FileSystem, directory: str, reason: str) -> None:
+def write_condemned(fs: FileSystem, directory: str, reason: str, code: str) -> None:
     """Record on disk that this store must not be started again. Raises ``OSError``.
 
     If the disk is full, remove the incarnation file instead. That needs no free space, and a store without this file
     does not start.
     """
     try:
-        replace_file(fs, directory, CONDEMNED_FILE, seal({"reason": reason}))
+        replace_file(fs, directory, CONDEMNED_FILE, seal({"reason": reason, "code": code}))
     except OSError:
         counter = f"{directory}/{INCARNATION_FILE}"
         if fs.exists(counter):
@@ -202,7 +202,8 @@ def check_condemned(fs: FileSystem, directory: str) -> None:
     """Refuse a directory that must not be used again. Raises ``Condemned``, ``DamagedLog``; ``OSError``."""
     path = f"{directory}/{CONDEMNED_FILE}"
     if fs.exists(path):
-        raise Condemned(directory, str(unseal(path, read_file(fs, path)).get("reason", "")))
+        found = unseal(path, read_file(fs, path))
+        raise Condemned(directory, str(found.get("reason", "")), str(found.get("code", "")))
 
 
 def check_identity(

@@ -26,7 +26,7 @@ from __future__ import annotations
 
 import errno
 
-from raftd.errors import REPLACE_STORE, UNABLE_TO_APPLY, StorageError
+from raftd.errors import REPLACE_STORE, Remedy, StorageError
 
 START_MOVED = "start it with --moved"
 
@@ -35,6 +35,7 @@ class NotInitialised(StorageError):
     """The directory contains no store, or only the files of an interrupted first start."""
 
     code = "not_initialised"
+    remedy = Remedy.REPLACE
 
     def __init__(self, path: str, found: str) -> None:
         super().__init__(
@@ -87,12 +88,17 @@ class Condemned(StorageError):
 
     Without this record, the store could be started again. Each start increases its incarnation. If two copies of a
     store run, other nodes refuse the one with the lower incarnation, so they could now accept this one.
+
+    Attributes:
+        reason_code: the ``code`` of the error for which the store was refused.
     """
 
     code = "condemned"
+    remedy = Remedy.REPLACE
 
-    def __init__(self, path: str, reason: str) -> None:
+    def __init__(self, path: str, reason: str, reason_code: str = "") -> None:
         super().__init__(f"{path} must not be used any more: {reason}", try_=REPLACE_STORE)
+        self.reason_code = reason_code
 
 
 class CopiedDirectory(StorageError):
@@ -104,6 +110,7 @@ class CopiedDirectory(StorageError):
     code = "copied_directory"
 
     def __init__(self, path: str, found: str, *, stopped: bool) -> None:
+        self.remedy = Remedy.MOVE if stopped else Remedy.REPLACE
         if stopped:
             super().__init__(
                 f"{path} is a copy of the data directory of {found}",
@@ -123,6 +130,7 @@ class LostStore(StorageError):
     """A member has no store, but the cluster knows one with its identity. A new one would not know how it has voted."""
 
     code = "lost_store"
+    remedy = Remedy.REPLACE
 
     def __init__(self, path: object, name: str, found: str) -> None:
         super().__init__(
@@ -137,6 +145,10 @@ class UnconfirmedCopy(StorageError):
 
     code = "unconfirmed_copy"
 
+    def __init__(self, message: str, try_: str, remedy: Remedy) -> None:
+        super().__init__(message, try_)
+        self.remedy = remedy
+
 
 class DamagedLog(StorageError):
     """The disk returns other bytes than were written.
@@ -150,6 +162,7 @@ class DamagedLog(StorageError):
     """
 
     code = "damaged_log"
+    remedy = Remedy.REPLACE
 
     def __init__(self, file: str, offset: int, found: str) -> None:
         super().__init__(f"damage in {file} at offset {offset}: {found}", try_=REPLACE_STORE)
@@ -162,12 +175,11 @@ class WrongState(StorageError):
     """The replicated state of this node differs from that of a majority of the voters (``raftd.node.comparison``)."""
 
     code = "wrong_state"
-    what = "this node has another state than a majority of the voters"
-    """The end of the message. ``remains`` finds it in ``condemned.json``."""
+    remedy = Remedy.REPLACE
 
     def __init__(self, index: int) -> None:
         super().__init__(
-            f"after entry {index} of the log, {self.what}",
+            f"after entry {index} of the log, this node has another state than a majority of the voters",
             try_=REPLACE_STORE,
         )
 
@@ -179,11 +191,12 @@ class EntryFailed(StorageError):
     """
 
     code = "entry_failed"
+    remedy = Remedy.RECOVER
 
     def __init__(self, index: int, cause: Exception) -> None:
         # The text of the exception can come from a submission. As a repr, it is one line.
         super().__init__(
-            f"{UNABLE_TO_APPLY} {index} ({type(cause).__name__}: {str(cause)!r:.200})",
+            f"unable to apply entry {index} ({type(cause).__name__}: {str(cause)!r:.200})",
             try_="report this bug with the traceback in the log. If the other members still have a leader: raftctl "
             "node replace NODE. Otherwise stop them, and write everything before this entry to a backup: raftd "
             "recover DIR... --into FILE --accept-loss",

@@ -80,7 +80,7 @@ class Registry:
         if kind is not None and not kind.is_installed:
             return UnknownKind(
                 f"no node can run tasks of kind {name!r}: they need the package {kind.package}, which is not installed",
-                try_=kind.how_to_offer(),
+                try_=f"{kind.how_to_offer()}; without raftctl: start raftd again",
             )
         if kind is not None and kind.opt_in:
             return UnknownKind(

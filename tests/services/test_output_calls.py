@@ -301,7 +301,7 @@ def test_the_error_for_output_that_is_not_found_names_the_next_step(tmp_path: Pa
             PeerUnreachable, match=f"attempt 1 of t{task_id} can only be on n2, which"
         ) as caught:
             await net.nodes["n1"].read(task_id)
-        assert caught.value.try_ == "raftctl node start n2"
+        assert caught.value.try_.startswith("raftctl node start n2;")
         net.remove("n2")
         with pytest.raises(LogsGone, match="no node has the output") as gone:
             await net.nodes["n1"].read(task_id)

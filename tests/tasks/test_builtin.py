@@ -94,7 +94,7 @@ def test_a_kind_is_offered_only_if_its_package_is_installed() -> None:
     assert found.offered() == REGISTRY.offered()
     error = found.not_offered("film", found.offered())
     assert "they need the package no_such_package, which is not installed" in error.message
-    assert error.try_ == "pip install no_such_package, then raftctl cluster restart"
+    assert error.try_.startswith("pip install no_such_package, then raftctl cluster restart;")
 
 
 def test_a_kind_can_say_how_to_install_its_package() -> None:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections import defaultdict
 from collections.abc import Sequence
+from typing import TypeVar
 
 from raftctl.client import errors
 from raftctl.client.nodes import NodeInfo
@@ -16,7 +17,9 @@ from raftctl.discovery.endpoints import (
     after_failed_entry,
     after_lost_majority,
 )
-from raftd.errors import UNABLE_TO_APPLY
+from raftd.errors import Remedy
+
+E = TypeVar("E", bound=errors.RaftdError)
 
 
 def no_node_answers(router: Router) -> errors.NodeUnreachable:
@@ -39,11 +42,19 @@ def no_node_answers(router: Router) -> errors.NodeUnreachable:
         if router.endpoints.cluster
         else "check the address, and whether raftd runs there"
     )
+    message = f"{message}; {known}" if known else message
     if RUNNING_ON in known:
-        try_ = GO_THERE
-    elif UNABLE_TO_APPLY in known:
-        try_ = after_failed_entry(router.endpoints.cluster)
-    return errors.NodeUnreachable(f"{message}; {known}" if known else message, try_)
+        return errors.NodeUnreachable(message, GO_THERE)
+    if router.endpoints.failed_entries():
+        return _after_failed_entry(errors.NodeUnreachable, message, router)
+    return errors.NodeUnreachable(message, try_)
+
+
+def _after_failed_entry(kind: type[E], message: str, router: Router) -> E:
+    """Return the error for a cluster that has stopped because its members were unable to apply an entry."""
+    error = kind(message, after_failed_entry(router.endpoints.cluster))
+    error.remedy = Remedy.RECOVER
+    return error
 
 
 async def explain(router: Router, failure: errors.Unavailable) -> errors.RaftdError:
@@ -74,11 +85,8 @@ async def _explained(router: Router, failure: errors.Unavailable) -> errors.Raft
     if up <= len(voters) // 2:
         problem = f"no quorum: {up} of {len(voters)} voters are up"
         absent = router.endpoints.absent()
-        for name, why in absent.items():
-            if why.startswith(UNABLE_TO_APPLY):
-                return errors.NoQuorum(
-                    f"{problem}; {name} is {why}", after_failed_entry(router.endpoints.cluster)
-                )
+        for name, why in router.endpoints.failed_entries().items():
+            return _after_failed_entry(errors.NoQuorum, f"{problem}; {name} is {why}", router)
         lost = [name for name in down if absent.get(name) == NO_FILES]
         if len(voters) - len(lost) <= len(voters) // 2:
             return errors.MajorityLost(

@@ -69,7 +69,7 @@ async def bench(
             _check_failover(status)
         if status.pending or status.running:
             say(asked, f"note: the figures are lower than usual, because of {_others(status)}")
-        chosen, skipped = _allowed(status, names or ())
+        chosen, skipped = _allowed(status, names or (), is_local=asked.address is None)
         share_s = duration_s / (len(chosen) + kill_leader)
         bench = Workbench(client)
         show("looking at the disks")
@@ -97,7 +97,7 @@ async def bench(
     emit(asked, value, [row["name"] for row in rows], lambda: _page(value, said))
 
 
-def _allowed(status: Status, names: Sequence[str]) -> tuple[list[str], dict[str, str]]:
+def _allowed(status: Status, names: Sequence[str], *, is_local: bool) -> tuple[list[str], dict[str, str]]:
     """Return the measurements that the cluster can run, and why it cannot run the others.
 
     Raises:
@@ -114,7 +114,8 @@ def _allowed(status: Status, names: Sequence[str]) -> tuple[list[str], dict[str,
         if kind in kinds:
             chosen.append(name)
             continue
-        why, allow = f"no node allows tasks of the kind {kind}", f"raftctl cluster restart --allow {kind}"
+        why = f"no node allows tasks of the kind {kind}"
+        allow = f"{'raftctl cluster restart' if is_local else 'start `raftd run` again with'} --allow {kind}"
         if names:
             raise CliError(f"{name} cannot be measured: {why}", allow, ExitCode.REJECTED)
         skipped[name] = f"{why}; {allow}"

@@ -13,12 +13,13 @@ from raftctl.cli import interrupts
 from raftctl.cli.options import Invocation
 from raftctl.cli.output import emit, say
 from raftctl.cluster.spawn import raftd
-from raftctl.cluster.start_errors import text_after
 from raftctl.commands.cluster.local import Name, launching
 from raftctl.discovery.cluster_files import ClusterDirectory
 from raftctl.discovery.cluster_record import ClusterRecord
 from raftctl.discovery.process import ProcessState
 from raftctl.errors import CliError, UsageError
+from raftd.base.last_error import LastError
+from raftd.base.reading import decode
 
 
 async def recover(
@@ -69,7 +70,7 @@ async def recover(
         with interrupts.raising():
             code, stdout, stderr = raftd()[arguments].run(retcode=None)
         if code:
-            raise _error(code, stderr)
+            raise _error(code, stdout, stderr)
     found = json.loads(stdout)
     found["last_at"] = iso(found.pop("last_date_ms"))
     emit(asked, found, [] if dry_run else [str(into)], lambda: found["text"])
@@ -103,8 +104,10 @@ def _directories(directory: ClusterDirectory, record: ClusterRecord, lost: Colle
     return found
 
 
-def _error(code: int, stderr: str) -> CliError:
-    """Return the error that raftd has printed."""
-    lines = stderr.splitlines()
-    message = text_after("error: ", lines) or f"raftd has failed with exit code {code}: {stderr}"
-    return CliError(message, text_after("try: ", lines))
+def _error(code: int, stdout: str, stderr: str) -> CliError:
+    """Return the error that raftd has printed as JSON."""
+    try:
+        error = decode(stdout.encode(), LastError)
+    except ValueError:  # it was killed, or has a bug
+        return CliError(f"raftd has failed with exit code {code}: {stderr}")
+    return CliError(error.message, error.try_)

@@ -35,7 +35,13 @@ if [ "$1" = version ]; then
     exit
 fi
 echo "$HOST" >>"$HOSTS/starts"
-[ "$HOST" != failing ] || {{ printf '\\0\\0\\0\\nerror: the port is in use\\n'; exit 2; }}
+if [ "$HOST" = failing ]; then
+    printf '\\0\\0\\0\\n'
+    for word; do
+        case $word in --error-file=*) echo '{{"message": "the port is in use"}}' >"${{word#*=}}" ;; esac
+    done
+    exit 2
+fi
 while sleep 0.2; do :; done
 """
 """A node that never answers."""

@@ -12,14 +12,15 @@ from raftctl.cluster.start_errors import Degraded, NotReady, StartFailed, ended_
 from raftctl.discovery.cluster_files import ClusterDirectory, NodeStatus
 from raftctl.discovery.cluster_record import ClusterRecord
 from raftctl.discovery.process import ProcessState
-from raftd.errors import ExitCode
-from raftd.storage.refusals import CopiedDirectory, EntryFailed, NotInitialised
+from raftd.base import last_error
+from raftd.errors import ExitCode, RaftdError
+from raftd.storage.refusals import AlreadyInitialised, CopiedDirectory, EntryFailed, NotInitialised
 from tests.raftctl.cluster.conftest import Raftctl
 from tests.raftctl.views import samples
 
 LEADER = replace(samples.node_info("n1", "leader"), leader="n1", term=4, last_applied=9, slots_ready=True)
 FOLLOWER = replace(LEADER, name="n2", role="follower")
-LOST = NotInitialised("data", "it is empty").try_
+LOST = NotInitialised("data", "it is empty")
 
 
 @pytest.mark.parametrize(
@@ -41,17 +42,27 @@ def test_what_a_node_may_lack(info: NodeInfo | None, leader: NodeInfo | None, la
     assert not lack or sentence({"n2": lack, "n3": lack}).startswith("n2, n3 ")
 
 
-def refused(directory: ClusterDirectory, name: str, try_: str, error: str = "refused") -> StartFailed:
+def refused(directory: ClusterDirectory, name: str, error: RaftdError) -> StartFailed:
     """Return the error for a node that has refused its data directory."""
-    directory.stderr(name).write_text(f"error: {error}\ntry: {try_}\n")
+    directory.stderr(name).write_text(f"error: refused\ntry: {error.try_}\n")
+    last_error.write(directory.error_file(name), error)
     return ended_early(directory, name, 3)
+
+
+@pytest.mark.usefixtures("stopped")
+def test_the_words_of_an_error_do_not_choose_the_advice(directory: ClusterDirectory) -> None:
+    """A path, for example, can contain any words."""
+    words = "/unable to apply entry 1/was removed from/node replace/\udcff"
+    failure = refused(directory, "n3", AlreadyInitialised(words, "it is not empty"))
+    assert failure.try_ == "choose an empty or a new directory: raftctl node start n3"
+    assert (directory.absent()["n3"], directory.failed_entries()) == ("down", {})
 
 
 def test_a_lost_node_is_replaced_while_the_others_are_a_quorum(
     directory: ClusterDirectory, stopped: ClusterRecord
 ) -> None:
     failure = refused(directory, "n3", LOST)
-    assert failure.message == "n3 exited during its start (exit code 3): refused"
+    assert failure.message == f"n3 exited during its start (exit code 3): {LOST.message}"
     assert (failure.log_lines, failure.try_) == (("error: refused",), "raftctl node replace n3")
     assert directory.wake_command("n3") == "raftctl node replace n3"
     assert directory.wake_command("n2") == "raftctl node start n2"
@@ -71,10 +82,10 @@ def test_members_that_cannot_apply_an_entry_are_recovered_unless_the_others_are_
 ) -> None:
     error = EntryFailed(17, ZeroDivisionError("a bug"))
     directory.seen |= dict.fromkeys(("n2", "n3"), NodeStatus(ProcessState.RUNNING, "running"))
-    first = refused(directory, "n1", error.try_, error.message)
+    first = refused(directory, "n1", error)
     del directory.seen["n2"]
     assert first.try_ == "raftctl node replace n1"
-    second = refused(directory, "n2", error.try_, error.message)
+    second = refused(directory, "n2", error)
     assert second.try_.endswith("--accept-loss")
     assert Degraded(stopped, [first, second]).try_ == second.try_
     said = raftctl("status --timeout 0.1s", ExitCode.UNAVAILABLE).err
@@ -85,7 +96,7 @@ def test_members_that_cannot_apply_an_entry_are_recovered_unless_the_others_are_
 def test_moved_nodes_are_sent_to_recover_if_a_member_is_lost(
     directory: ClusterDirectory, stopped: ClusterRecord
 ) -> None:
-    copy = CopiedDirectory("data", "a node", stopped=True).try_
+    copy = CopiedDirectory("data", "a node", stopped=True)
     moved = [refused(directory, name, copy) for name in ("n1", "n2", "n3")]
     assert "cluster start --moved" in Degraded(stopped, moved).try_
     assert "cluster recover" in Degraded(stopped, [refused(directory, "n1", LOST), *moved[1:]]).try_

@@ -19,6 +19,7 @@ from raftctl.commands import doctor
 from raftctl.commands.doctor import Situation
 from raftctl.discovery.cluster_files import MARK_VARIABLE, ClusterDirectory
 from raftctl.discovery.process import identify
+from raftd.base import last_error
 from raftd.errors import ExitCode
 from raftd.pb.admin_pb2 import PeerProgress
 from raftd.scheduler.state.commands import SetEligibility
@@ -132,7 +133,7 @@ def test_an_entry_that_has_ended_a_majority_is_named(
     for name in ("n2", "n3"):
         directory.data(name).mkdir(parents=True, exist_ok=True)
         directory.identity_file(name).write_text("{}")
-        directory.stderr(name).write_text(f"error: {error.message}\ntry: {error.try_}\n")
+        last_error.write(directory.error_file(name), error)
     assert run(["doctor", "-o", "json"]) == ExitCode.ERROR
     errors = [one for one in json.loads(capsys.readouterr().out) if one["level"] == "error"]
     assert all(error.message in one["message"] for one in errors)

@@ -4,7 +4,6 @@ from pathlib import Path
 
 import pytest
 
-from raftctl.cli.options import Invocation
 from raftd.errors import ExitCode
 from tests.raftctl.commands.conftest import Shell
 from tests.raftctl.harness.cluster import Cluster
@@ -134,19 +133,3 @@ def test_a_wrong_name_or_address_is_an_error(shell: Shell, cluster: Cluster) -> 
     ):
         ran = shell("node", *words.split())
         assert (ran.code, said in ran.err) == (code, True), ran
-
-
-@pytest.mark.parametrize(
-    ("suggested", "instead"),
-    [
-        ("raftctl node start n2, then run it again", "start n2 on its machine, then run it again"),
-        ("raftctl node restart n2 n3", "start n2 n3 on its machine"),
-        ("raftctl cluster start", "start the nodes on their machines"),
-        ("install it, then raftctl cluster restart", "install it, then start the nodes again"),
-        ("raftctl cluster restart --allow shell", "start `raftd run` again with --allow shell"),
-        ("raftctl node replace n2", "raftctl node replace n2"),
-    ],
-)
-def test_errors_suggest_only_what_works_on_other_machines(suggested: str, instead: str) -> None:
-    assert Invocation(address_option="m1:7411").for_same_cluster(suggested) == instead
-    assert Invocation().for_same_cluster(suggested) == suggested
