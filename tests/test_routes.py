@@ -16,11 +16,13 @@ from enum import Enum
 from typing import Any, get_args, get_origin
 
 import pytest
+from msgspec import Struct
 from msgspec.structs import fields, replace
 
 from raftctl.client import models, wire
 from raftctl.views import data
 from raftd.base.formats import FORMAT
+from raftd.base.measured import Measured, Usage
 from raftd.codec.api import decode_submission, encode_job, encode_task
 from raftd.codec.entries import (
     decode_batch,
@@ -58,7 +60,7 @@ from tests.scheduler.world import World
 SEEN = "api sdk json"
 STORED = "snapshot hash"
 
-ROUTES: dict[type[model.Record], dict[str, str]] = {
+ROUTES: dict[type[Struct], dict[str, str]] = {
     TaskSpec: {
         "kind args env name priority retries run_timeout_ms queue_timeout_ms require slots owner files client "
         "outputs inputs": (f"log digest {STORED} packed {SEEN}"),
@@ -78,9 +80,13 @@ ROUTES: dict[type[model.Record], dict[str, str]] = {
     },
     Attempt: {
         "number node slot token occupied_at_ms started_at_ms ended_at_ms outcome reason stopping extra_slots "
-        "usage exit_status": (f"{STORED} packed {SEEN}"),
+        "measured": f"{STORED} packed {SEEN}",
         "incarnation gpus": f"{STORED} packed {SEEN}",
-        "seal silent": f"{STORED} packed",
+        "seal": f"{STORED} packed",
+    },
+    Measured: {
+        "exit_status usage": f"{STORED} packed {SEEN}",
+        "silent killed_after_grace": f"{STORED} packed",
     },
     Dependency: {"target job condition": f"log digest {STORED} {SEEN}"},
     Job: {
@@ -116,11 +122,11 @@ ROUTES: dict[type[model.Record], dict[str, str]] = {
 
 # Fields that ``test_a_field_is_kept_while_its_record_changes`` does not check: those that may change after a record was
 # created, and those that refer to other records.
-MOVED: dict[type[model.Record], str] = {
+MOVED: dict[type[Struct], str] = {
     Task: "id job_id state not_before_ms attempts failures crashes returns result reason finished_at_ms changed_index "
     "after output_files stored schedule revivable replaced_by keeps_files",
     Attempt: "number node slot incarnation token occupied_at_ms started_at_ms ended_at_ms outcome reason stopping "
-    "usage extra_slots exit_status seal gpus silent",
+    "extra_slots seal gpus measured",
     Job: "id first_task_id total pending running succeeded failed cancelled forgotten stopping finished_at_ms "
     "changed_index uncreated returned usage retrying repaired reused",
     model.Node: "name store_id incarnation role health eligibility executing changed_index reserved "
@@ -136,24 +142,24 @@ PARTS = {
     model.ArraySpec,
     model.Backoff,
     model.Needs,
-    model.Usage,
+    Usage,
     model.Parameter,
     model.Schedule,
     model.Value,
 }
 
 
-def field_names(record: type[model.Record]) -> list[str]:
+def field_names(record: type[Struct]) -> list[str]:
     return [field.name for field in fields(record)]
 
 
-def routes() -> Iterator[tuple[type[model.Record], str, str]]:
+def routes() -> Iterator[tuple[type[Struct], str, str]]:
     for record, groups in ROUTES.items():
         for names, steps in groups.items():
             yield from ((record, name, step) for name in names.split() for step in steps.split())
 
 
-def records_of(module: types.ModuleType) -> list[type[model.Record]]:
+def records_of(module: types.ModuleType) -> list[type[Struct]]:
     return [
         found
         for found in vars(module).values()
@@ -162,7 +168,8 @@ def records_of(module: types.ModuleType) -> list[type[model.Record]]:
 
 
 def test_every_field_of_every_record_has_a_route() -> None:
-    records = {*records_of(model), *records_of(members)} - PARTS - {model.Record, model.SparseRecord}
+    records: set[Any] = {*records_of(model), *records_of(members), Measured}
+    records -= {*PARTS, model.Record, model.SparseRecord}
     assert records == set(ROUTES)
     for record in records:
         listed = " ".join(ROUTES[record]).split()
@@ -172,14 +179,14 @@ def test_every_field_of_every_record_has_a_route() -> None:
 @pytest.mark.parametrize(
     ("record", "name", "step"), [*routes()], ids=lambda part: getattr(part, "__name__", part)
 )
-def test_a_field_is_kept_by_each_step(record: type[model.Record], name: str, step: str) -> None:
+def test_a_field_is_kept_by_each_step(record: type[Struct], name: str, step: str) -> None:
     plain = PLAIN[record]
     changed = with_other(plain, name)
     send = STEPS[step]
     assert send(whole(plain)) != send(whole(changed)), f"{step} omits {record.__name__}.{name}"
 
 
-def kept_fields() -> Iterator[tuple[type[model.Record], str]]:
+def kept_fields() -> Iterator[tuple[type[Struct], str]]:
     for record, moved in MOVED.items():
         yield from ((record, name) for name in field_names(record) if name not in moved.split())
 
@@ -187,7 +194,7 @@ def kept_fields() -> Iterator[tuple[type[model.Record], str]]:
 @pytest.mark.parametrize(
     ("record", "name"), [*kept_fields()], ids=lambda part: getattr(part, "__name__", part)
 )
-def test_a_field_is_kept_while_its_record_changes(record: type[model.Record], name: str) -> None:
+def test_a_field_is_kept_while_its_record_changes(record: type[Struct], name: str) -> None:
     """When a task changes its state, only the fields in ``MOVED`` may change in the task, its job and its node."""
     world = World(["n1"])
     first = world.submit()
@@ -375,7 +382,7 @@ def other_value(hint: Any, current: object = None) -> Any:
     if isinstance(hint, type):
         if issubclass(hint, Enum):
             return next(member for member in [*[*hint][1:], *hint] if member is not current)
-        if issubclass(hint, model.Record):
+        if issubclass(hint, Struct):
             return filled(hint)
         if hint is bool:
             return not current
@@ -397,7 +404,7 @@ def with_other(record: Any, name: str) -> Any:
     return replace(record, **{name: other})
 
 
-def filled(record: type[model.Record], *, only_required: bool = False) -> Any:
+def filled(record: type[Struct], *, only_required: bool = False) -> Any:
     """Return a record in which no field has its default value."""
     hints = typing.get_type_hints(record)
     wanted = [field.name for field in fields(record) if not only_required or field.required]
@@ -416,6 +423,7 @@ PLAIN: dict[type, Any] = {
     TaskSpec: TASK.spec,
     Task: TASK,
     Attempt: ATTEMPT,
+    Measured: Measured(),
     Dependency: Dependency(1),
     Job: Job(1, "", "noop", 0, 1, 2, 2, 0, 0, 0, 0, 0, False, 5, 0, 1),
     model.Node: replace(filled(model.Node), executing=(None, None), reserved=()),
@@ -449,6 +457,8 @@ def whole(value: Any) -> Any:
             return replace(TASK, spec=value)
         case Attempt():
             return replace(TASK, attempts=(value,))
+        case Measured():
+            return whole(replace(ATTEMPT, measured=value))
         case Dependency():
             return replace(TASK, after=(value,))
         case members.Member():

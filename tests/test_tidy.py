@@ -55,7 +55,7 @@ BUDGETS = {
     "raftd": 25,
     "raftd/app": 1400,
     "raftd/backup": 1125,
-    "raftd/base": 950,
+    "raftd/base": 1000,
     "raftd/blobs": 1350,
     "raftd/codec": 1000,
     "raftd/errors": 175,

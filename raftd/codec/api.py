@@ -11,6 +11,7 @@ from functools import lru_cache
 
 from msgspec.structs import replace
 
+from raftd.base.measured import Measured
 from raftd.codec.mirror import Mirror, parse_id
 from raftd.errors import InvalidRequest
 from raftd.pb import scheduler_pb2 as pb
@@ -81,12 +82,14 @@ _SUBMISSION = Mirror(
     only_record=["payload_ref", "received", "schedule_id", "scheduled_date_ms"],
     only_message=["request_id", "request_age_ms", "array", "after"],
 )
+# The message Attempt has the fields of both the record Attempt and its ``measured``.
+_MEASURED = Mirror(Measured, pb.Attempt, only_record=["silent", "killed_after_grace"], only_message=None)
 _ATTEMPT = Mirror(
     Attempt,
     pb.Attempt,
     names={"token": "fencing_token"},
-    only_record=["stopping", "seal", "silent"],
-    only_message=["stopping", "reserved"],
+    only_record=["stopping", "seal", "measured"],
+    only_message=[*_MEASURED.paths, "stopping", "reserved"],
 )
 Mirror(
     Schedule,
@@ -372,6 +375,7 @@ def encode_attempt(attempt: Attempt, dates: Dates, *, reserved: bool = False) ->
     started_at_ms = max(1, ended_at_ms - took_ms) if attempt.started_at_ms else 0
     return _ATTEMPT.to_message(
         attempt,
+        **_MEASURED.values(attempt.measured),
         stopping=stopping,
         reserved=reserved,
         occupied_at_ms=dates.date_ms(attempt.occupied_at_ms),

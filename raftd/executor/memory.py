@@ -12,9 +12,6 @@ Each heartbeat tells the leader whether there was a kill within this time. So th
 interval: otherwise the leader could miss a kill.
 """
 
-_KILLED = ("killed by signal 9 (", "exit status 137")
-"""What ``raftd.slot.usage.describe_status`` returns if SIGKILL has ended a process, or the program that a shell ran."""
-
 
 class OomMonitor:
     """Notices when the kernel kills processes on this machine for lack of memory.
@@ -37,10 +34,14 @@ class OomMonitor:
             self._seen, self._rose_at_ms = seen, now_ms
         return self._rose_at_ms is not None and now_ms - self._rose_at_ms < RECENT_MS
 
-    def explain(self, reason: str) -> str:
-        """Return the reason of a failure. If the machine has just run out of memory, the text says so."""
+    def explain(self, reason: str, *, sigkill: bool) -> str:
+        """Return the reason of a failure. If the machine has just run out of memory, the text says so.
+
+        Args:
+            sigkill: whether SIGKILL has ended the attempt, as it does if the kernel lacks memory.
+        """
         if not self.killed_recently():
             return reason
-        if any(words in reason for words in _KILLED):
+        if sigkill:
             return f"killed for lack of memory: {reason}"
         return f"{reason} (the kernel has just killed processes on this machine for lack of memory)"

@@ -56,7 +56,7 @@ from raftd.executor.slot_states import (
     SlotProcess,
 )
 from raftd.scheduler.state.attach import MAX_WAITING, Assignment, AttemptEnded
-from raftd.scheduler.state.model import KILLED_AFTER_GRACE, AttemptOutcome, BlobRef, FencingToken, StopReason
+from raftd.scheduler.state.model import AttemptOutcome, BlobRef, FencingToken, StopReason
 
 IDLE_MS = 10_000
 """How long to keep the process of an added slot after its last attempt, because the next one often comes soon."""
@@ -547,7 +547,8 @@ class SlotCore:
         with self._queues_taken_back([attempt]):
             if self._is_latest(attempt):
                 # Set the reason now: the slot may still report that its program was killed, before it is killed itself.
-                killed = f"{KILLED_AFTER_GRACE} {when}"
+                killed = f"killed because it had not ended {when}"
+                attempt.killed_after_grace = True
                 attempt.stop_reason = f"{attempt.stop_reason}; {killed}" if attempt.stop_reason else killed
             self._kill(attempt)
 

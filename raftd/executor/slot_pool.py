@@ -45,7 +45,7 @@ from raftd.slot.frames import (
     owner_of,
 )
 from raftd.slot.shared_memory import remove_left
-from raftd.slot.usage import describe_status, limit_error
+from raftd.slot.usage import describe_status, is_sigkill, limit_error
 from raftd.slot.work_dirs import remove_slot_files
 
 log = logging.getLogger(__name__)
@@ -156,7 +156,7 @@ class SlotPool(SlotPort):
         if not words:
             return AttemptOutcome.FAILED, BECAME_DAEMON
         reason = self._with_last_line(link, f"{process} ended: {words}")
-        return AttemptOutcome.CRASHED, self._memory.explain(reason)
+        return AttemptOutcome.CRASHED, self._memory.explain(reason, sigkill=is_sigkill(status))
 
     # --- called by the connections to the slots (slot_link.LinkOwner) -----------------------------------------------
 
@@ -228,7 +228,7 @@ class SlotPool(SlotPort):
         if report.only_status:
             report.reason = self._with_last_line(link, report.reason)
         if report.outcome == "failed":
-            report.reason = self._memory.explain(report.reason)
+            report.reason = self._memory.explain(report.reason, sigkill=report.sigkill)
         # Do this last: the reason must contain the program's own last line, and not this one.
         if report.killed and (output := self.output_of(link)) is not None:
             output.write(STDERR, f"raftd: {report.killed}\n".encode())
@@ -319,7 +319,7 @@ class SlotPool(SlotPort):
             self._storing.pop(attempt).cancel()
         self._idle.on_ended(attempt)
         if ended is not None and self._logs.is_silent(ended.task_id, ended.attempt):
-            ended = replace(ended, silent=True)
+            ended = replace(ended, measured=replace(ended.measured, silent=True))
         self.attach.on_ended(ended, can_wait)
 
     def report_waiting(self) -> None:

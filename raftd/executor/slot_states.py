@@ -9,9 +9,11 @@ from enum import Enum
 from typing import Literal, Protocol
 
 from msgspec import Struct, field
+from msgspec.structs import replace
 
+from raftd.base.measured import NOT_MEASURED, Measured
 from raftd.scheduler.state.attach import Assignment, AttemptEnded
-from raftd.scheduler.state.model import AttemptOutcome, BlobRef, FencingToken, StopReason, Usage
+from raftd.scheduler.state.model import AttemptOutcome, BlobRef, FencingToken, StopReason
 
 STOPPED_AS = {
     StopReason.CANCELLED: AttemptOutcome.CANCELLED,
@@ -82,9 +84,8 @@ class Report(Protocol):
     sigterm: bool
     has_output: bool
     output_files: dict[str, tuple[str, int, bool]]
-    exit_status: int | None
     killed: str
-    usage: tuple[int, int] | None
+    measured: Measured
     interpreter: tuple[int, int] | None
 
 
@@ -98,6 +99,7 @@ class Attempt(Struct, eq=False):
         stop_outcome: the outcome that it gets because it was stopped; None if it was not.
         stop_reason: the reason that goes with ``stop_outcome``.
         kill_at_ms: when its grace period ends; 0 if it has none.
+        killed_after_grace: whether it still ran at that time.
         discarded: whether the cluster ignores the attempt from now on, for example because the lease has expired. Then
             its end is not reported.
         report: the report of its end, which is handled later.
@@ -112,6 +114,7 @@ class Attempt(Struct, eq=False):
     stop_outcome: AttemptOutcome | None = None
     stop_reason: str = ""
     kill_at_ms: int = 0
+    killed_after_grace: bool = False
     discarded: bool = False
     fraction: float = -1.0
     message: str = ""
@@ -129,8 +132,9 @@ class Attempt(Struct, eq=False):
         """Return the message that reports the end of the attempt to the leader."""
         report = self.report
         output_files: tuple[tuple[str, BlobRef], ...] = ()
-        exit_status = None if report is None else report.exit_status
-        usage = None if report is None or report.usage is None else Usage(*report.usage)
+        measured = NOT_MEASURED if report is None else report.measured
+        if self.killed_after_grace and outcome is self.stop_outcome:
+            measured = replace(measured, killed_after_grace=True)
         if report is None:
             started_ms, ended_ms = self.started_at_ms, now_ms if self.started_at_ms else 0
         else:
@@ -146,9 +150,7 @@ class Attempt(Struct, eq=False):
                     [(name, BlobRef(*found)) for name, found in sorted(report.output_files.items())]
                 )
         ids = (self.assignment.task_id, self.assignment.attempt, self.assignment.token)
-        return AttemptEnded(
-            *ids, outcome, reason, result, (), started_ms, ended_ms, output_files, exit_status, usage
-        )
+        return AttemptEnded(*ids, outcome, reason, result, (), started_ms, ended_ms, output_files, measured)
 
     def snapshot(self) -> RunningAttempt:
         """Return the attempt's current state for status queries."""

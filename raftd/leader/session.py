@@ -321,9 +321,7 @@ def vacate(end: AttemptEnded, settings: Settings) -> Vacate:
         started_at_ms=end.started_at_ms,
         ended_at_ms=end.ended_at_ms,
         output_files=end.output_files,
-        exit_status=end.exit_status,
-        usage=end.usage,
-        silent=end.silent,
+        measured=end.measured,
     )
 
 

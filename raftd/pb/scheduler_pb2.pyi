@@ -3581,9 +3581,7 @@ class AttemptEnded(_message.Message):
     STARTED_AT_MS_FIELD_NUMBER: _builtins.int
     ENDED_AT_MS_FIELD_NUMBER: _builtins.int
     OUTPUT_FILES_FIELD_NUMBER: _builtins.int
-    EXIT_STATUS_FIELD_NUMBER: _builtins.int
-    USAGE_FIELD_NUMBER: _builtins.int
-    SILENT_FIELD_NUMBER: _builtins.int
+    MEASURED_FIELD_NUMBER: _builtins.int
     task_id: _builtins.str
     attempt: _builtins.int
     outcome: Global___AttemptOutcome.ValueType
@@ -3591,10 +3589,6 @@ class AttemptEnded(_message.Message):
     started_at_ms: _builtins.int
     """On the executor's monotonic clock (AttachUp.clock_ms); 0 if the attempt was not started."""
     ended_at_ms: _builtins.int
-    exit_status: _builtins.int
-    """as in Attempt"""
-    silent: _builtins.bool
-    """it has written no output"""
     @_builtins.property
     def token(self) -> Global___FencingToken: ...
     @_builtins.property
@@ -3606,7 +3600,7 @@ class AttemptEnded(_message.Message):
     @_builtins.property
     def output_files(self) -> _containers.MessageMap[_builtins.str, Global___BlobRef]: ...
     @_builtins.property
-    def usage(self) -> Global___Usage: ...
+    def measured(self) -> Global___Measured: ...
     def __init__(
         self,
         *,
@@ -3620,19 +3614,48 @@ class AttemptEnded(_message.Message):
         started_at_ms: _builtins.int = ...,
         ended_at_ms: _builtins.int = ...,
         output_files: _abc.Mapping[_builtins.str, Global___BlobRef] | None = ...,
+        measured: Global___Measured | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["measured", b"measured", "result", b"result", "token", b"token"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["attempt", b"attempt", "blob_holders", b"blob_holders", "ended_at_ms", b"ended_at_ms", "measured", b"measured", "outcome", b"outcome", "output_files", b"output_files", "reason", b"reason", "result", b"result", "started_at_ms", b"started_at_ms", "task_id", b"task_id", "token", b"token"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___AttemptEnded: _TypeAlias = AttemptEnded  # noqa: Y015
+
+@_typing.final
+class Measured(_message.Message):
+    """What a slot and its node have measured about an attempt (raftd/base/measured.py)."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    EXIT_STATUS_FIELD_NUMBER: _builtins.int
+    USAGE_FIELD_NUMBER: _builtins.int
+    SILENT_FIELD_NUMBER: _builtins.int
+    KILLED_AFTER_GRACE_FIELD_NUMBER: _builtins.int
+    exit_status: _builtins.int
+    silent: _builtins.bool
+    killed_after_grace: _builtins.bool
+    @_builtins.property
+    def usage(self) -> Global___Usage: ...
+    def __init__(
+        self,
+        *,
         exit_status: _builtins.int | None = ...,
         usage: Global___Usage | None = ...,
         silent: _builtins.bool = ...,
+        killed_after_grace: _builtins.bool = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["_exit_status", b"_exit_status", "exit_status", b"exit_status", "result", b"result", "token", b"token", "usage", b"usage"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_exit_status", b"_exit_status", "exit_status", b"exit_status", "usage", b"usage"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_exit_status", b"_exit_status", "attempt", b"attempt", "blob_holders", b"blob_holders", "ended_at_ms", b"ended_at_ms", "exit_status", b"exit_status", "outcome", b"outcome", "output_files", b"output_files", "reason", b"reason", "result", b"result", "silent", b"silent", "started_at_ms", b"started_at_ms", "task_id", b"task_id", "token", b"token", "usage", b"usage"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_exit_status", b"_exit_status", "exit_status", b"exit_status", "killed_after_grace", b"killed_after_grace", "silent", b"silent", "usage", b"usage"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__exit_status: _TypeAlias = _typing.Literal["exit_status"]  # noqa: Y015
     _WhichOneofArgType__exit_status: _TypeAlias = _typing.Literal["_exit_status", b"_exit_status"]  # noqa: Y015
     def WhichOneof(self, oneof_group: _WhichOneofArgType__exit_status) -> _WhichOneofReturnType__exit_status | None: ...
 
-Global___AttemptEnded: _TypeAlias = AttemptEnded  # noqa: Y015
+Global___Measured: _TypeAlias = Measured  # noqa: Y015
 
 @_typing.final
 class Waiting(_message.Message):

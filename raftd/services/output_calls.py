@@ -138,7 +138,7 @@ class OutputCalls(MemberService):
         self, task_id: int, attempt: Attempt, request: pb.LogsRequest, context: Context
     ) -> AsyncIterator[pb.LogsResponse]:
         """Yield the output of an attempt, from this node or from the first other node that has it."""
-        if attempt.silent:
+        if attempt.measured.silent:
             return
         try:
             output = self._open(task_id, attempt.number)

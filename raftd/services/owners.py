@@ -10,6 +10,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 from typing import Any
 
+from raftd.base.measured import Measured
 from raftd.codec.mirror import parse_id
 from raftd.errors import from_code
 from raftd.pb import scheduler_pb2 as pb
@@ -36,8 +37,9 @@ _SHOWN = {
     ),
     Attempt: (
         "number", "node", "slot", "extra_slots", "incarnation", "token", "occupied_at_ms", "started_at_ms",
-        "ended_at_ms", "outcome", "stopping", "usage", "gpus",
+        "ended_at_ms", "outcome", "stopping", "gpus",
     ),
+    Measured: ("usage",),
 }  # fmt: skip
 """The fields of other owners' tasks that are shown. Arguments can contain digests, and reasons can quote output."""
 
@@ -56,7 +58,12 @@ def shown(task: Task) -> Task:
     """Return what the caller may see of a task. Make all answers about a task from this record."""
     if not is_hidden(task.spec):
         return task
-    attempts = tuple([Attempt(**_shown_fields(one)) for one in task.attempts])
+    attempts = tuple(
+        [
+            Attempt(**_shown_fields(one), measured=Measured(**_shown_fields(one.measured)))
+            for one in task.attempts
+        ]
+    )
     spec = shown_spec(task.spec)
     return Task(**_shown_fields(task), spec=spec, attempts=attempts, request_id="", result=None, reason="")
 
@@ -66,7 +73,7 @@ def shown_spec(spec: TaskSpec) -> TaskSpec:
     return TaskSpec(**_shown_fields(spec)) if is_hidden(spec) else spec
 
 
-def _shown_fields(record: Task | TaskSpec | Attempt) -> dict[str, Any]:
+def _shown_fields(record: Task | TaskSpec | Attempt | Measured) -> dict[str, Any]:
     return {name: getattr(record, name) for name in _SHOWN[type(record)]}
 
 

@@ -17,6 +17,7 @@ from typing import Any, Literal, NamedTuple, TypeAlias, TypeVar
 
 import msgspec
 
+from raftd.base.measured import NOT_MEASURED, Measured
 from raftd.base.replacing import replacing
 from raftd.scheduler.state.file_names import PROJECT, SURROUNDINGS_VARIABLE
 from raftd.slot.kernel import ProcessId
@@ -262,15 +263,15 @@ class EndReport(Frame, tag=21):
             removes; ``stdout``: the end of the task's stdout, which raftd has read itself.
         started_at_ms, ended_at_ms: as ``kernel.boottime_ms``; both 0 if the attempt was not started.
         sigterm: a program ended after a SIGTERM that raftd did not send.
+        sigkill: SIGKILL has ended the process, or the program that its shell ran, and not because of a limit.
         only_status: the reason contains only the exit status, so raftd adds the last line of stderr.
         has_output: raftd has not read all output of this attempt. The slot waits for ``Continue``, because the pipes do
             not say where the output of the next attempt begins.
         output_files: the fields of a ``BlobRef`` for each file that the task returns, by name. They are stored already.
-        exit_status: as in ``raftd.scheduler.state.model.Attempt``.
         traceback_bytes: as in ``raftd.tasks.context.TaskFailed``.
         killed: one line that names the processes that a program had left running, and that the slot has killed. raftd
             adds it to stderr and to the reason, whatever the outcome is.
-        usage: the fields of ``raftd.scheduler.state.model.Usage``; None if they were not measured.
+        measured: raftd passes this on to the leader.
         interpreter: the interpreter that has run the attempt, if it stays and has given back the queue.
     """
 
@@ -283,13 +284,13 @@ class EndReport(Frame, tag=21):
     started_at_ms: int = 0
     ended_at_ms: int = 0
     sigterm: bool = False
+    sigkill: bool = False
     only_status: bool = False
     has_output: bool = False
     output_files: dict[str, tuple[str, int, bool]] = {}
-    exit_status: int | None = None
     traceback_bytes: int | None = None
     killed: str = ""
-    usage: tuple[int, int] | None = None
+    measured: Measured = NOT_MEASURED
     interpreter: ProcessId | None = None
 
     @property

@@ -20,6 +20,9 @@ from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import TypeVar
 
+from msgspec.structs import replace
+
+from raftd.base.measured import Usage
 from raftd.slot import kernel
 from raftd.slot.attempt_link import AttemptLink
 from raftd.slot.children import Children
@@ -51,7 +54,7 @@ from raftd.slot.programs import (
     usage_monitor,
 )
 from raftd.slot.stdio import OwnDescriptor, has_unread_output, open_placeholders, set_up_stdio
-from raftd.slot.usage import USAGE_CHECK_MS, Limits, describe_status
+from raftd.slot.usage import USAGE_CHECK_MS, Limits, describe_status, is_sigkill
 from raftd.slot.work_dirs import make_run_dir
 from raftd.tasks import builtin
 from raftd.tasks.context import NotStarted, TaskCancelled, TaskFailed
@@ -243,7 +246,8 @@ class Slot:
     def _end_call(self, process: InterpreterProcess, report: EndReport) -> None:
         """Report the end of an attempt in an interpreter, with what it has used. Keep or end the interpreter."""
         if process.usage is not None:
-            over, report.usage = process.usage.end_call(process.pid)
+            over, used = process.usage.end_call(process.pid)
+            report.measured = replace(report.measured, usage=Usage(*used))
             if over and report.outcome == "succeeded":
                 report.outcome, report.reason, report.output_files = "failed", over, {}
                 if report.result == "file":
@@ -265,7 +269,9 @@ class Slot:
         if report is None and process.is_isolated:
             reason = describe_status(status, request.limits) or "ended without a result"
             is_plain = reason == describe_status(status)
-            report = EndReport(request.token, "failed", reason=reason, only_status=is_plain)
+            report = EndReport(
+                request.token, "failed", reason=reason, only_status=is_plain, sigkill=is_sigkill(status)
+            )
         if report is not None:
             self._report(report, of_interpreter=True)
         else:

@@ -15,6 +15,7 @@ from pathlib import Path
 from types import MappingProxyType
 from typing import IO
 
+from raftd.base.measured import Measured, Usage
 from raftd.scheduler.state.file_names import PROJECT, SHELL_VARIABLE, from_utf8
 from raftd.slot import kernel
 from raftd.slot.attempt_link import AttemptLink
@@ -23,7 +24,7 @@ from raftd.slot.frames import EndReport, describe_error, shorten
 from raftd.slot.launch import Launch, lower, set_limits
 from raftd.slot.log_files import COPY_EVERY_MS, LogFiles, open_log_files
 from raftd.slot.scripts import describe_refusal, find_fault, refusal_status, with_shell
-from raftd.slot.usage import USAGE_CHECK_MS, Limits, UsageMonitor, describe_status, shell_status
+from raftd.slot.usage import USAGE_CHECK_MS, Limits, UsageMonitor, describe_status, is_sigkill, shell_status
 from raftd.tasks.context import TaskFailed
 
 _INTERRUPTED_WAIT_MS = 500
@@ -81,7 +82,11 @@ class Programs:
                 context.files.add_matching(request.outputs, workdir)
             except TaskFailed as error:  # a killed process may be the reason
                 return EndReport(
-                    request.token, "failed", shorten(str(error)), killed=report.killed, usage=report.usage
+                    request.token,
+                    "failed",
+                    shorten(str(error)),
+                    killed=report.killed,
+                    measured=Measured(usage=report.measured.usage),
                 )
             report.output_files = context.output_files
         return report
@@ -157,9 +162,8 @@ class Programs:
                 if error.filename is None or error.errno == errno.E2BIG:
                     raise  # the reason is not the file of the program
                 reason = describe_refusal(error, argv, str(directory), path)
-                return EndReport(
-                    request.token, "failed", reason=shorten(reason), exit_status=refusal_status(error)
-                )
+                measured = Measured(exit_status=refusal_status(error))
+                return EndReport(request.token, "failed", reason=shorten(reason), measured=measured)
             kernel.kill_group_on_hangup(pipe, child.pid)
             child.returncode = 0  # `children` reaps the process, so Popen must not wait for it
             try:
@@ -176,14 +180,15 @@ class Programs:
             finally:
                 killed = children.kill_others()  # before the pipe is closed, which would kill them unnamed
         reason = over or describe_status(status, limits)
+        peak_bytes = max(children.peak_bytes, 0 if usage is None else usage.peak_bytes)
         report = EndReport(
             request.token,
             "succeeded",
             result="stdout",
             sigterm=children.was_terminated or status == signal.SIGTERM,
-            exit_status=shell_status(status),
+            sigkill=not over and is_sigkill(status),
             killed=_describe_killed(killed),
-            usage=(max(children.peak_bytes, 0 if usage is None else usage.peak_bytes), children.cpu_ms),
+            measured=Measured(exit_status=shell_status(status), usage=Usage(peak_bytes, children.cpu_ms)),
         )
         if reason:
             only_status = reason == describe_status(status)

@@ -146,6 +146,11 @@ def describe_status(status: int | None, limits: Limits = NONE) -> str:
     return f"{words}: {over}" if over else words
 
 
+def is_sigkill(status: int | None) -> bool:
+    """Return whether a wait status says that SIGKILL has ended the process, or the program that a shell ran."""
+    return shell_status(status) == 128 + signal.SIGKILL
+
+
 def shell_status(status: int | None) -> int | None:
     """Return a wait status as a shell shows it: 128 + N if signal N has killed the program; None if it is unknown."""
     if status is None:

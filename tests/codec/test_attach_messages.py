@@ -3,6 +3,7 @@
 import pytest
 from msgspec.structs import replace
 
+from raftd.base.measured import Measured
 from raftd.codec.attach_messages import DOWN, UP, decode_up
 from raftd.errors import UnknownFormat
 from raftd.pb import scheduler_pb2 as pb
@@ -36,7 +37,12 @@ PLAIN = Assignment(17, 1, TOKEN, 0, "noop", ())
         AttachUp(heartbeat=Heartbeat(1, (AttemptProgress(TOKEN, -1.0, "soon"),), out_of_memory=True)),
         AttachUp(waiting=Waiting(()), leaving=True),
         AttachUp(ended=tuple(replace(ENDED, result=one) for one in (b"seven", b"", BlobRef("ab", 7), None))),
-        AttachUp(ended=(replace(ENDED, exit_status=0, output_files=(("a", BlobRef("ab", 0)),)),), clock_ms=9),
+        AttachUp(
+            ended=(
+                replace(ENDED, measured=Measured(exit_status=0), output_files=(("a", BlobRef("ab", 0)),)),
+            ),
+            clock_ms=9,
+        ),
     ],
 )
 def test_messages_of_an_executor_arrive_unchanged(message: AttachUp) -> None:

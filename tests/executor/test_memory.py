@@ -45,6 +45,8 @@ async def test_reason_names_the_lack_of_memory(tmp_path: Path, oom: OomKiller) -
             assert end.reason.startswith("killed for lack of memory: ")
         end = await one.run(assignment(5, "shell", "sh", "-c", "echo a process of the pool died >&2; exit 1"))
         assert end.reason.startswith("exit status 1: a process of the pool died (the kernel has just killed")
+        end = await one.run(assignment(6, "shell", "sh", "-c", "echo exit status 137 >&2; exit 1"))
+        assert end.reason.startswith("exit status 1: "), "the words of a program do not count"
 
 
 def test_only_recent_oom_kills_count(oom: OomKiller) -> None:

@@ -217,6 +217,7 @@ def test_an_attempt_that_does_not_stop_is_killed_after_the_grace_period() -> Non
     assert world.asked == ["stop 1", "kill slot 0"]
     world.exit()
     assert world.ended[1].reason == "killed because it had not ended within the grace period of 1 s"
+    assert world.ended[1].measured.killed_after_grace
     world.start_process()
     world.run()
     assert world.outcomes() == {1: CANCELLED, 2: SUCCEEDED}

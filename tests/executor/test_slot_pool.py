@@ -150,10 +150,14 @@ async def test_reason_says_how_a_program_failed(tmp_path: Path) -> None:
             ),
         ):
             end = await rig.run(assignment(counter, "shell", *argv))
-            assert (end.outcome, end.reason, end.exit_status) == (AttemptOutcome.FAILED, reason, status)
+            assert (end.outcome, end.reason, end.measured.exit_status) == (
+                AttemptOutcome.FAILED,
+                reason,
+                status,
+            )
         assert rig.output(1, "stderr") == b"to-err\n"
         end = await rig.run(assignment(6, "shell", "true"))
-        assert (end.outcome, end.exit_status) == (AttemptOutcome.SUCCEEDED, 0)
+        assert (end.outcome, end.measured.exit_status) == (AttemptOutcome.SUCCEEDED, 0)
 
 
 async def test_environment_variables_cannot_inject_code(tmp_path: Path) -> None:

@@ -2,6 +2,7 @@
 
 import pytest
 
+from raftd.base.measured import Measured, Usage
 from raftd.scheduler.rules.attempts import RETURN_BACKOFF_FIRST_MS
 from raftd.scheduler.rules.blob_records import find_blob
 from raftd.scheduler.state.commands import NodeLost, Occupy, RecordBlob, Vacate
@@ -12,7 +13,6 @@ from raftd.scheduler.state.model import (
     Settings,
     TaskSpec,
     TaskState,
-    Usage,
 )
 from raftd.scheduler.state.replies import (
     Assigned,
@@ -379,6 +379,5 @@ def test_an_impossible_exit_status_or_usage_is_left_out(
 ) -> None:
     world = World(["n1"])
     placed = world.occupy(world.submit())
-    world.do(Vacate(1, 1, placed.token, AttemptOutcome.FAILED, exit_status=exit_status, usage=usage))
-    found = world.attempt(1).exit_status, world.attempt(1).usage
-    assert found == ((exit_status, usage) if is_kept else (None, None))
+    world.do(Vacate(1, 1, placed.token, AttemptOutcome.FAILED, measured=Measured(exit_status, usage)))
+    assert world.attempt(1).measured == (Measured(exit_status, usage) if is_kept else Measured())

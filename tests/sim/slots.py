@@ -125,7 +125,7 @@ class EnoughMemory(OomMonitor):
     def __init__(self) -> None:
         """Read nothing."""
 
-    def explain(self, reason: str) -> str:
+    def explain(self, reason: str, *, sigkill: bool) -> str:
         return reason
 
 

@@ -19,10 +19,10 @@ from types import MappingProxyType
 from msgspec import Struct
 from msgspec.structs import replace
 
+from raftd.base.measured import NOT_MEASURED, Measured, Usage
 from raftd.scheduler.rules.blob_records import is_valid_ref, record_holders
 from raftd.scheduler.state.commands import Occupy, OccupyNew, Vacate
 from raftd.scheduler.state.model import (
-    KILLED_AFTER_GRACE,
     MAX_FILE_NAME_CHARS,
     MAX_FILES,
     MAX_REASON_CHARS,
@@ -41,7 +41,6 @@ from raftd.scheduler.state.model import (
     Task,
     TaskSpec,
     TaskState,
-    Usage,
 )
 from raftd.scheduler.state.node_slots import NodeSlots
 from raftd.scheduler.state.replicated import ApplyContext, State
@@ -160,7 +159,9 @@ class Settlement(Struct, frozen=True, gc=False):
     reason: str
 
 
-def settle(task: Task, outcome: AttemptOutcome, reason: str, crash_limit: int, random_u64: int) -> Settlement:
+def settle(
+    task: Task, outcome: AttemptOutcome, reason: str, measured: Measured, crash_limit: int, random_u64: int
+) -> Settlement:
     """Decide what happens to a running or reserved task whose current attempt has ended.
 
     Args:
@@ -170,7 +171,7 @@ def settle(task: Task, outcome: AttemptOutcome, reason: str, crash_limit: int, r
     if outcome is AttemptOutcome.SUCCEEDED:
         return Settlement(TaskState.SUCCEEDED, Charge.NOTHING, 0, "")
     if attempt.stopping is StopReason.CANCELLED:
-        if attempt.reason and KILLED_AFTER_GRACE in reason:
+        if attempt.reason and measured.killed_after_grace:
             return Settlement(TaskState.CANCELLED, Charge.NOTHING, 0, f"{attempt.reason}; {reason}")
         return Settlement(TaskState.CANCELLED, Charge.NOTHING, 0, attempt.reason or reason)
     if attempt.stopping is StopReason.DRAINED:
@@ -352,17 +353,18 @@ def vacate(ctx: ApplyContext, command: Vacate) -> Reply:
         if outcome is AttemptOutcome.SUCCEEDED:
             outcome, reason = AttemptOutcome.FAILED, unusable
         result, output_files = None, ()
-    if command.exit_status is not None and not 0 <= command.exit_status < 256:
-        command = replace(command, exit_status=None)
-    if command.usage is not None and not _is_possible(command.usage):
-        command = replace(command, usage=None)
+    measured = command.measured
+    if measured.exit_status is not None and not 0 <= measured.exit_status < 256:
+        measured = replace(measured, exit_status=None)
+    if measured.usage is not None and not _is_possible(measured.usage):
+        measured = replace(measured, usage=None)
     slots = ctx.slots_of(state.nodes[attempt.node])
     times_ms = None
     if command.started_at_ms:
         times_ms = slots.record_run(attempt.slots, command.started_at_ms, command.ended_at_ms, ctx.now_ms)
-    ended = end_attempt(ctx, task, outcome, reason, result, output_files, times_ms, command)
-    if command.usage is not None and task.job_id is not None:
-        _add_usage(ctx, task.job_id, command.usage)
+    ended = end_attempt(ctx, task, outcome, reason, result, output_files, times_ms, measured)
+    if measured.usage is not None and task.job_id is not None:
+        _add_usage(ctx, task.job_id, measured.usage)
     if isinstance(ended.result, BlobRef):
         record_holders(state, ended.result, command.blob_holders)
     slots.remove(attempt.slots, task.id)
@@ -429,13 +431,12 @@ def end_attempt(
     result: bytes | BlobRef | None = None,
     output_files: tuple[tuple[str, BlobRef], ...] = (),
     times_ms: tuple[int, int] | None = None,
-    report: Vacate | None = None,
+    measured: Measured = NOT_MEASURED,
 ) -> Task:
     """End the current attempt of a running or reserved task and update the task. The caller frees the slot.
 
     Args:
         times_ms: when the attempt started and ended. Without it, the attempt has not started, and ends now.
-        report: what its node has reported, if anything.
 
     Returns:
         The new record of the task.
@@ -445,16 +446,14 @@ def end_attempt(
     waited = task.state is TaskState.RESERVED
     reason = reason[:MAX_REASON_CHARS]
     started_at_ms, ended_at_ms = times_ms or (0, ctx.now_ms)
-    settlement = settle(task, outcome, reason, state.settings.crash_limit, ctx.random_u64)
+    settlement = settle(task, outcome, reason, measured, state.settings.crash_limit, ctx.random_u64)
     ended = replace(
         attempt,
         started_at_ms=started_at_ms,
         ended_at_ms=ended_at_ms,
         outcome=outcome,
         reason=reason or attempt.reason,
-        exit_status=None if report is None else report.exit_status,
-        usage=None if report is None else report.usage,
-        silent=report is not None and report.silent,
+        measured=measured,
         seal=b"",
     )
     settled = _settled_task(ctx, task, ended, settlement, result)

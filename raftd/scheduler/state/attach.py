@@ -24,6 +24,7 @@ from dataclasses import dataclass
 
 from raftd import __version__
 from raftd.base.formats import FORMAT
+from raftd.base.measured import NOT_MEASURED, Measured
 from raftd.scheduler.state.model import (
     AttemptOutcome,
     BlobRef,
@@ -32,7 +33,6 @@ from raftd.scheduler.state.model import (
     Record,
     StopReason,
     TaskId,
-    Usage,
 )
 
 MAX_ATTEMPT_LEASE_MS = 600_000
@@ -114,7 +114,6 @@ class AttemptEnded(Message):
         blob_holders: the nodes that have the result. Empty if the log lists them already, as it does for a result that
             the executor has stored.
         started_at_ms, ended_at_ms: on the executor's monotonic clock; 0 if the attempt was not started.
-        exit_status, usage, silent: as in ``Attempt``.
     """
 
     task_id: TaskId
@@ -127,9 +126,7 @@ class AttemptEnded(Message):
     started_at_ms: int
     ended_at_ms: int
     output_files: tuple[tuple[str, BlobRef], ...] = ()
-    exit_status: int | None = None
-    usage: Usage | None = None
-    silent: bool = False
+    measured: Measured = NOT_MEASURED
 
 
 class AttachUp(Message):

@@ -13,6 +13,7 @@ from enum import IntEnum
 from typing import TypeAlias
 
 from raftd.base.formats import FORMAT, RELEASE
+from raftd.base.measured import NOT_MEASURED, Measured
 from raftd.scheduler.state.model import (
     ArraySpec,
     AttemptOutcome,
@@ -28,7 +29,6 @@ from raftd.scheduler.state.model import (
     StopReason,
     TaskSpec,
     TaskState,
-    Usage,
 )
 
 
@@ -307,9 +307,7 @@ class Vacate(Record, tag=4):
     started_at_ms: int = 0
     ended_at_ms: int = 0
     output_files: tuple[tuple[str, BlobRef], ...] = ()
-    exit_status: int | None = None
-    usage: Usage | None = None
-    silent: bool = False
+    measured: Measured = NOT_MEASURED
 
 
 class Cancel(Record, tag=5):

@@ -22,6 +22,7 @@ from msgspec import Meta, Struct
 from msgspec.msgpack import Encoder
 from msgspec.structs import replace
 
+from raftd.base.measured import NOT_MEASURED, Measured, Usage
 from raftd.scheduler.state.file_names import to_utf8
 
 MAX_TIME_MS = 1 << 60
@@ -44,9 +45,6 @@ WHOLE_GPU = 1_000
 
 MAX_GRACE_MS = 600_000
 """The longest time between SIGTERM and SIGKILL that a task may ask for."""
-
-KILLED_AFTER_GRACE = "killed because it had not ended"
-"""The reason of an attempt contains these words if its grace period has passed."""
 
 MAX_LABELS = 64
 """The maximum number of labels of one node, and of labels that one task may require."""
@@ -496,17 +494,6 @@ class ArraySpec(Record):
         return (*range(self.first_index, self.last_index + 1), *self.further_indexes)
 
 
-class Usage(Record):
-    """What an attempt has used. For a job: the highest peak and the sum of the CPU times of all its attempts.
-
-    Attributes:
-        peak_memory_bytes: 0 if it was too little to measure.
-    """
-
-    peak_memory_bytes: int = 0
-    cpu_ms: int = 0
-
-
 class Attempt(Record):
     """One attempt to run a task on a slot.
 
@@ -520,12 +507,9 @@ class Attempt(Record):
         outcome: None while the attempt is running or reserved.
         stopping: why it has been asked to stop, or None.
         extra_slots: further slots that it occupies, in ascending order.
-        exit_status: how its program ended, as a shell shows it: 128 + N after signal N, and 126 or 127 if it could not
-            be started. None if it was not a program, or if its status is unknown.
         seal: with it, members check its access token (``raftd.security.attempt_tokens``). Empty after its end.
         gpus: the names of the GPUs of the node that it has, wholly or in part.
-        usage: what it has used, after its end; None if that was not measured.
-        silent: it has ended without any output. Empty output is not copied, so only this tells it from lost output.
+        measured: what its slot and its node have reported at its end.
     """
 
     number: int
@@ -540,11 +524,9 @@ class Attempt(Record):
     reason: str = ""
     stopping: StopReason | None = None
     extra_slots: tuple[int, ...] = ()
-    exit_status: int | None = None
     seal: bytes = b""
     gpus: tuple[str, ...] = ()
-    usage: Usage | None = None
-    silent: bool = False
+    measured: Measured = NOT_MEASURED
 
     @property
     def slots(self) -> tuple[int, ...]:

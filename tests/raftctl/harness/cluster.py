@@ -23,6 +23,7 @@ from raftctl.discovery.endpoints import Endpoints
 from raftd.app.credentials import accept_invitation
 from raftd.app.founding import create_founder_dir, create_joining_dir, create_worker_dir
 from raftd.base.config import ALLOW_ALL, Config
+from raftd.base.measured import Measured, Usage
 from raftd.codec.api import encode_task
 from raftd.codec.mirror import parse_id
 from raftd.pb import scheduler_pb2 as pb
@@ -456,7 +457,8 @@ class Cluster:
             files: the files that the task returns, by name. Those that begin with ``#!`` are executable.
         """
         node, request = self.run(self._start(parse_id(task_id, "t")))
-        report = EndReport(request.token, "succeeded", reason, exit_status=exit_status, usage=usage)
+        measured = Measured(exit_status, None if usage is None else Usage(*usage))
+        report = EndReport(request.token, "succeeded", reason, measured=measured)
         if state == pb.TASK_STATE_SUCCEEDED:
             result, mode = (inline, "auto") if blob is None else (blob, "blob")
             add_result(report, result, mode, request, self.path)
